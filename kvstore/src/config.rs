@@ -6,10 +6,13 @@ use transport_core::{MemberId, metrics::SharedRecorder};
 
 use crate::error::FatalError;
 
-/// Default delay of a change under a steady load. Each commit syncs the disk that the log may be on, and a put at that
-/// moment takes several times as long. With etcd's 100 ms this affects more than one put in a hundred. A crash loses
-/// nothing, because the log has the rest. But people restore the database file alone, so it is never a second old.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(800);
+/// Default time between two commits. Each writes at least five pages, and syncs the disk that the log may be on; a put at
+/// that moment takes several times as long. A crash loses nothing, because the log has the rest. But people restore the
+/// database file alone, so it is at most about a second old.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Default number of changes that are committed without a delay. They stay in memory until then, and so do their entries
+/// in the raft log.
+const FLUSH_ROWS: usize = 5000;
 
 /// The default caches and backlog are for a process that may use this much memory or more.
 const AMPLE_MEMORY_BYTES: u64 = 2 << 30;
@@ -36,8 +39,8 @@ pub struct StoreConfig {
     pub min_lease_ttl_s: i64,
     /// Whether checkpoints of leases are stored even if the cluster version is below 3.6.
     pub persist_lease_checkpoints: bool,
-    /// Longest delay of a change before it is written to the backend; `--backend-batch-interval`. Only a steady load
-    /// reaches it. Otherwise the delay is 100 ms, or an eighth of this time if that is longer.
+    /// Time between two commits of the backend, and so the longest delay of a change; `--backend-batch-interval`. After
+    /// a longer pause, a change waits at most 100 ms.
     pub flush_interval: Duration,
     /// Changes of this many bytes are written at once.
     pub flush_bytes: usize,
@@ -75,7 +78,7 @@ impl StoreConfig {
             persist_lease_checkpoints: false,
             flush_interval: FLUSH_INTERVAL,
             flush_bytes: 8 << 20,
-            flush_rows: usize::MAX,
+            flush_rows: FLUSH_ROWS,
             backlog_bytes_max: 128 << 20,
             compaction_batch_rows: 1000,
             compaction_pause: Duration::from_millis(10),

@@ -27,8 +27,8 @@ use crate::{
 const OP_OVERHEAD_BYTES: usize = 128;
 /// Longest delay of a compaction's deletes. etcd pauses as long between two of its batches.
 const DELETES_INTERVAL: Duration = Duration::from_millis(10);
-/// Delay of the first changes after a pause, and the length of such a pause; etcd's batch interval.
-const QUIET_INTERVAL: Duration = Duration::from_millis(100);
+/// Shortest delay of a change, so that those that follow it share its commit; etcd's batch interval.
+const CHANGE_DELAY: Duration = Duration::from_millis(100);
 /// Most compactions that wait. If there are more, a new one is merged with the last, which deletes the same rows.
 const COMPACTIONS_MAX: usize = 64;
 
@@ -61,10 +61,8 @@ struct State {
     pending: Pending,
     /// When the flush thread first saw the pending batch.
     since: Option<Instant>,
-    /// When the last changes were handed over.
-    changed: Option<Instant>,
-    /// When changes began to arrive without a pause.
-    busy_since: Option<Instant>,
+    /// When it took the last batch, or else when it started.
+    taken_at: Option<Instant>,
     /// Whether the pending batch must be written at once.
     urgent: bool,
     in_flight_bytes: usize,
@@ -123,9 +121,7 @@ impl Backlog {
         jobs: &mut Vec<Job>,
     ) {
         let bytes = batch.bytes() + batch.len() * OP_OVERHEAD_BYTES;
-        let now = Instant::now();
         let mut state = self.state.lock();
-        state.note_change(now);
         let was_idle = state.pending.position.is_none();
         let was_full = state.pending.is_full(config);
         // A snapshot contains the last commit. A new member waits for one that names it.
@@ -382,13 +378,6 @@ impl State {
         Ok(self.committed >= batch)
     }
 
-    fn note_change(&mut self, now: Instant) {
-        let last = self.changed.replace(now);
-        if last.is_none_or(|last| now.duration_since(last) >= QUIET_INTERVAL) {
-            self.busy_since = Some(now);
-        }
-    }
-
     /// Decides what the flush thread does at time `now`.
     fn decide(
         &mut self,
@@ -398,22 +387,18 @@ impl State {
         closing: bool,
     ) -> Action {
         let mut wait = None;
+        let taken_at = *self.taken_at.get_or_insert(now);
         if !self.pending.is_empty() {
             let since = *self.since.get_or_insert(now);
-            let waited = now.duration_since(since);
-            // The compaction thread waits for its deletes.
-            let interval = match self.pending.deletes {
-                Some(_) => config.flush_interval.min(DELETES_INTERVAL),
-                None => config.flush_interval,
+            let left_of = |time: Duration, from| time.saturating_sub(now.duration_since(from));
+            let interval = config.flush_interval;
+            let left = match self.pending.deletes {
+                // The compaction thread waits for its deletes.
+                Some(_) => left_of(interval.min(DELETES_INTERVAL), since),
+                None => left_of(interval.min(CHANGE_DELAY), since).max(left_of(interval, taken_at)),
             };
-            let quiet_for = self.changed.map_or(waited, |at| now.duration_since(at));
-            let quiet_interval = QUIET_INTERVAL.max(interval / 8);
-            // A batch waits as long as the load has lasted before it, so a short burst is not delayed.
-            let busy_for = since.duration_since(self.busy_since.unwrap_or(since));
-            let delay = interval.min(busy_for.max(quiet_interval));
-            let left = (delay.saturating_sub(waited)).min(quiet_interval.saturating_sub(quiet_for));
             if left.is_zero() || self.pending.is_full(config) || self.urgent || closing {
-                self.since = None;
+                (self.since, self.taken_at) = (None, Some(now));
                 return Action::Commit;
             }
             wait = Some(left);

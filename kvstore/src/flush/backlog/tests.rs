@@ -2,26 +2,37 @@
 
 use super::*;
 
+/// The times of the commits in the first 25 s, in ms, with changes at these times.
+fn commits(interval: Option<Duration>, changes: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let (start, mut config) = (Instant::now(), StoreConfig::new("unused"));
+    config.flush_interval = interval.unwrap_or(config.flush_interval);
+    let (changes, mut state) = (Vec::from_iter(changes), State::default());
+    let commits = (0..25_000).step_by(10).filter(|ms| {
+        if changes.contains(ms) {
+            state.pending.position = Some(Position::default());
+        }
+        let now = start + Duration::from_millis(*ms);
+        let commits = state.decide(now, &config, start, false) == Action::Commit;
+        state.pending.position.take_if(|_| commits).is_some()
+    });
+    commits.collect()
+}
+
 #[test]
-fn by_default_only_a_steady_load_delays_a_change_beyond_100_ms() {
-    let (start, config) = (Instant::now(), StoreConfig::new("unused"));
-    let at = |ms| start + Duration::from_millis(ms);
-    // The times of the commits, with a change every 20 ms until `last`.
-    let commits = |last| {
-        let mut state = State::default();
-        let commits = (0..4000).step_by(20).filter(|ms| {
-            if *ms <= last {
-                state.note_change(at(*ms));
-                state.pending.position = Some(Position::default());
-            }
-            let commits = state.decide(at(*ms), &config, start, false) == Action::Commit;
-            state.pending.position.take_if(|_| commits).is_some()
-        });
-        commits.collect::<Vec<u64>>()
-    };
-    assert_eq!(commits(0), [100]);
-    assert_eq!(commits(300), [100, 240, 400]);
-    assert_eq!(commits(3000), [100, 240, 520, 1080, 1900, 2720, 3100]);
+fn a_commit_follows_a_change_after_100_ms_but_at_most_once_a_second() {
+    assert_eq!(commits(None, [5000, 5050, 8000]), [5100, 8100]);
+    assert_eq!(commits(None, [5000, 5200, 7050]), [5100, 6100, 7150]);
+    let steady = (5000..8000).step_by(200);
+    assert_eq!(commits(None, steady), [5100, 6100, 7100, 8100]);
+}
+
+#[test]
+fn a_given_interval_is_the_time_between_commits() {
+    let (long, short) = (Duration::from_secs(10), Duration::from_millis(20));
+    let steady = (0..15_000).step_by(200);
+    assert_eq!(commits(Some(long), steady), [10_000, 20_000]);
+    assert_eq!(commits(Some(short), [500, 510, 600]), [520, 620]);
+    assert_eq!(commits(Some(Duration::MAX), [500]), []);
 }
 
 #[test]
