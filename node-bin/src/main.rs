@@ -1,7 +1,6 @@
 //! The server process: reads the command line, runs a member, and stops it on a signal.
 
-#![forbid(unsafe_code)]
-
+mod allocator;
 mod notify;
 
 use std::{env, ffi::OsString, fmt::Display, io, path::Path, process::ExitCode, thread};
@@ -19,9 +18,7 @@ use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
 };
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use tokio_util::task::AbortOnDropHandle;
 
 fn main() -> ExitCode {
     let code = run_program();
@@ -38,10 +35,7 @@ fn run_program() -> ExitCode {
     if let Some(code) = tools::run(&args) {
         return code;
     }
-    // Huge pages double the memory of a small member. mimalloc asks for none, but some systems give them unasked. If the
-    // system refuses this, the member is only larger.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    allocator::refuse_huge_pages();
     let text = |word: OsString| word.to_string_lossy().into_owned();
     let args: Vec<String> = args.into_iter().map(text).collect();
     let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));
@@ -99,6 +93,7 @@ async fn run(config: Config) -> ExitCode {
     let ended = life::live(config, PeerNetwork::default, signal, |running| {
         Box::pin(notify::ready(running))
     });
+    let _returning = AbortOnDropHandle::new(tokio::spawn(allocator::return_freed_memory()));
     let Err(error) = ended.await else {
         return ExitCode::SUCCESS;
     };

@@ -12,6 +12,8 @@ use raft::{
 
 /// Memory used by an entry besides its payload, in bytes.
 pub(crate) const ENTRY_BYTES: usize = 64;
+/// A compaction shrinks a ring of entries that uses less than this share of its memory.
+const SLACK_SHARE: usize = 4;
 
 /// The log in memory. The limits on uncommitted, unapplied and catch-up entries bound its size.
 #[derive(Debug, Default)]
@@ -129,6 +131,10 @@ impl Log {
             .map(|e| entry_bytes(&e))
             .sum::<usize>();
         self.base = (index, term);
+        // A burst leaves a long ring, and the next entries would touch all of its memory.
+        if self.entries.len() < self.entries.capacity() / SLACK_SHARE {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
         Ok(())
     }
 
