@@ -92,7 +92,7 @@ impl Background {
         };
         failpoint!("compactAfterCommitScheduledCompact", if !pending.jobs.is_empty());
         self.metrics.committed(began.elapsed());
-        cache_rows(&self.keyspace, &pending.batch);
+        cache_rows(&self.keyspace, pending.revision);
         self.publish(pending.revision)?;
         if let Some(position) = &pending.position {
             self.durable.store(position.index, Release);

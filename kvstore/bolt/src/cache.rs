@@ -6,9 +6,10 @@
 //!
 //! Invariant: the cached values weigh at most the given budget, divided evenly between the shards.
 
-use std::{collections::HashMap, hash::Hash};
+use std::hash::Hash;
 
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 
 /// Each lock is held for one lookup. With 16 shards, readers on a few cores rarely collide.
 const SHARDS: usize = 16;
@@ -33,7 +34,8 @@ pub struct Cache<K, V> {
     shards: Vec<Mutex<Shard<K, V>>>,
 }
 
-type Generation<K, V> = HashMap<K, V>;
+/// The store assigns the keys, so no client can choose colliding ones.
+type Generation<K, V> = FxHashMap<K, V>;
 
 struct Shard<K, V> {
     new: Generation<K, V>,
@@ -48,8 +50,8 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Cache<K, V> {
     pub fn new(budget_bytes: usize) -> Self {
         let shard = || {
             Mutex::new(Shard {
-                new: Generation::new(),
-                old: Generation::new(),
+                new: Generation::default(),
+                old: Generation::default(),
                 new_bytes: 0,
                 half_bytes: budget_bytes / SHARDS / 2,
             })
@@ -103,7 +105,7 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Shard<K, V> {
     /// long.
     fn insert(&mut self, key: K, value: V) -> Generation<K, V> {
         let weight = weight(&value);
-        let mut forgotten = Generation::new();
+        let mut forgotten = Generation::default();
         if weight > self.half_bytes {
             return forgotten;
         }

@@ -62,9 +62,7 @@ impl Event {
         view: &ReadView<'_>,
         may_wait: bool,
     ) -> Result<bool, ApplyError> {
-        let main = self.revision.main;
-        let head = RowHead::parse(&self.row).filter(|head| head.create != main);
-        if let Some(previous) = head.and_then(|head| view.put_at(head.key, main - 1)) {
+        if let Some(previous) = view.put_before(self.revision, &self.row) {
             self.previous = match may_wait {
                 // Not cached, because history is rarely read twice.
                 true => Some(view.row(previous, false)?),

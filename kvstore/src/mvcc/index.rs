@@ -59,23 +59,23 @@ impl Index {
         }
     }
 
-    /// Records a put and returns the generation it belongs to. `shape` describes its row.
+    /// Records a put. Returns the generation it belongs to, and the put that it replaces. `shape` describes its row.
     pub(crate) fn put(
         &self,
         key: &[u8],
         at: Revision,
         shape: impl FnOnce(Generation) -> RowShape,
-    ) -> Generation {
+    ) -> (Generation, Option<Revision>) {
         self.tree.write().tree.put(key, at, shape)
     }
 
     /// Deletes every live key of `interval` in key order. The first deletion is at revision `at`, each further one has
-    /// the next sub revision. Calls `deleted` for each key, without the lock.
+    /// the next sub revision. Calls `deleted` without the lock for each key, the revision of its deletion, and its last put.
     pub(crate) fn delete(
         &self,
         interval: KeyInterval<'_>,
         mut at: Revision,
-        mut deleted: impl FnMut(&[u8], Revision),
+        mut deleted: impl FnMut(&[u8], Revision, Revision),
     ) {
         let (first, end) = interval.bounds();
         let mut resume: Option<Box<[u8]>> = None;
@@ -83,8 +83,8 @@ impl Index {
             let mut keys = Vec::new();
             let from = resume.as_deref().map_or(first, Bound::Included);
             resume = self.tree.write().tree.delete((from, end), at, &mut keys);
-            for key in keys {
-                deleted(&key, at);
+            for (key, put) in keys {
+                deleted(&key, at, put);
                 at.sub += 1;
             }
             if resume.is_none() {
@@ -354,12 +354,16 @@ mod tests {
     fn deletes_number_their_changes_in_key_order() {
         let count = 2 * SCAN_KEYS;
         let index = index_of(count);
-        index.delete(KeyInterval::One(&key(1)), Revision::new(5000, 0), |_, _| {});
+        index.delete(
+            KeyInterval::One(&key(1)),
+            Revision::new(5000, 0),
+            |_, _, _| {},
+        );
         let mut seen = Vec::new();
         index.delete(
             KeyInterval::From(b"\0"),
             Revision::new(6000, 3),
-            |key, at| seen.push((key.to_vec(), at)),
+            |key, at, _| seen.push((key.to_vec(), at)),
         );
         assert_eq!(seen.len(), count - 1);
         assert!(
@@ -394,7 +398,11 @@ mod tests {
             for n in 0..count {
                 index.put(&key(n), Revision::new(1000, n as u32), any_row);
             }
-            index.delete(KeyInterval::One(&key(3)), Revision::new(1001, 0), |_, _| {});
+            index.delete(
+                KeyInterval::One(&key(3)),
+                Revision::new(1001, 0),
+                |_, _, _| {},
+            );
             assert!(index.raise_floor(1002));
             let mut dropped = compact_all(&index, 1002, limit);
             dropped.sort();

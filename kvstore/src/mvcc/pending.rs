@@ -39,6 +39,8 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct PendingRow {
     pub key: RowKey,
     pub value: Bytes,
+    /// The put that this change replaces or deletes. Apply has found it, so watches and the cache need not search again.
+    pub replaced: Option<Revision>,
 }
 
 /// An append-only run of rows, with one writer and any number of readers.
@@ -256,14 +258,14 @@ pub(crate) struct Appender {
 
 impl Appender {
     /// Appends a row; revisions must ascend.
-    pub(crate) fn push(&mut self, read_states: &ReadStates, key: RowKey, value: Bytes) {
+    pub(crate) fn push(&mut self, read_states: &ReadStates, row: PendingRow) {
         let has_room = |chunk: &Arc<Chunk>| !chunk.sealed.load(Relaxed);
         let chunk = match self.chunk.take().filter(has_room) {
             Some(chunk) => chunk,
-            None => self.begin_chunk(read_states, key.revision),
+            None => self.begin_chunk(read_states, row.key.revision),
         };
-        self.bytes += value.len();
-        let vacant = chunk.rows[self.len].set(PendingRow { key, value }).is_ok();
+        self.bytes += row.value.len();
+        let vacant = chunk.rows[self.len].set(row).is_ok();
         debug_assert!(vacant, "one writer fills each slot once");
         self.len += 1;
         if self.len == CHUNK_ROWS || self.bytes >= CHUNK_BYTES_MAX {
@@ -300,6 +302,14 @@ mod tests {
         }
     }
 
+    fn row(main: i64, bytes: usize) -> PendingRow {
+        PendingRow {
+            key: key(main),
+            value: vec![0; bytes].into(),
+            replaced: None,
+        }
+    }
+
     fn found(read_state: &ReadState, main: i64) -> bool {
         read_state
             .pending(Revision::new(main, 0))
@@ -312,7 +322,7 @@ mod tests {
         let mut appender = Appender::default();
         let last = 2 + 3 * CHUNK_ROWS as i64 + 7;
         for main in 2..=last {
-            appender.push(&read_states, key(main), Bytes::from_static(b"row"));
+            appender.push(&read_states, row(main, 3));
         }
         let old = read_states.load();
         assert!((2..=last).all(|main| found(&old, main)));
@@ -334,7 +344,7 @@ mod tests {
         );
         // All rows are flushed. The chunk that is being filled stays.
         read_states.flushed(view(), last);
-        appender.push(&read_states, key(last + 1), Bytes::new());
+        appender.push(&read_states, row(last + 1, 0));
         let new = read_states.load();
         assert_eq!(new.pending_rows(i64::MAX).count(), 1);
         assert!(found(&new, last + 1));
@@ -346,7 +356,7 @@ mod tests {
         let read_states = ReadStates::new(view(), 1);
         let mut appender = Appender::default();
         for main in 2..6 {
-            appender.push(&read_states, key(main), vec![0; CHUNK_BYTES_MAX].into());
+            appender.push(&read_states, row(main, CHUNK_BYTES_MAX));
         }
         assert_eq!(read_states.load().chunks.len(), 4);
         read_states.flushed(view(), 5);

@@ -53,17 +53,23 @@ impl Tree {
         Some(look(block, place))
     }
 
-    /// Records a put and returns the generation it belongs to. `shape` describes its row.
+    /// Records a put. Returns the generation it belongs to, and the put that it replaces. `shape` describes its row.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
         at: Revision,
         shape: impl FnOnce(Generation) -> RowShape,
-    ) -> Generation {
+    ) -> (Generation, Option<Revision>) {
         let block_place = self.place_of(key);
         let block = self.block_mut(block_place);
-        let generation = match block.names.search(key) {
-            Ok(place) => block.change(place, |history| history.put(at, shape)),
+        let (generation, replaced) = match block.names.search(key) {
+            Ok(place) => {
+                let replaced = block.at(place, at.main);
+                (
+                    block.change(place, |history| history.put(at, shape)),
+                    replaced,
+                )
+            }
             Err(place) => {
                 let generation = Generation::new(at.main);
                 self.insert(
@@ -72,11 +78,11 @@ impl Tree {
                     key,
                     History::created(at, shape(generation)),
                 );
-                generation
+                (generation, None)
             }
         };
         self.alive += usize::from(generation.version == 1);
-        generation
+        (generation, replaced)
     }
 
     /// Adds rows found in the backend, in ascending key order. The rows of one key must ascend by revision over all
@@ -157,13 +163,13 @@ impl Tree {
         }
     }
 
-    /// Deletes live keys and appends them to `deleted`. The first deletion has revision `first`, each further one the
+    /// Deletes live keys and appends them to `deleted`, each with its last put. The first deletion has revision `first`, each further one the
     /// next `sub`. Visits at most [`SCAN_KEYS`] keys and returns the key to continue at.
     pub(crate) fn delete(
         &mut self,
         (from, to): Bounds<'_>,
         first: Revision,
-        deleted: &mut Vec<Vec<u8>>,
+        deleted: &mut Vec<(Vec<u8>, Revision)>,
     ) -> Option<Box<[u8]>> {
         let mut at = self.place_of(start(from));
         let mut seen = 0;
@@ -178,8 +184,9 @@ impl Tree {
             let before = deleted.len();
             for place in places {
                 let at = Revision::new(first.main, first.sub + deleted.len() as u32);
-                if block.change(place, |history| history.delete(at)) {
-                    deleted.push(block.names.get(place).to_vec());
+                if let Some(put) = block.at(place, at.main) {
+                    block.change(place, |history| history.delete(at));
+                    deleted.push((block.names.get(place).to_vec(), put));
                 }
             }
             self.alive -= deleted.len() - before;

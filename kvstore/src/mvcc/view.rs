@@ -16,6 +16,7 @@ use super::{
     names::NameRef,
     pending::{FoundRow, ReadState},
     revision::Revision,
+    row::RowHead,
 };
 use crate::{cancellation::Pace, error::ApplyError, pb::mvccpb::KeyValue};
 
@@ -174,9 +175,19 @@ impl<'k> ReadView<'k> {
         }
     }
 
-    /// The put that `key` has at revision `at`; `None` if there is none or compaction may have taken it.
-    pub(super) fn put_at(&self, key: &[u8], at: i64) -> Option<Revision> {
-        self.keyspace.index.lookup(key, at).ok().flatten()
+    /// The put that the key of a change had before its transaction. `None` if the change belongs to a generation that
+    /// this transaction began, or if compaction may have taken the put. `row` is that of the change.
+    pub(super) fn put_before(&self, change: Revision, row: &[u8]) -> Option<Revision> {
+        let before = change.main - 1;
+        if let Some(pending) = self.read_state.pending(change) {
+            let replaced = pending.replaced?;
+            // Otherwise the transaction has changed the key twice.
+            if replaced.main <= before {
+                return (self.index().floor() <= before).then_some(replaced);
+            }
+        }
+        let head = RowHead::parse(row).filter(|head| head.create != change.main)?;
+        self.index().lookup(head.key, before).ok()?
     }
 
     /// The first `limit` puts of `interval` at revision `at`, in key order, and the number of keys counted.

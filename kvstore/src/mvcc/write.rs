@@ -11,7 +11,7 @@ use super::{
     history::{Generation, RowShape},
     interval::KeyInterval,
     keyspace::Keyspace,
-    pending::Appender,
+    pending::{Appender, PendingRow},
     revision::{Revision, RowKey},
     row::{self, Put, Row},
     view::ReadView,
@@ -91,11 +91,11 @@ impl WriteTxn<'_> {
             bytes: put(generation).len(at.revision.main) as u32,
             has_lease: lease != 0,
         };
-        let generation = self.keyspace.index.put(key, at.revision, shape);
+        let (generation, replaced) = self.keyspace.index.put(key, at.revision, shape);
         self.changes.puts += 1;
         self.changes.put_bytes += row::put_bytes(key, value) as u64;
         self.attach(key, lease, generation.version > 1);
-        self.note(at, Row::put(at, &put(generation)));
+        self.note(at, Row::put(at, &put(generation)), replaced);
     }
 
     /// Deletes the keys of `interval` that exist. Returns their number.
@@ -103,15 +103,17 @@ impl WriteTxn<'_> {
         let first = self.next();
         let keyspace = self.keyspace;
         let before = self.changes.deletes;
-        keyspace.index.delete(interval, first, |key, revision| {
-            self.changes.deletes += 1;
-            self.attach(key, 0, true);
-            let at = RowKey {
-                revision,
-                tombstone: true,
-            };
-            self.note(at, Row::tombstone(at, key));
-        });
+        keyspace
+            .index
+            .delete(interval, first, |key, revision, put| {
+                self.changes.deletes += 1;
+                self.attach(key, 0, true);
+                let at = RowKey {
+                    revision,
+                    tombstone: true,
+                };
+                self.note(at, Row::tombstone(at, key), Some(put));
+            });
         (self.changes.deletes - before) as usize
     }
 
@@ -141,10 +143,14 @@ impl WriteTxn<'_> {
         }
     }
 
-    fn note(&mut self, at: RowKey, row: Row) {
-        self.writer
-            .appender
-            .push(&self.keyspace.read_states, at, row.value.clone());
+    fn note(&mut self, key: RowKey, row: Row, replaced: Option<Revision>) {
+        let value = row.value.clone();
+        let pending = PendingRow {
+            key,
+            value,
+            replaced,
+        };
+        (self.writer.appender).push(&self.keyspace.read_states, pending);
         self.batch.put(Bucket::Key, row.key, row.value);
     }
 }

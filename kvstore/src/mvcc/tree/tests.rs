@@ -49,8 +49,9 @@ impl Model {
         put.map(|(generation, has_lease)| (*revision, generation, has_lease))
     }
 
-    fn put(&mut self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
-        let generation = match self.alive(key, i64::MAX - 1) {
+    fn put(&mut self, key: &[u8], at: Revision, has_lease: bool) -> (Generation, Option<Revision>) {
+        let replaced = self.alive(key, i64::MAX - 1);
+        let generation = match replaced {
             Some((_, old, _)) => Generation {
                 create: old.create,
                 version: old.version + 1,
@@ -62,18 +63,21 @@ impl Model {
         };
         let rows = self.keys.entry(key.to_vec()).or_default();
         rows.insert(at, Some((generation, has_lease)));
-        generation
+        (generation, replaced.map(|(revision, ..)| revision))
     }
 
-    /// Deletes the live keys of the interval and returns them.
-    fn delete(&mut self, interval: KeyInterval<'_>, main: i64) -> Vec<(Vec<u8>, Revision)> {
+    /// Deletes the live keys of the interval. Returns them with the revisions of the deletion and of the last put.
+    fn delete(
+        &mut self,
+        interval: KeyInterval<'_>,
+        main: i64,
+    ) -> Vec<(Vec<u8>, Revision, Revision)> {
         let keys = self.keys.keys().filter(|key| interval.contains(key));
-        let keys = keys.filter(|key| self.alive(key, i64::MAX - 1).is_some());
-        let keys: Vec<_> = keys
-            .cloned()
-            .zip((0..).map(|sub| Revision::new(main, sub)))
-            .collect();
-        for (key, at) in &keys {
+        let keys = keys.filter_map(|key| Some((key, self.alive(key, i64::MAX - 1)?.0)));
+        let deletion =
+            |((key, put), sub): ((&Vec<u8>, _), _)| (key.clone(), Revision::new(main, sub), put);
+        let keys: Vec<_> = keys.zip(0..).map(deletion).collect();
+        for (key, at, _) in &keys {
             self.keys.entry(key.clone()).or_default().insert(*at, None);
         }
         keys
@@ -208,8 +212,8 @@ fn run(index: &mut Index, model: &mut Model, step: &Step) {
         Step::Delete(key, end) => {
             let interval = KeyInterval::new(key, end);
             let mut seen = Vec::new();
-            index.delete(interval, Revision::new(main, 0), |key, at| {
-                seen.push((key.to_vec(), at))
+            index.delete(interval, Revision::new(main, 0), |key, at, put| {
+                seen.push((key.to_vec(), at, put))
             });
             assert_eq!(seen, model.delete(interval, main));
             model.current = main;
