@@ -123,7 +123,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());
-        send_database(offload, reader, image, version, &responses).await
+        send_database(offload, image, version, &responses).await
     }
 
     /// Hashes the whole backend. The hash is not comparable between members.

@@ -2,17 +2,16 @@
 //!
 //! A piece is read, hashed and encoded while the previous one is sent. Invariant: at most three pieces are in memory.
 
-use std::{io, thread::available_parallelism, time::Duration};
+use std::io;
 
 use bytes::{Bytes, BytesMut};
-use kvstore::{Image, Reader, pb::etcdserverpb::SnapshotResponse};
+use kvstore::{Image, pb::etcdserverpb::SnapshotResponse};
 use node_member::offload::Offload;
 use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len},
 };
 use ring::digest::{Context, SHA256};
-use tokio::time::{Instant, sleep_until};
 
 use super::{
     error::{Result, ServerError},
@@ -27,17 +26,12 @@ pub(crate) const HELD_BYTES: usize = 2 * PIECE_BYTES as usize;
 /// Bytes of the file per message. Clients accept at least 4 MiB; small messages keep progress bars smooth, and a
 /// message stays in the CPU's cache until it is hashed.
 const MESSAGE_BYTES: u64 = 128 << 10;
-/// Shortest time for a piece while clients write, divided by the number of cores. Server and client need about 4 ms of
-/// CPU time for a piece, so a snapshot takes a twentieth of the CPU.
-const PIECE_TIME_BESIDE_WRITES: Duration = Duration::from_millis(80);
 /// Number of the field `blob` in [`SnapshotResponse`].
 const BLOB_FIELD: u32 = 3;
 
-/// Sends the whole file and then its SHA-256. `version` is the version of the database schema. `reader` tells whether
-/// clients write meanwhile.
+/// Sends the whole file and then its SHA-256. `version` is the version of the database schema.
 pub(crate) async fn send_database(
     offload: &Offload,
-    reader: &Reader,
     image: Image,
     version: String,
     responses: &Responses<SnapshotResponse>,
@@ -51,18 +45,12 @@ pub(crate) async fn send_database(
             ..SnapshotResponse::default()
         },
     };
-    let cores = available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let piece_time = PIECE_TIME_BESIDE_WRITES / cores;
     let mut piece;
     (reading, piece) = reading.next(offload).await?;
     while !piece.is_empty() {
-        let (began, revision) = (Instant::now(), reader.revision());
         let sending = responses.send_encoded(piece);
         let (next, ()) = tokio::try_join!(reading.next(offload), sending)?;
         (reading, piece) = next;
-        if reader.revision() != revision {
-            sleep_until(began + piece_time).await;
-        }
     }
     let sum = SnapshotResponse {
         blob: Bytes::copy_from_slice(reading.sum.finish().as_ref()),
