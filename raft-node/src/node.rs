@@ -203,13 +203,14 @@ impl<R: Send + 'static> Node<R> {
         if let Some(trouble) = self.inner.shared.behind() {
             return Err(ReadError::Behind(trouble));
         }
-        self.wait(|shared, reader| shared.inbox.read(reader)).await
+        self.wait(1, |shared, reader| shared.inbox.read(reader))
+            .await
     }
 
     /// Returns when a majority has confirmed the leader since this call began. It waits for no disk and not for the state
     /// machine, so the local state may be older.
     pub async fn confirm_leader(&self) -> Result<(), ReadError> {
-        let confirmed = self.wait(|shared, mut reader| {
+        let confirmed = self.wait(1, |shared, mut reader| {
             reader.needs_state = false;
             shared.inbox.read(reader);
         });
@@ -218,14 +219,26 @@ impl<R: Send + 'static> Node<R> {
 
     /// Waits until `index` is applied and visible to readers. Fails if this member is [behind](Health::Behind).
     pub async fn wait_applied(&self, index: u64) -> Result<(), ReadError> {
-        let applied = self.wait(|shared, reader| shared.when_applied(index, vec![reader]));
+        let applied = self.wait(1, |shared, reader| shared.when_applied(index, vec![reader]));
         applied.await.map(|_| ())
     }
 
-    /// Passes a reader to `start`, and waits for its index.
-    async fn wait(&self, start: impl FnOnce(&Shared<R>, ReadWaiter)) -> Result<u64, ReadError> {
+    /// As [`wait_applied`](Self::wait_applied), for a background task of the member. It does not count as a
+    /// request in progress, which would make raft wait for further ones.
+    #[doc(hidden)]
+    pub async fn wait_applied_in_background(&self, index: u64) -> Result<(), ReadError> {
+        let applied = self.wait(0, |shared, reader| shared.when_applied(index, vec![reader]));
+        applied.await.map(|_| ())
+    }
+
+    /// Passes a reader to `start`, and waits for its index. It counts as this many open `reads`.
+    async fn wait(
+        &self,
+        reads: usize,
+        start: impl FnOnce(&Shared<R>, ReadWaiter),
+    ) -> Result<u64, ReadError> {
         let shared = &self.inner.shared;
-        let reservation = shared.reads.take(1).ok_or(ReadError::TooManyRequests)?;
+        let reservation = shared.reads.take(reads).ok_or(ReadError::TooManyRequests)?;
         let (reader, waiting) = ReadWaiter::new(reservation);
         start(shared, reader);
         waiting.await.unwrap_or(Err(ReadError::Stopped))

@@ -2,6 +2,7 @@
 //!
 //! tokio keeps all timers under one lock, and each timer takes it twice. Nearly all calls end long before their deadline.
 //! So a call first waits for the next tick, in a per-thread list. It sets a timer only if it still runs at that tick.
+//! An idle member has no ticks: a call that finds none sets a timer, and starts them.
 //!
 //! Invariant: a call ends at its deadline exactly as with a timer, even if the ticks have stopped.
 
@@ -21,22 +22,28 @@ use tokio::{
 
 /// Time between two ticks. A call of 5 ms sees one with a chance of 1 %.
 const TICK: Duration = Duration::from_millis(500);
+/// Number of ticks that one call starts.
+const TICKS_IN_A_ROW: usize = 10;
 
 /// The calls that wait for the next tick.
 #[derive(Default)]
 pub struct Deadlines {
     is_ticking: AtomicBool,
+    wanted: Notify,
     ticks: PerThread<Notify>,
 }
 
 impl Deadlines {
-    /// Ticks until it is dropped.
+    /// Ticks while there are calls, until it is dropped.
     pub async fn tick(&self) {
-        let ticking = TickGuard(self);
-        self.is_ticking.store(true, SeqCst);
         loop {
-            sleep(TICK).await;
-            ticking.wake_calls();
+            self.wanted.notified().await;
+            let ticking = TickGuard(self);
+            self.is_ticking.store(true, SeqCst);
+            for _ in 0..TICKS_IN_A_ROW {
+                sleep(TICK).await;
+                ticking.wake_calls();
+            }
         }
     }
 
@@ -49,7 +56,9 @@ impl Deadlines {
     ) -> Option<F::Output> {
         // Created before the flag is read, so that it cannot miss the last tick.
         let mut tick = pin!(self.ticks.own().notified());
-        if self.is_ticking.load(SeqCst) && deadline >= now + 2 * TICK {
+        if !self.is_ticking.load(SeqCst) {
+            self.wanted.notify_one();
+        } else if deadline >= now + 2 * TICK {
             let until_tick = poll_fn(|cx| match call.as_mut().poll(cx) {
                 Poll::Ready(output) => Poll::Ready(Some(output)),
                 Poll::Pending => tick.as_mut().poll(cx).map(|()| None),
@@ -89,6 +98,7 @@ mod tests {
     /// ticks start 100 ms before the call and stop after `ticks`. All times are in ms.
     async fn outcome(ticks: u64, takes: u64, limit: u64) -> (bool, u128) {
         let (deadlines, ms) = (Deadlines::default(), Duration::from_millis);
+        deadlines.wanted.notify_one();
         let call = async {
             sleep(ms(100)).await;
             let now = Instant::now();
@@ -108,6 +118,28 @@ mod tests {
             for limit in [0, 30, 999, 1000, 7003] {
                 assert_eq!(outcome(ticks, 9000, limit).await, (false, limit.into()));
             }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ticks_run_only_for_a_while_after_a_call() {
+        let deadlines = Deadlines::default();
+        let is_ticking_after = async |time| {
+            sleep(time).await;
+            deadlines.is_ticking.load(SeqCst)
+        };
+        let calls = async {
+            for _ in 0..2 {
+                assert!(!is_ticking_after(TICK * TICKS_IN_A_ROW as u32).await);
+                let now = Instant::now();
+                let call = pin!(std::future::ready(()));
+                deadlines.wait(now, now + 9 * TICK, call).await;
+                assert!(is_ticking_after(TICK).await);
+            }
+        };
+        tokio::select! {
+            () = deadlines.tick() => unreachable!(),
+            () = calls => {}
         }
     }
 }

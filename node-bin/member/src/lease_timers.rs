@@ -20,6 +20,7 @@ use self::sent_changes::SentChanges;
 /// [`promote`](LeaseTimers::promote), which starts every timer.
 pub struct LeaseTimers {
     state: Mutex<State>,
+    /// Also signals the first timer.
     term: watch::Sender<Option<u64>>,
     pub(crate) sent: SentChanges,
 }
@@ -89,7 +90,8 @@ impl LeaseTimers {
     /// Applies a lease change from the log.
     pub fn applied(&self, change: &LeaseChange) {
         let mut state = self.state.lock();
-        if !state.lessor.has_timers() {
+        let had_timers = state.lessor.has_timers();
+        if !had_timers {
             // Without leases nothing asks for the quorum, but it has just committed this entry.
             state.clock.heard(Instant::now());
         }
@@ -102,6 +104,12 @@ impl LeaseTimers {
                     lessor.checkpointed(now, *id, *remaining_ttl);
                 }
             }
+        }
+        let is_first = !had_timers && lessor.has_timers();
+        // `running` takes the two locks in the other order.
+        drop(state);
+        if is_first {
+            self.term.send_modify(|_| {});
         }
     }
 
@@ -148,9 +156,12 @@ impl LeaseTimers {
         confirmed.is_some_and(|at| at.elapsed() <= within)
     }
 
-    /// Whether this member leads and there is a lease.
-    pub(super) fn any(&self) -> bool {
-        self.state.lock().lessor.has_timers()
+    /// Waits until this member leads and there is a lease.
+    pub(super) async fn running(&self) {
+        let has_timers =
+            |term: &Option<u64>| term.is_some() && self.state.lock().lessor.has_timers();
+        // Cannot fail: `self` holds the sender.
+        let _ = self.term.subscribe().wait_for(has_timers).await;
     }
 
     /// Calls the lessor with its time.

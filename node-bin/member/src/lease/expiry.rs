@@ -17,7 +17,7 @@ pub async fn end_leases(member: Arc<RunningMember>) {
     let mut scan = interval(SCAN_INTERVAL);
     scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        member.leases.promoted().await;
+        member.leases.running().await;
         scan.tick().await;
         if member.leases.is_due() {
             end_due(&member).await;
@@ -29,11 +29,9 @@ pub async fn end_leases(member: Arc<RunningMember>) {
 pub(crate) async fn keep_lease_clock(member: Arc<RunningMember>) {
     let age = member.config.election_timeout() / 5;
     loop {
-        member.leases.promoted().await;
-        if member.leases.any() {
-            // After a failure the time stands, until a later attempt succeeds.
-            let _ = member.confirm_leadership_within(age).await;
-        }
+        member.leases.running().await;
+        // After a failure the time stands, until a later attempt succeeds.
+        let _ = member.confirm_leadership_within(age).await;
         sleep(SCAN_INTERVAL).await;
     }
 }

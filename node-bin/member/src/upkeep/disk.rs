@@ -9,14 +9,14 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 use raft_node::Trouble;
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::server::RunningMember;
 
 /// Interval between two checks. Clients can write some tens of megabytes in this time.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between two measurements of the free space while no entry is applied, and between two attempts to gain some.
+/// Interval between two checks while no entry is applied, and between two attempts to gain space.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The reserve is this share of the file system, and at most as much as Go's server needs for its next log segment.
 const RESERVE_SHARE: u64 = 8;
@@ -67,7 +67,7 @@ impl Space {
 
 /// Runs until it is dropped.
 pub(super) async fn watch(member: Arc<RunningMember>) {
-    let (mut room, mut measured) = (FreeSpace::Ample, None);
+    let (mut room, mut measured, mut checked) = (FreeSpace::Ample, None, None);
     let mut reclaimed: Option<Instant> = None;
     loop {
         let applied = member.node.status().applied;
@@ -89,6 +89,13 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
         {
             reclaimed = Some(Instant::now());
             member.node.give_back_space();
+        }
+        if checked.replace(applied) == Some(applied) && trouble.is_none() {
+            // Most of an idle member's CPU time goes to waking up.
+            let next = member.node.wait_applied_in_background(applied + 1);
+            if timeout(IDLE_INTERVAL, next).await.is_err() {
+                continue;
+            }
         }
         sleep(BUSY_INTERVAL).await;
     }
