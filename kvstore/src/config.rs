@@ -10,7 +10,7 @@ use crate::error::FatalError;
 /// that moment takes several times as long. A crash loses nothing, because the log has the rest. But people restore the
 /// database file alone, so it is at most about a second old.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// Default number of changes that are committed without a delay. They stay in memory until then, and so do their entries
+/// By default, a commit begins as soon as this many changes wait. They stay in memory until then, and so do their entries
 /// in the raft log.
 const FLUSH_ROWS: usize = 5000;
 

@@ -18,7 +18,8 @@ pub(crate) fn refuse_huge_pages() {
 /// Returns freed memory to the system, until it is dropped. mimalloc has no thread for that, and does it only during
 /// later work.
 ///
-/// It runs as a task, because the call also frees what its own thread has kept, and the threads for clients keep most.
+/// A call returns the free memory that all threads share, and what its own thread has kept. Each other thread keeps a few
+/// MB for its next allocations.
 pub(crate) async fn return_freed_memory() {
     loop {
         tokio::time::sleep(RETURN_INTERVAL).await;

@@ -296,6 +296,16 @@ mod tests {
     }
 
     #[test]
+    fn a_compaction_frees_the_ring_of_a_burst() {
+        let mut log = log();
+        let burst: Vec<_> = (9..=10_000).map(|index| entry(index, 2, 0)).collect();
+        log.append(&burst).expect("fits");
+        log.compact(9990).expect("in range");
+        assert!(log.entries.capacity() < 100);
+        assert_eq!(indexes(&log, 9991, 9993, u64::MAX), [9991, 9992]);
+    }
+
+    #[test]
     fn the_catch_up_tail_is_limited_in_entries_and_bytes() {
         let log = log();
         assert_eq!(log.catch_up_from(8, 2, u64::MAX), 6);

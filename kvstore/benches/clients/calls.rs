@@ -102,11 +102,14 @@ pub(crate) struct Burst {
 
 /// Runs the burst. Returns how long it took.
 pub(crate) async fn burst(load: Burst) -> Outcome<Value> {
+    let mut connections = Vec::new();
+    for url in load.urls.iter().cycle().take(load.connections) {
+        connections.push(Connection::open(url, None).await?);
+    }
     println!("measuring");
     let (begun, value) = (Instant::now(), Bytes::from(vec![b'v'; load.value_bytes]));
     let mut clients = JoinSet::<Outcome>::new();
-    for (connection, url) in (0..load.connections).zip(load.urls.iter().cycle()) {
-        let shared = Connection::open(url, None).await?;
+    for (connection, shared) in connections.iter().enumerate() {
         for at in 0..load.clients_per_connection {
             let (shared, value) = (shared.clone(), value.clone());
             clients.spawn(async move {

@@ -1,7 +1,7 @@
 //! The kubelets of a large cluster renew their leases, through one API server for each member.
 //!
 //! As in Kubernetes, an update compares the key's `mod_revision`, and each API server watches all leases with their
-//! previous values. One compaction runs beside the updates.
+//! previous values. One compaction runs beside the updates, and deletes a row for each.
 
 use std::{
     cmp::Reverse,
@@ -21,7 +21,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use testkit::request;
-use tokio::{sync::Notify, task::JoinSet, time::timeout};
+use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
     Outcome, calls::RANGE, connection::Connection, error_text, percentiles, watches::Watch,
@@ -76,10 +76,10 @@ impl Schedule {
         self.leases.push(Lease { due, key, revision });
     }
 
-    /// The next lease, and the number of updates after its own.
-    fn take(&mut self) -> Option<(Lease, usize)> {
+    /// The next lease, unless all updates have begun.
+    fn take(&mut self) -> Option<Lease> {
         self.updates_left = self.updates_left.checked_sub(1)?;
-        Some((self.leases.pop()?, self.updates_left))
+        self.leases.pop()
     }
 }
 
@@ -87,8 +87,6 @@ impl Schedule {
 struct Kubelets {
     load: Load,
     schedule: Mutex<Schedule>,
-    /// Signalled once half of the updates have begun.
-    halfway: Notify,
     begun: Instant,
 }
 
@@ -116,7 +114,6 @@ async fn measure(load: Load) -> Outcome<Value> {
     let kubelets = Arc::new(Kubelets {
         load,
         schedule: Mutex::new(schedule),
-        halfway: Notify::new(),
         begun: Instant::now(),
     });
     let (mut callers, mut watchers) = (JoinSet::new(), JoinSet::new());
@@ -127,12 +124,8 @@ async fn measure(load: Load) -> Outcome<Value> {
         watchers.spawn(kubelets.clone().follow(watch));
     }
     let updates = async { Ok((all_times(callers).await?, kubelets.begun.elapsed())) };
-    let compaction = async {
-        kubelets.halfway.notified().await;
-        // Updates that have begun may lack their revision yet, so this leaves a margin.
-        let request = request::physical_compaction(revision + kubelets.load.updates as i64 / 3);
-        first.answer::<CompactionResponse>(COMPACT, &request).await
-    };
+    let compaction = request::physical_compaction(revision);
+    let compaction = first.answer::<CompactionResponse>(COMPACT, &compaction);
     let ((latencies, took), delays, _) =
         tokio::try_join!(updates, all_times(watchers), compaction)?;
     Ok(json!({
@@ -148,12 +141,9 @@ impl Kubelets {
     async fn renew(self: Arc<Self>, connection: Connection) -> Outcome<Vec<Duration>> {
         let (mut latencies, mut value) = (Vec::new(), vec![b'v'; self.load.value_bytes]);
         loop {
-            let Some((Lease { key, revision, .. }, left)) = self.schedule.lock().take() else {
+            let Some(Lease { key, revision, .. }) = self.schedule.lock().take() else {
                 return Ok(latencies);
             };
-            if left == self.load.updates / 2 {
-                self.halfway.notify_one();
-            }
             let sent = self.begun.elapsed();
             value[..8].copy_from_slice(&(sent.as_micros() as u64).to_be_bytes());
             let is_unchanged = TargetUnion::ModRevision(revision);
@@ -210,7 +200,8 @@ fn key(node: u64, nodes: u64) -> String {
     format!("{FIRST_KEY}gke-production-pool-{pool}-{group:08x}-{suffix:04x}")
 }
 
-/// Creates all leases, unless they exist. Those of a smaller cluster are among them.
+/// Creates all leases, unless they exist; those of a smaller cluster are among them. Also leaves as much history as a run
+/// does.
 async fn create(connection: &Connection, load: &Load) -> Outcome {
     let count = request::count_only(request::range(FIRST_KEY, END_KEY));
     let found: RangeResponse = connection.answer(RANGE, &count).await?;
@@ -218,9 +209,10 @@ async fn create(connection: &Connection, load: &Load) -> Outcome {
         return Ok(());
     }
     let value = vec![b'v'; load.value_bytes];
-    for first in (0..load.nodes).step_by(CREATED_AT_ONCE) {
-        let nodes = (first..load.nodes).take(CREATED_AT_ONCE);
-        let puts = request::txn(nodes.map(|node| request::put(key(node, load.nodes), &value)));
+    let all = load.nodes + load.updates as u64;
+    for first in (0..all).step_by(CREATED_AT_ONCE) {
+        let put = |number| request::put(key(number % load.nodes, load.nodes), &value);
+        let puts = request::txn((first..all).take(CREATED_AT_ONCE).map(put));
         connection.answer::<TxnResponse>(TXN, &puts).await?;
     }
     Ok(())

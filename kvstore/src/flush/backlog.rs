@@ -27,7 +27,7 @@ use crate::{
 const OP_OVERHEAD_BYTES: usize = 128;
 /// Longest delay of a compaction's deletes. etcd pauses as long between two of its batches.
 const DELETES_INTERVAL: Duration = Duration::from_millis(10);
-/// Shortest delay of a change, so that those that follow it share its commit; etcd's batch interval.
+/// Delay of the first change after a pause, so that the next ones share its commit; etcd's batch interval.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
 /// Most compactions that wait. If there are more, a new one is merged with the last, which deletes the same rows.
 const COMPACTIONS_MAX: usize = 64;
@@ -61,7 +61,7 @@ struct State {
     pending: Pending,
     /// When the flush thread first saw the pending batch.
     since: Option<Instant>,
-    /// When it took the last batch, or else when it started.
+    /// When the flush thread took the last batch, or else when it started.
     taken_at: Option<Instant>,
     /// Whether the pending batch must be written at once.
     urgent: bool,

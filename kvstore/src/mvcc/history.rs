@@ -154,8 +154,7 @@ pub(crate) struct PutHead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct History {
     marks: Marks,
-    /// The current generation; `NONE` if the last mark is a tombstone. So a put need not read the marks, which are
-    /// rarely in the processor's cache.
+    /// The current generation; `NONE` if the last mark is a tombstone. So a put need not search the marks for it.
     generation: Generation,
 }
 

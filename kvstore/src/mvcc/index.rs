@@ -70,7 +70,8 @@ impl Index {
     }
 
     /// Deletes every live key of `interval` in key order. The first deletion is at revision `at`, each further one has
-    /// the next sub revision. Calls `deleted` without the lock for each key, the revision of its deletion, and its last put.
+    /// the next sub revision. Calls `deleted` without the lock for each key, with the revisions of its deletion and of its
+    /// last put.
     pub(crate) fn delete(
         &self,
         interval: KeyInterval<'_>,

@@ -163,8 +163,8 @@ impl Tree {
         }
     }
 
-    /// Deletes live keys and appends them to `deleted`, each with its last put. The first deletion has revision `first`, each further one the
-    /// next `sub`. Visits at most [`SCAN_KEYS`] keys and returns the key to continue at.
+    /// Deletes live keys and appends them to `deleted`, each with its last put. The first deletion has revision `first`,
+    /// each further one the next `sub`. Visits at most [`SCAN_KEYS`] keys and returns the key to continue at.
     pub(crate) fn delete(
         &mut self,
         (from, to): Bounds<'_>,

@@ -76,7 +76,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("backend-batch-interval", Duration, "", Used,
             "Time between two commits of the database; 0 for the default of 1s."),
         flag("backend-batch-limit", Int, "0", Used,
-            "Number of changes that the database commits at once; 0 for the default of 5000."),
+            "The database commits as soon as this many changes wait; 0 for the default of 5000."),
         flag("max-txn-ops", Uint, "128", Used,
             "Largest number of operations in one transaction."),
         flag("max-request-bytes", Uint, "1572864", Used,

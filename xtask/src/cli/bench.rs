@@ -31,7 +31,7 @@ pub struct Bench {
 pub enum Benchmark {
     /// Measure all tables of the performance page, and write it; takes no option.
     #[command(after_help = cost(
-        "Linux, Go, curl, micromamba, 24 GB of disk, and a commit without changes",
+        "Linux, root, Go, curl, micromamba, 24 GB of disk, and a commit without changes",
         "more than an hour"
     ))]
     All {

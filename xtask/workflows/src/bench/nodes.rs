@@ -21,7 +21,7 @@ const VALUE_BYTES: usize = 450;
 pub const CASES: &[Case] = &[
     rounds("130 000 nodes", |server| renew(server, 130_000, 130_000)),
     once("a million nodes", |server| {
-        renew(server, 1_000_000, 1_000_000)
+        renew(server, 1_000_000, 400_000)
     }),
 ];
 

@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Time after which a client tries the faulty member again, as a balancer does.
 const RETURN: Duration = Duration::from_secs(5);
 /// Time before the fault, in which the load begins, or a quiet member writes the leases to its database.
-const SETTLE: Duration = Duration::from_millis(500);
+const SETTLE: Duration = Duration::from_millis(1500);
 /// Number of putters in a busy cluster.
 const PUTTERS: usize = 4;
 /// Pause between two puts of one of them.
