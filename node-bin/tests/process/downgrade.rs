@@ -59,7 +59,7 @@ fn start_older(cluster: &Cluster, at: usize) -> MemberProcess {
 #[test]
 fn a_cluster_goes_back_one_version_and_forward_again() {
     use DowngradeAction::{Cancel, Enable, Validate};
-    let cluster = Cluster::new(3, &[CHECKS]);
+    let cluster = Cluster::new(3, &[CHECKS, "--backend-batch-interval=1h"]);
     let mut members = cluster.start();
     wait_for_versions(&cluster, ["3.6.18", "3.6.0", "3.6.0"]);
     leader_first(&mut members);

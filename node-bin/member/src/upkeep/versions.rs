@@ -255,6 +255,8 @@ async fn update_storage_version(member: &RunningMember) {
 /// Takes a snapshot of everything applied so far. Returns whether it is on the disk in time.
 async fn snapshot(member: &RunningMember) -> bool {
     let applied = member.node.status().applied;
+    // A snapshot waits for the database, which may have a long `--backend-batch-interval`.
+    member.reader.begin_flush();
     member.node.force_snapshot(applied);
     let saved = async {
         while member.node.status().snapshot_index < applied {
