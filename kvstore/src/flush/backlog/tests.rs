@@ -32,7 +32,7 @@ fn a_given_interval_is_the_time_between_commits() {
     let steady = (0..15_000).step_by(200);
     assert_eq!(commits(Some(long), steady), [10_000, 20_000]);
     assert_eq!(commits(Some(short), [500, 510, 600]), [520, 620]);
-    assert_eq!(commits(Some(Duration::MAX), [500]), []);
+    assert!(commits(Some(Duration::MAX), [500]).is_empty());
 }
 
 #[test]
