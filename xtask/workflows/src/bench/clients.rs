@@ -10,7 +10,7 @@ use crate::{
     workspace::{self, parsed},
 };
 
-/// Longest time for a load. A snapshot of many GB beside puts takes minutes.
+/// Longest time for a load, and for its preparation. A million keys take minutes.
 const LOAD_DEADLINE: Duration = Duration::from_secs(3600);
 
 /// The program, built like the servers.
@@ -49,7 +49,7 @@ impl Clients {
         let mut clients = Background::start(&mut Command::new(&self.0))?;
         clients.say(&load.to_string())?;
         // It prints one line at the start of the measured time and one at its end.
-        clients.line()?;
+        clients.line_within(LOAD_DEADLINE)?;
         Ok(Started(clients))
     }
 }
