@@ -31,9 +31,6 @@ use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
 
-/// The quota counts only what is committed. So a commit begins once changes of this share of it wait.
-const UNCOMMITTED_SHARE: u64 = 32;
-
 /// Opens the store, and brings store and log in line with each other and with the flags. Reads every row once, so it
 /// blocks.
 pub(super) fn open(
@@ -209,10 +206,6 @@ fn settings(
         store.fit_into(bytes);
     }
     store.quota_bytes = config.quota_backend_bytes;
-    if let Some(quota) = Quota::new(store.quota_bytes).limit() {
-        let share = usize::try_from(quota / UNCOMMITTED_SHARE).unwrap_or(usize::MAX);
-        store.flush_bytes = store.flush_bytes.min(share.max(1));
-    }
     rules(config).configure(&mut store);
     store.slow_apply = config.warning_apply_duration;
     store.recorder = recorder;
