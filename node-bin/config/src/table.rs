@@ -74,7 +74,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("backend-bbolt-freelist-type", Text, "map", Ignored("the database has no free list"),
             "Type of the free list in the database."),
         flag("backend-batch-interval", Duration, "", Used,
-            "Time between two commits of the database; 0 for the default of 1s."),
+            "Time between two commits of the database; 0 for the default, usually 1s."),
         flag("backend-batch-limit", Int, "0", Used,
             "The database commits as soon as this many changes wait; 0 for the default of 5000."),
         flag("max-txn-ops", Uint, "128", Used,

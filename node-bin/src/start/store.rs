@@ -31,6 +31,9 @@ use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
 
+/// Below this quota, the changes that wait for one commit can be more than 3 % of it.
+const SMALL_QUOTA_BYTES: u64 = 256 << 20;
+
 /// Opens the store, and brings store and log in line with each other and with the flags. Reads every row once, so it
 /// blocks.
 pub(super) fn open(
@@ -209,10 +212,11 @@ fn settings(
     rules(config).configure(&mut store);
     store.slow_apply = config.warning_apply_duration;
     store.recorder = recorder;
+    let quota = Quota::new(store.quota_bytes).limit();
     if let Some(interval) = config.backend_batch_interval {
         store.flush_interval = interval;
-    } else if config.snapshot_count < 1000 {
-        // A snapshot waits for the database, so frequent ones need etcd's interval to be on time.
+    } else if config.snapshot_count < 1000 || quota.is_some_and(|quota| quota < SMALL_QUOTA_BYTES) {
+        // Snapshots wait for a commit, and the quota counts only what is committed. So both need etcd's interval here.
         store.flush_interval = Duration::from_millis(100);
     }
     if let Some(limit) = config.backend_batch_limit {

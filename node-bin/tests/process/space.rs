@@ -71,8 +71,11 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
 fn only_kubernetes_loses_history_by_default() {
     for key in ["other", "compact_rev_key"] {
         let data = tempfile::tempdir().unwrap();
-        let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--auto-defrag=false"]);
+        let mut member =
+            MemberProcess::alone(data.path(), &[QUOTA, LARGE_REQUESTS, "--auto-defrag=false"]);
         member.put(key, "0").unwrap();
+        // History passes 90 % with this, so no defragmentation can end the alarm.
+        member.put("key", &"v".repeat(1_900_000)).unwrap();
         fill(&member, |_| "key".into());
         member.terminate();
         let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
