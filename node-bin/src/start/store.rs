@@ -31,7 +31,7 @@ use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
 
-/// Below this quota, the changes that wait for one commit can be more than 3 % of it.
+/// Below this quota, a full batch of 8 MiB is more than 3 % of it.
 const SMALL_QUOTA_BYTES: u64 = 256 << 20;
 
 /// Opens the store, and brings store and log in line with each other and with the flags. Reads every row once, so it

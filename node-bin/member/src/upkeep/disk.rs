@@ -107,7 +107,7 @@ async fn measure(member: &RunningMember) -> Space {
     let dir = member.config.snap_dir();
     let measured = spawn_blocking(move || Space::of(&dir)).await;
     let mut space = measured.ok().and_then(Result::ok).unwrap_or_default();
-    // The database commits up to a second late, and would take that from the reserve.
+    // The database commits later, and would take that from the reserve.
     space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
     space
 }

@@ -114,7 +114,7 @@ fn measure(program: &Path, options: &cli::Store, clients: &Clients) -> Result<Ve
                 Cost.of("data directory, MB", disk_mb(cluster)?),
             ])
         })?;
-        // A thread keeps freed memory until it works again. The peak of the load would then count for the reads.
+        // The allocator frees the rest of the load during later work. Its peak must not count for the reads.
         read_keys(client)?;
         steps.run("all keys with --keys-only", |_| timed(|| read_keys(client)))?;
         steps.run("snapshot to a client", |_| timed(|| snapshot(clients, url)))?;

@@ -13,7 +13,7 @@ use super::probes::Probes;
 /// Timeout of a call and of a probe.
 pub const TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time to live of the lease that nobody renews.
-pub const ABANDONED_TTL: Duration = Duration::from_secs(3);
+pub const ABANDONED_TTL: Duration = Duration::from_secs(4);
 /// What chance adds to a wait. An election takes one to two seconds, a split vote repeats it, and a client notices its
 /// end only after a timeout.
 const CHANCE: Duration = Duration::from_secs(3);
