@@ -40,7 +40,7 @@ pub struct StoreConfig {
     /// Whether checkpoints of leases are stored even if the cluster version is below 3.6.
     pub persist_lease_checkpoints: bool,
     /// Time between two commits of the backend, and so the longest delay of a change; `--backend-batch-interval`. After
-    /// a longer pause, a change waits at most 100 ms.
+    /// a longer pause, a change waits 100 ms, or a tenth of this time if that is longer.
     pub flush_interval: Duration,
     /// Changes of this many bytes are written at once.
     pub flush_bytes: usize,

@@ -15,7 +15,7 @@ use transport_core::{failpoint, raftpb::ConfState};
 
 use super::defragment::Obstacles;
 use crate::{
-    backend::{Batch, Fit},
+    backend::{Batch, Bucket, Fit, Op},
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
@@ -61,7 +61,8 @@ struct State {
     pending: Pending,
     /// When the flush thread first saw the pending batch.
     since: Option<Instant>,
-    /// When the flush thread took the last batch, or else when it started.
+    /// When the flush thread took the last batch. The commits of a start do not count, so that a new member's first keys
+    /// reach the file as soon as in etcd; its tests kill the member and look for them.
     taken_at: Option<Instant>,
     /// Whether the pending batch must be written at once.
     urgent: bool,
@@ -350,6 +351,11 @@ impl Pending {
         self.position.is_none() && self.deletes.is_none()
     }
 
+    fn has_keys(&self) -> bool {
+        let is_key = |op: &Op| matches!(op, Op::Put { bucket, .. } if *bucket == Bucket::Key);
+        self.batch.ops.iter().any(is_key)
+    }
+
     /// Whether the batch has reached a size limit.
     fn is_full(&self, config: &StoreConfig) -> bool {
         self.bytes >= config.flush_bytes || self.batch.len() >= config.flush_rows
@@ -387,7 +393,6 @@ impl State {
         closing: bool,
     ) -> Action {
         let mut wait = None;
-        let taken_at = *self.taken_at.get_or_insert(now);
         if !self.pending.is_empty() {
             let since = *self.since.get_or_insert(now);
             let left_of = |time: Duration, from| time.saturating_sub(now.duration_since(from));
@@ -395,10 +400,17 @@ impl State {
             let left = match self.pending.deletes {
                 // The compaction thread waits for its deletes.
                 Some(_) => left_of(interval.min(DELETES_INTERVAL), since),
-                None => left_of(interval.min(CHANGE_DELAY), since).max(left_of(interval, taken_at)),
+                None => {
+                    let delay = interval.min(CHANGE_DELAY).max(interval / 10);
+                    let held = self.taken_at.map(|at| left_of(interval, at));
+                    left_of(delay, since).max(held.unwrap_or_default())
+                }
             };
             if left.is_zero() || self.pending.is_full(config) || self.urgent || closing {
-                (self.since, self.taken_at) = (None, Some(now));
+                self.since = None;
+                if self.taken_at.is_some() || self.pending.has_keys() {
+                    self.taken_at = Some(now);
+                }
                 return Action::Commit;
             }
             wait = Some(left);

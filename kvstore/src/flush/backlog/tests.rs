@@ -2,13 +2,15 @@
 
 use super::*;
 
-/// The times of the commits in the first 25 s, in ms, with changes at these times.
+/// The times of the commits in the first 25 s, in ms, with changes at these times. One at time 0 has no key.
 fn commits(interval: Option<Duration>, changes: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let (start, mut config) = (Instant::now(), StoreConfig::new("unused"));
     config.flush_interval = interval.unwrap_or(config.flush_interval);
     let (changes, mut state) = (Vec::from_iter(changes), State::default());
     let commits = (0..25_000).step_by(10).filter(|ms| {
         if changes.contains(ms) {
+            let bucket = if *ms == 0 { Bucket::Meta } else { Bucket::Key };
+            state.pending.batch.put(bucket, vec![1], vec![1]);
             state.pending.position = Some(Position::default());
         }
         let now = start + Duration::from_millis(*ms);
@@ -22,6 +24,7 @@ fn commits(interval: Option<Duration>, changes: impl IntoIterator<Item = u64>) -
 fn a_commit_follows_a_change_after_100_ms_but_at_most_once_a_second() {
     assert_eq!(commits(None, [5000, 5050, 8000]), [5100, 8100]);
     assert_eq!(commits(None, [5000, 5200, 7050]), [5100, 6100, 7150]);
+    assert_eq!(commits(None, [0, 200, 400]), [100, 300, 1300]);
     let steady = (5000..8000).step_by(200);
     assert_eq!(commits(None, steady), [5100, 6100, 7100, 8100]);
 }
@@ -29,8 +32,8 @@ fn a_commit_follows_a_change_after_100_ms_but_at_most_once_a_second() {
 #[test]
 fn a_given_interval_is_the_time_between_commits() {
     let (long, short) = (Duration::from_secs(10), Duration::from_millis(20));
-    let steady = (0..15_000).step_by(200);
-    assert_eq!(commits(Some(long), steady), [10_000, 20_000]);
+    let steady = (200..15_000).step_by(200);
+    assert_eq!(commits(Some(long), steady), [1200, 11_200, 21_200]);
     assert_eq!(commits(Some(short), [500, 510, 600]), [520, 620]);
     assert!(commits(Some(Duration::MAX), [500]).is_empty());
 }
