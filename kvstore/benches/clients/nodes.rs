@@ -62,7 +62,7 @@ struct Lease {
     revision: i64,
 }
 
-/// The leases that no caller is renewing. Revisions are its clock.
+/// The leases that wait for their renewal. Time is counted in revisions.
 struct Schedule {
     leases: BinaryHeap<Lease>,
     jitter_max: i64,

@@ -15,7 +15,7 @@ use crate::workspace;
 
 /// Enough for two segments of the WAL and the reserve of free space. The image is sparse.
 const BYTES: u64 = 1 << 30;
-/// The kernel's statistics count sectors of this size, whatever the device has.
+/// Linux counts writes in sectors of 512 bytes, on every device.
 const SECTOR_BYTES: f64 = 512.0;
 
 /// A mounted ext4. Dropping it unmounts it, and deletes its image.
@@ -31,7 +31,7 @@ impl Volume {
         let (image, mounted) = (dir.path().join("image"), dir.path().join("mounted"));
         workspace::create(&image)?.set_len(BYTES)?;
         fs::create_dir(&mounted)?;
-        // Otherwise the kernel would write the tables later, and that would count.
+        // With lazy initialisation, the kernel would write the inode tables during the measurement.
         let mut format =
             workspace::command("mkfs.ext4 -q -b 4096 -E lazy_itable_init=0,lazy_journal_init=0");
         workspace::output_of(format.arg(&image))
@@ -46,7 +46,7 @@ impl Volume {
         &self.mounted
     }
 
-    /// Bytes that the device has written, after all that the page cache held.
+    /// Syncs the file system, and returns the bytes that the device has written.
     pub fn written(&self) -> Result<f64> {
         workspace::output_of(workspace::command("sync --file-system").arg(&self.mounted))?;
         // The type is narrower on macOS.
