@@ -102,10 +102,6 @@ impl Waiting {
             }
         }
     }
-
-    fn has(&self, name: &str) -> bool {
-        self.0.contains_key(name)
-    }
 }
 
 fn lack(metric: &Metric, scrape: &Scrape, bounds: &[f64]) -> Option<&'static str> {
@@ -258,8 +254,10 @@ fn faults(cluster: &Cluster, members: &mut Vec<MemberProcess>, waiting: &mut Wai
         let write = threads.spawn(move || ports.put("k", &"v".repeat(1_000_000)));
         threads.spawn(move || try_get(ports.metrics, "/readyz"));
         threads.spawn(move || etcdctl(ports, "get k --command-timeout=10s").output());
-        while !write.is_finished() && waiting.has("etcd_server_proposals_pending") {
+        // Several gauges are above 0 only while the put waits.
+        while !write.is_finished() {
             waiting.look_at(&members[0]);
+            thread::sleep(Duration::from_millis(100));
         }
     });
     members[1..]
