@@ -101,6 +101,8 @@ pub(crate) async fn launch(
     metrics: Metrics,
     network: PeerNetwork,
 ) -> Result<Running, LaunchError> {
+    // An embedded member has not passed `main`.
+    node_config::version::set_commit(env!("NODE_BIN_COMMIT"));
     let config = Arc::new(config);
     let recorder = metrics.recorder();
     let shares = ConnectionShares::current()?;

@@ -5,6 +5,10 @@
 //! its old paths still lead to it.
 //!
 //! An item with `#[doc(hidden)]` is for sibling crates and may change, unless [`FIRST_RELEASE`] has it.
+//!
+//! The comparison is made with all features on, so it does not see an item that has moved behind a feature. It does not
+//! compare the values of constants, the methods of types that have no public path, or whether the future of an `async
+//! fn` is `Send`.
 
 mod crates;
 mod facts;

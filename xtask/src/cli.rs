@@ -76,6 +76,19 @@ pub enum Verb {
         #[arg(long)]
         new: bool,
     },
+    /// Check the licences, sources and advisories of all dependencies.
+    #[command(after_help = cost("cargo-deny, or micromamba to install it", "10 seconds"))]
+    Deny {
+        /// Leave out the advisories, which change without a commit.
+        #[arg(long)]
+        no_advisories: bool,
+    },
+    /// Write the licences of all that the server contains, and a CycloneDX list of it.
+    #[command(after_help = cost("Rust from rustup", "a few seconds"))]
+    Contents {
+        /// The folder for the files.
+        dir: PathBuf,
+    },
     /// Run the checks that CI lacks, and print one table.
     #[command(after_help = cost(
         "Linux, and all that its workflows need",
@@ -146,6 +159,9 @@ pub enum Workflow {
     /// Prove alerts, `doctor` and the console with Prometheus, faults and Chromium; by default `alerts`.
     #[command(after_help = cost(PROMETHEUS, "3 minutes"))]
     Monitoring(Monitoring),
+    /// Run the commands of the tutorial as they are written.
+    #[command(after_help = cost("Linux, bash, ip, root or user namespaces, and apt to unpack Prometheus", "a minute"))]
+    Tutorial,
     /// Measure our server and Go's in turn, and judge the ratios; by default puts and ranges of one key.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Bench(Bench),
@@ -159,8 +175,8 @@ pub enum Workflow {
         #[arg(long, value_name = "FILE")]
         profile: Option<PathBuf>,
     },
-    /// Give random input to decoders, the rules for messages and the peer port.
-    #[command(after_help = cost("rustup with a nightly compiler; it installs cargo-fuzz", "16 minutes"))]
+    /// Give random input to decoders, parsers, the rules for messages and the peer port.
+    #[command(after_help = cost("rustup with a nightly compiler; it installs cargo-fuzz", "22 minutes"))]
     Fuzz {
         /// Run only these targets of xtask/fuzz.
         #[arg(value_name = "TARGET")]

@@ -119,9 +119,9 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "xtask/src",
         "verify
-        api layers macos nightly test up
+        api deny layers macos nightly test up
         traffic
-        cli cluster gateway go_etcd series
+        cli cluster contents gateway go_etcd series
         conclusion http_client ports process scrape
         workspace",
     ),
@@ -144,13 +144,13 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "xtask/workflows/src",
         "monitoring
-        compare dist soak
+        compare dist soak tutorial
         pgo
         bench clients failover fuzz interop suites
         crash layouts
         load steps
         etcdctl history kubernetes
-        certificates relay sandbox watching workers
+        certificates debian relay sandbox watching workers
         client",
     ),
 ];

@@ -6,6 +6,7 @@
 pub mod cli;
 pub mod cluster;
 pub mod conclusion;
+pub mod contents;
 pub mod gateway;
 pub mod go_etcd;
 pub mod http_client;

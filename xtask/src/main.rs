@@ -5,6 +5,7 @@
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
 mod api;
+mod deny;
 mod layers;
 mod macos;
 mod nightly;
@@ -17,7 +18,7 @@ use std::{env, os::unix::process::CommandExt, path::Path, process::ExitCode};
 use anyhow::{Result, bail};
 use xtask::{
     cli::{self, Verb},
-    go_etcd, workspace,
+    contents, go_etcd, workspace,
 };
 
 fn main() -> ExitCode {
@@ -30,6 +31,8 @@ fn main() -> ExitCode {
         Verb::Alone(options) => verify::alone(options),
         Verb::Layers { at } => layers::layers(at),
         Verb::Api { since, new } => api::api(since, new),
+        Verb::Deny { no_advisories } => deny::deny(no_advisories),
+        Verb::Contents { dir } => contents::write(&dir, None, Vec::new()),
         Verb::Nightly(options) => nightly::nightly(options),
         Verb::Macos => macos::macos(),
         Verb::Go => go_etcd::build_for_ci(),

@@ -4,6 +4,12 @@
 //! that it prints, checks the streams between members and a clean exit on SIGTERM, and then ends. With `--load` it runs
 //! clients, so that the console has something to show. With `--backup` the first member sends a continuous backup to a
 //! folder.
+//!
+//! If `curl` is installed, it also prints two commands that show a member's stream: a peer port answers every request
+//! with the right headers and the id of a known member. The first one stops a follower, which would reconnect and take
+//! its stream back. The second one opens the stream in its place. It prints the response headers, and then a heartbeat
+//! every 1.7 s: `00 00 00 00 00 00 00 02 08 08` is a length and a message of type 8. For an unknown member the port
+//! answers 404 `error sender not found`.
 
 use std::{
     net::{TcpListener, UdpSocket},

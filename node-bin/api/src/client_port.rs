@@ -13,7 +13,7 @@ mod hpack;
 mod http1;
 mod http2;
 mod keepalive;
-mod opening;
+pub(crate) mod opening;
 mod outgoing;
 mod security;
 mod socket;

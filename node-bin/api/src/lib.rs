@@ -12,4 +12,6 @@ pub mod client_urls;
 pub mod grpc;
 pub mod healing_probes;
 pub mod http;
+#[doc(hidden)]
+pub mod internal;
 pub mod local_client;

@@ -4,6 +4,17 @@
 //! bucket still has the history. `coverage` joins their results. Compression, disk and network run on blocking threads.
 //!
 //! Invariant: if the bucket loses a history, the next confirmation sees that, or it fails and a base becomes due.
+//!
+//! When objects are sent:
+//!
+//! - Each start begins a history. So do a snapshot from the leader, an overflow, and a lost history. An outage only
+//!   delays one.
+//! - A segment goes every 5 s, at 4 MiB, and at a clean stop. A kill loses the last seconds, and a stop during an
+//!   outage the queue; `log` and `verify` warn of that.
+//! - A member with data copies a base at its start, also while the bucket is down. So what it has missed meanwhile can
+//!   be exported.
+//! - Further bases go when a history begins, after 6 hours, after an outage, and when the segments outgrow the
+//!   database; at most one in 10 minutes. After a snapshot or an overflow, the states until then cannot be exported.
 
 mod bases;
 mod coverage;

@@ -42,7 +42,7 @@ impl Config {
         let member_dir = member_dir.strip_prefix(".").unwrap_or(&member_dir);
         let mut fields = json!({
             "etcd-version": self.server_version.to_string(),
-            "git-sha": version::BUILD,
+            "git-sha": version::build_with_commit(),
             "go-version": format!("none (Rust {})", version::COMPILER),
             "go-os": std::env::consts::OS,
             "go-arch": version::go_arch(),

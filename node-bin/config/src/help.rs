@@ -130,7 +130,7 @@ pub fn argument(flag: &'static Flag) -> Arg {
 /// server with the same flags announces; empty means the default.
 pub(super) fn version(announced: &str) -> String {
     let announced = announced.parse().unwrap_or(version::ANNOUNCED);
-    let (sha, rustc) = (version::BUILD, version::COMPILER);
+    let (sha, rustc) = (version::build_with_commit(), version::COMPILER);
     let (os, arch) = (std::env::consts::OS, version::go_arch());
     format!(
         "etcd Version: {announced}\nGit SHA: {sha}\nGo Version: none (Rust {rustc})\nGo OS/Arch: {os}/{arch}\n"

@@ -22,6 +22,8 @@ pub mod healing;
 pub mod help;
 #[doc(hidden)]
 pub mod human;
+#[doc(hidden)]
+pub mod internal;
 mod load;
 mod log_settings;
 mod resolve;

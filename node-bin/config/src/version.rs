@@ -2,6 +2,8 @@
 //!
 //! Invariant: the reported version is a plain `x.y.z`; etcd's members refuse anything else or crash on it.
 
+use std::sync::OnceLock;
+
 pub use transport_core::handshake::{Version, VersionError};
 
 /// The default of `--announced-server-version`. Where etcd's versions differ, this server follows the rules of this
@@ -23,8 +25,31 @@ pub fn short(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
-/// The text after `Git SHA:`. The build does not know its commit.
+/// The name and the version of this program. The text after `Git SHA:` begins with it.
 pub const BUILD: &str = concat!("node-bin-", env!("CARGO_PKG_VERSION"));
+
+/// It is set at run time: as a constant, it would rebuild all crates of the server after each commit.
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Sets the commit of this build. Only the first call counts.
+#[doc(hidden)]
+pub fn set_commit(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
+}
+
+/// The commit of this build; empty if it is unknown.
+#[doc(hidden)]
+pub fn commit() -> &'static str {
+    COMMIT.get().copied().unwrap_or_default()
+}
+
+/// The text after `Git SHA:`. The commit is build metadata, as in Semantic Versioning.
+pub(crate) fn build_with_commit() -> String {
+    match commit() {
+        "" => BUILD.into(),
+        commit => format!("{BUILD}+{commit}"),
+    }
+}
 
 /// The oldest compiler that can build this crate, for `--version`.
 pub const COMPILER: &str = env!("CARGO_PKG_RUST_VERSION");

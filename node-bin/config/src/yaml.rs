@@ -13,6 +13,9 @@ use super::value::{self, Kind};
 /// Largest number of values in a file; an aliased value counts for each use.
 const VALUES_MAX: usize = 100_000;
 
+/// A text that is copied counts as one more value for so many bytes. Aliases copy texts, and paths copy keys.
+const BYTES_PER_VALUE: usize = 256;
+
 /// Largest depth of nested values.
 const DEPTH_MAX: usize = 64;
 
@@ -236,6 +239,7 @@ impl<'a> Reader<'a> {
                 return Err(at(self.line, "a key is missing"));
             }
             let inner = key_path(path, &key);
+            self.count(inner.len() / BYTES_PER_VALUE)?;
             self.lines.insert(inner.clone(), self.line);
             if let Some(earlier) = own_lines.insert(key.clone(), self.line)
                 && key != "<<"
@@ -273,7 +277,11 @@ impl<'a> Reader<'a> {
 fn size(value: &Value) -> usize {
     match value {
         Value::Array(list) => 1 + list.iter().map(size).sum::<usize>(),
-        Value::Object(map) => 1 + map.values().map(size).sum::<usize>(),
+        Value::Object(map) => {
+            let entry = |(key, value): (&String, _)| key.len() / BYTES_PER_VALUE + size(value);
+            1 + map.iter().map(entry).sum::<usize>()
+        }
+        Value::String(text) => 1 + text.len() / BYTES_PER_VALUE,
         _ => 1,
     }
 }
@@ -431,5 +439,17 @@ mod tests {
         assert_eq!(read(&text), Err(YamlError::TooManyValues));
         let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
         assert!(read(&deep).is_err());
+    }
+
+    #[test]
+    fn copies_of_long_texts_are_limited() {
+        let (long, aliases) = ("x".repeat(100_000), "*a,".repeat(1000));
+        for text in [
+            format!("[&a {long}, {aliases}]"),
+            format!("[&a {{? {long} : 1}}, {aliases}]"),
+            format!("? {long}\n: {{{}}}", "k: 1,".repeat(1000)),
+        ] {
+            assert_eq!(read(&text).err(), Some(YamlError::TooManyValues));
+        }
     }
 }

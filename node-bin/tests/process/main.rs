@@ -53,4 +53,5 @@ mod undelete;
 mod unix_sockets;
 mod unwell;
 mod users;
+mod version;
 mod websocket;

@@ -5,6 +5,14 @@
 //!
 //! Invariant: no file of the member changes. Without `--salvage` and `--uncommitted`, the output is a state that the member has had or would
 //! have reached.
+//!
+//! These commands test it:
+//!
+//! | command | what |
+//! |---|---|
+//! | `cargo xtask test node-bin repair` | cuts, zeroes, exchanges and removes parts of seeded directories, and loses writes; the output must equal a model at the revision that the report names. `REPAIR_SEEDS=500` runs more |
+//! | `cargo xtask interop repair` | damaged directories of Go 3.5, 3.6 and 3.7; Go's tool restores the output, and Go's server starts on it. Also old pages in databases that Go's server has written |
+//! | `cargo xtask fuzz wal_salvage bolt_salvage` | random input for both readers |
 
 mod choice;
 mod evidence;

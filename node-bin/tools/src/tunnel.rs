@@ -1,17 +1,25 @@
 //! Connects through the HTTP proxy of `HTTPS_PROXY` with `CONNECT`, as gRPC clients do. `NO_PROXY` has Go's syntax.
 //!
+//! hyper speaks to the proxy. The two helpers of `hyper-util` do not fit: its `Tunnel` drops bytes that arrive with the
+//! proxy's answer, and its matcher has curl's rules for `NO_PROXY`, which know no ports.
+//!
 //! Invariants: TLS runs through the tunnel, so the proxy cannot read it. No error contains the proxy's password.
 
-use std::{env, io, net::IpAddr, time::Duration};
+use std::{env, error::Error, io, net::IpAddr, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use http::{
+    Request, StatusCode,
+    header::{HOST, PROXY_AUTHORIZATION},
+};
+use hyper::{client::conn::http1, upgrade};
+use hyper_util::rt::TokioIo;
 use node_go::url::split_host_port;
 use percent_encoding::percent_decode_str;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use transport_http::net::{BoxFuture, BoxIo, Connector, PeerUrl, TcpConnector};
 
-/// Longest head of the proxy's answer, in bytes.
-const HEAD_BYTES_MAX: usize = 16 << 10;
+type Cause = Box<dyn Error + Send + Sync>;
+
 /// Port of a proxy whose URL has none, as in grpc-go.
 const DEFAULT_PORT: u16 = 443;
 
@@ -38,27 +46,27 @@ impl Tunnel {
         })
     }
 
-    async fn open(&self, url: &PeerUrl, user_timeout: Duration) -> io::Result<BoxIo> {
+    async fn open(&self, url: &PeerUrl, user_timeout: Duration) -> Result<BoxIo, Cause> {
         let malformed = "it must have the form http://[USER:PASSWORD@]HOST:PORT";
-        let (proxy, login) = parse(&self.proxy).ok_or_else(|| io::Error::other(malformed))?;
-        let mut io = self.tcp.connect(&proxy, user_timeout).await?;
-        let to = url.authority();
-        let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{login}\r\n");
-        io.write_all(request.as_bytes()).await?;
-        // Byte by byte, because the member's first bytes may follow at once.
-        let mut head = Vec::new();
-        while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
-            if head.len() == HEAD_BYTES_MAX {
-                return Err(io::Error::other("its answer is not HTTP"));
+        let (proxy, login) = parse(&self.proxy).ok_or(malformed)?;
+        let io = TokioIo::new(self.tcp.connect(&proxy, user_timeout).await?);
+        let to = url.authority().to_string();
+        let mut request = Request::connect(&to).header(HOST, &to);
+        if let Some(login) = login {
+            request = request.header(PROXY_AUTHORIZATION, login);
+        }
+        let mut http = http1::Builder::new();
+        let (mut sender, connection) = http.title_case_headers(true).handshake(io).await?;
+        let tunnel = async {
+            let answer = sender.send_request(request.body(String::new())?).await?;
+            match answer.status() {
+                StatusCode::OK => Ok(upgrade::on(answer).await?),
+                status => Err(format!("it answers {status}").into()),
             }
-            head.push(io.read_u8().await?);
-        }
-        let head = String::from_utf8_lossy(&head);
-        let status = head.lines().next().unwrap_or_default();
-        match status.split(' ').nth(1) {
-            Some("200") => Ok(io),
-            _ => Err(io::Error::other(format!("it answers {status:?}"))),
-        }
+        };
+        let connection = async { connection.with_upgrades().await.map_err(Cause::from) };
+        let (tunnel, ()) = tokio::try_join!(tunnel, connection)?;
+        Ok(Box::new(TokioIo::new(tunnel)))
     }
 }
 
@@ -83,17 +91,17 @@ impl Connector for Tunnel {
     }
 }
 
-/// The address of a proxy, and the header line for its user, if it has one. As in grpc-go, the scheme has no effect.
-fn parse(proxy: &str) -> Option<(PeerUrl, String)> {
+/// The address of a proxy, and the credentials of its user, if it has one. As in grpc-go, the scheme has no effect.
+fn parse(proxy: &str) -> Option<(PeerUrl, Option<String>)> {
     let rest = proxy.split_once("://").map_or(proxy, |(_, rest)| rest);
     let (login, address) = match rest.rsplit_once('@') {
         Some((user, address)) => {
             let (name, password) = user.split_once(':').unwrap_or((user, ""));
             let user: Vec<u8> = percent_decode_str(&format!("{name}:{password}")).collect();
             let user = BASE64_STANDARD.encode(user);
-            (format!("Proxy-Authorization: Basic {user}\r\n"), address)
+            (Some(format!("Basic {user}")), address)
         }
-        None => (String::new(), rest),
+        None => (None, rest),
     };
     let address = address.split('/').next()?;
     let url = match split_host_port(address) {
@@ -142,6 +150,11 @@ fn is_within(ip: IpAddr, network: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::{
+        io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+        net::TcpListener,
+    };
+
     use super::*;
 
     #[test]
@@ -173,6 +186,29 @@ mod tests {
             assert_eq!(is_direct(&url, exempt), expected, "{address} {exempt}");
         }
         assert!(is_direct(&PeerUrl::of_socket("a.sock".as_ref(), false), ""));
+    }
+
+    #[tokio::test]
+    async fn bytes_that_arrive_with_the_answer_of_the_proxy_are_kept() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tunnel = Tunnel {
+            proxy: listener.local_addr().unwrap().to_string(),
+            exempt: String::new(),
+            tcp: TcpConnector::default(),
+        };
+        let proxy = async {
+            let (mut near, _) = listener.accept().await.unwrap();
+            let mut lines = BufReader::new(&mut near).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            near.write_all(b"HTTP/1.0 200 OK\r\n\r\nearly")
+                .await
+                .unwrap();
+        };
+        let url = PeerUrl::parse("http://a.test:1").unwrap();
+        let (opened, ()) = tokio::join!(tunnel.connect(&url, Duration::from_secs(60)), proxy);
+        let mut text = String::new();
+        opened.unwrap().read_to_string(&mut text).await.unwrap();
+        assert_eq!(text, "early");
     }
 
     #[test]

@@ -189,3 +189,10 @@ async fn a_raft_that_has_not_asked_never_gets_one() {
     }
     assert!(member.messages.try_recv().is_err());
 }
+
+/// A leader's raft-rs parses each proposed change with rust-protobuf. `SECURITY.md` relies on this for RUSTSEC-2024-0437.
+#[test]
+fn nested_groups_do_not_overflow_the_stack_of_rust_protobuf() {
+    // Each byte begins a group in the unknown field 15.
+    assert!(eraftpb::ConfChange::parse_from_bytes(&vec![0x7b; 1 << 20]).is_err());
+}

@@ -2,6 +2,9 @@
 //!
 //! Depends on the paths of the fixtures and on the format of a captured connection (heads, chunked bodies).
 
+pub mod certificates;
+mod clients;
+
 use std::{fs, path::Path};
 
 use node_backup::{Identities, Name, unseal};
@@ -24,6 +27,14 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "bolt" | "bolt_salvage" => whole(&root.join("kvstore/tests/fixtures"), "db"),
         "v2store" => whole(&root.join("kvstore/tests/fixtures"), "json"),
         "backup" => backup(&root.join("node-bin/backup/tests/fixtures/format-1")),
+        "x509" => certificates::seeds(&root.join("transport-http/tls/core/tests/fixtures")),
+        "grpc_frames" => clients::grpc_bodies(),
+        "authority" => {
+            clients::first_requests(&root.join("node-bin/api/tests/fixtures/first-requests.txt"))
+        }
+        "gateway" => clients::json_requests(),
+        "jwt" => clients::tokens(&root.join("node-bin/member/tests/fixtures/jwt/tokens.txt")),
+        "yaml" => clients::configurations(),
         _ => Vec::new(),
     }
 }

@@ -1,14 +1,18 @@
 //! The fuzz targets.
 //!
-//! Depends only on the public interfaces of the crates.
+//! Depends only on the public interfaces of the crates, and on their modules `internal`.
 
 mod admit;
 mod answer;
 mod backup;
+mod client_port;
 mod decoders;
 mod files;
+mod jwt;
 mod peer_port;
 mod salvage;
+mod x509;
+mod yaml;
 
 /// The name of a target for `cargo xtask fuzz`, and its function, which panics if an invariant is broken.
 type Target = (&'static str, fn(&[u8]));
@@ -31,6 +35,12 @@ pub const TARGETS: &[Target] = &[
     ("bolt_salvage", salvage::bolt),
     ("v2store", files::v2store),
     ("backup", backup::backup),
+    ("x509", x509::x509),
+    ("grpc_frames", client_port::grpc_frames),
+    ("authority", client_port::authority),
+    ("gateway", client_port::gateway),
+    ("jwt", jwt::jwt),
+    ("yaml", yaml::yaml),
 ];
 
 /// Runs the target of this name.

@@ -2,6 +2,22 @@
 //!
 //! All members apply one log, and every answer has a revision. So a replay of the log finds every contradiction; no search
 //! for a possible order is needed.
+//!
+//! | check | rule |
+//! |---|---|
+//! | agreement | A term has one leader, and does not begin again once a member has followed in it. All members apply the same entry at an index, across restarts. |
+//! | KV | Each answer equals the model's. A write without an answer is applied once or never, a refused one never. |
+//! | real time | Linearizability: a request sees each revision that any client had received before it was sent, unless it is serializable. |
+//! | watch | Each event arrives once and in order, with the right previous value. No report of progress runs ahead. |
+//! | lease | A lease lives until its last acknowledged renewal plus its TTL, and ends soon after. |
+//! | lock | A lock or an election has one holder at a time. |
+//! | hash | Members have the same `HashKV` as each other, and as a store without faults. |
+//! | auth, alarm | A read of a role or of the alarms is linearizable. Writes are refused as the model refuses them. |
+//! | backup | A snapshot can be restored, and survives a power loss then. It has the keys of one revision, and all that its member had answered. |
+//! | liveness | No member panics, or ends without a reason. Each serves a put and a read 10 s after the last fault, and says that it is ready. A member that has ended for lost entries stays down. |
+//! | links | The queue of an append stream never overflows. Without a loss or a snapshot, a link carries the log once. Under one leader, a follower behind a narrow link needs at most one snapshot, and 1.2 times the bytes of the log: also beside writes and elections, and on the pipeline alone. |
+//! | health | A leader is not ready 9 s after a put if nothing is applied. While all disks are equally slow, all members stay ready, and the leader stays. |
+//! | memory | At the end, a member uses at most a constant, its caches, and three times its data. |
 
 mod admin;
 mod hashes;

@@ -1,7 +1,16 @@
 //! Reads the continuous backup of each machine after a run, and after a power loss of its disk.
 //!
-//! Every history must verify. The state before a random entry of each is exported, and so is the last one of all. That must
-//! have every write. Some histories lose their first base before, so that their states need the histories around them.
+//! With `--backup`, a seed has its usual plan, and each member sends a backup to a further disk of its machine. That
+//! disk shares the delays, hangs and power losses of the data disk. It is never full or wiped. After the run it loses
+//! power once more, and then:
+//!
+//! - every history with a base must verify;
+//! - the state before a random entry of each is exported, and must have the keys of the model at that revision. A third
+//!   of the histories lose their first base before. Their states must still export if no entry is missing between two
+//!   bases;
+//! - the last state must have every write. That of one member is also restored and served.
+//!
+//! S3, encryption and the metric of the coverage are not simulated.
 
 use std::{
     error::Error,

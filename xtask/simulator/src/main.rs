@@ -1,7 +1,7 @@
 //! `cargo xtask simulate`: runs clusters of real members under simulated time, with faults, and checks all answers.
 //!
 //! A seed decides the plan of a run, which thread runs, and what time it is. So a run can be repeated exactly.
-//! `README.md` beside this folder describes the faults and the checks.
+//! `README.md` beside this folder describes the faults, and how to repeat a failure.
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 

@@ -1,6 +1,37 @@
 //! `--planted`: shows that the simulator finds bugs, by planting known ones in a copy of the server.
 //!
 //! Each patch in `planted/` makes its mistake only if the variable `PLANTED` has its name. So one build serves for all.
+//!
+//! | bug | mistake | found by |
+//! |---|---|---|
+//! | `log-not-synced` | the WAL is never synced | agreement, liveness |
+//! | `answer-before-disk` | followers answer before their disks have it | agreement |
+//! | `vote-forgotten` | term and vote are written late | agreement |
+//! | `meta-before-pages` | the database does not sync its pages before the meta page | liveness |
+//! | `read-without-leader` | a linearizable read does not ask the leader | real time |
+//! | `read-before-apply` | it does not wait until its index is applied | real time |
+//! | `watch-skips-revision` | a watcher that catches up skips a revision | watch |
+//! | `old-leader-revokes` | a former leader forwards its revocations of leases | lease |
+//! | `lease-keys-unordered` | members delete the keys of a lease in different orders | hash, watch |
+//! | `watch-queue-unbounded` | the queue of a watcher has no bound | memory |
+//! | `probe-repeats-entries` | each read sends entries again to a disk that hangs | links |
+//! | `window-counts-messages` | 512 appends of any size are in flight | links |
+//! | `entries-kept-briefly` | the entries after a snapshot are kept for a fixed time | links |
+//! | `election-ends-snapshot` | a leader that is elected again begins its snapshot anew | links |
+//! | `posted-appends-overtake` | the pipeline posts four appends at once | links |
+//! | `blocked-leader-is-ready` | a leader that commits nothing stays ready | health |
+//! | `healing-keeps-old-id` | with `--heal`, a wiped member starts under its old id | agreement |
+//! | `mistake-puts-whole-aside` | with `--mistakes`, as the next four: whole files that do not fit begin a healing | last copy |
+//! | `mistake-deletes-old-files` | a healing deletes what the last one has put aside | last copy |
+//! | `mistake-founds-without-all` | two empty founders are enough | last copy |
+//! | `mistake-trusts-caller` | any caller names the cluster | identity |
+//! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
+//! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
+//! | `removal-not-synced` | the commit of a removal is not synced | liveness |
+//! | `wiped-member-serves` | a member goes on although its cluster shows that it has lost data | real time, KV |
+//! | `quiet-leader-stays` | a leader whose disk hangs hands over only after further writes | service: client |
+//! | `behind-keeps-watchers` | a member that cannot follow keeps its streams open | service: watch |
+//! | `snap-failure-ignored` | a member goes on when it has no space for a `.snap` file | service: full disk |
 
 use std::{
     fs,

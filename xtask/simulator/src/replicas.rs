@@ -1,4 +1,13 @@
 //! What clients and the operator do if the members are replicas.
+//!
+//! With `--replica`, each member is a `Replica` with a list of numbers. It meets the same faults and changes of members
+//! as the server with that seed. In plans with a second disk, the list has its own file there. Clients append with and
+//! without tokens, and read. Snapshots take up to 250 ms, and half of them come from a view. Members compare their
+//! hashes. At the end all members but one are lost; that one recovers the cluster, with power losses in between.
+//!
+//! Each answer has the length and a hash of the list. It must fit the final list and real time. No command is in the
+//! list twice, and none whose error has said that it cannot apply. The checks of agreement and liveness hold, too;
+//! those of memory and of service during a fault do not run.
 
 use std::{mem, sync::Arc, time::Duration};
 

@@ -65,7 +65,7 @@ pub struct Compare {
     /// The sub-verb.
     #[command(subcommand)]
     pub part: Option<ComparePart>,
-    /// The seed of the random calls, or of one mix of `clients`.
+    /// The seed of the random calls, of the random chains, or of one mix of `clients`.
     #[arg(long, value_name = "N", global = true)]
     pub seed: Option<u64>,
     /// The number of sequences of random calls.
@@ -79,7 +79,7 @@ pub enum ComparePart {
     /// 630 command lines, environments and files.
     #[command(after_help = cost("Go", "2 minutes"))]
     Settings(Filter),
-    /// 157 kinds of certificates, from clients and members of both servers.
+    /// 20 000 random chains at both verifiers; then 157 kinds of certificates, from clients and members of both servers.
     #[command(after_help = cost("Go", "6 minutes"))]
     Certificates,
     /// A fault at one of three members.

@@ -38,7 +38,7 @@ const WITH_GO_MEMBERS: Lane = &[
 
 const WITH_CLIENTS: Lane = &[
     "compare --seed SEED --sequences 300",
-    "compare certificates",
+    "compare certificates --seed SEED",
     "compare settings",
     "suites e2e --release 3.6.14|3.7.3 --sample SEED",
     "suites proxy --sample SEED",
@@ -57,6 +57,7 @@ pub const COMPUTING: Lane = &[
     "simulate --heal --seeds SEED+150",
     "simulate --mistakes --seeds SEED+150",
     "simulate --backup --seeds SEED+100",
+    "deny",
     "macos",
     "fuzz --seconds 5",
     "alone",
@@ -110,6 +111,8 @@ pub const LONG: &[Stage] = &[&[&[
     "monitoring idle",
     "failover",
     "api",
+    "deny",
+    "tutorial",
     "alone",
     "alone --minimal",
     "alone --light",

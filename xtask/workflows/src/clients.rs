@@ -1,6 +1,15 @@
 //! `cargo xtask clients [--short | faults [TEXT] [--sample SEED]]`: runs unmodified clients of etcd against three members.
 //!
 //! A client that cannot be installed is skipped with a note. In CI this is an error.
+//!
+//! | client | also with `--short` |
+//! |---|---|
+//! | our `etcdctl`, with its output compared to that of Go's | yes |
+//! | Go's `clientv3` and the packages above it | yes |
+//! | `curl` | yes |
+//! | Go's `etcdctl` 3.4 to 3.7 | |
+//! | Python's `etcd3` and `etcd3gw`, npm's `etcd3`, the crate `etcd-client` | |
+//! | Go's `etcdctl` and ours while the first member hangs, is a learner, is cut off, restarts, or stands behind nginx; `clients faults` has all layouts | |
 
 mod etcdctl;
 mod faults;

@@ -10,6 +10,7 @@
 mod callers;
 mod calls;
 pub mod certificates;
+mod chains;
 mod clients;
 mod faults;
 mod keys;
@@ -59,7 +60,10 @@ pub fn compare(options: cli::Compare) -> Result<()> {
             let seed = options.seed.unwrap_or_else(crate::new_seed);
             with_servers(|server, go| calls(server, go, seed, options.sequences))
         }
-        Some(ComparePart::Certificates) => with_servers(certificates::compare),
+        Some(ComparePart::Certificates) => with_servers(|server, go| {
+            chains::compare(options.seed.unwrap_or_else(crate::new_seed))?;
+            certificates::compare(server, go)
+        }),
         Some(ComparePart::Settings(filter)) => {
             with_servers(|server, go| settings::compare(server, go, &filter.text))
         }

@@ -96,23 +96,16 @@ fn make(archiver: &Archiver, sources: &Path, profile: Option<&Path>, dir: &Path)
     for (architecture, packed) in ARCHITECTURES.iter().zip(&built) {
         let name = architecture.release();
         let parts = parts.join(&name);
-        let programs = Programs { packed, runnable };
+        let programs = Programs {
+            packed,
+            runnable,
+            architecture,
+        };
         programs.tarball(archiver, &name, &parts.join("tarball"), &packages)?;
         let package = packages.join(architecture.debian_package());
-        programs.debian(
-            archiver,
-            architecture.package,
-            &parts.join("debian"),
-            &package,
-        )?;
+        programs.debian(archiver, &parts.join("debian"), &package)?;
         let image = packages.join(architecture.image());
-        image::image(
-            archiver,
-            packed,
-            architecture.package,
-            &parts.join("image"),
-            &image,
-        )?;
+        image::image(archiver, packed, architecture, &parts.join("image"), &image)?;
     }
     let sums = archive::checksums(&packages)?;
     workspace::write(&packages.join("SHA256SUMS"), &sums)?;

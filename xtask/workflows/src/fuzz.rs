@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: sends random input to every decoder, the rules for received messages and the peer port.
+//! `cargo xtask fuzz`: sends random input to our decoders and parsers, the rules for received messages and the peer port.
 //!
 //! The targets are in `xtask/fuzz`, a separate workspace that cargo-fuzz builds with a nightly compiler. A run starts
 //! from captures of real members and from the inputs of earlier runs (`target/fuzz/corpus`). Put an input that fails
@@ -38,6 +38,12 @@ const TARGETS: &[&str] = &[
     "bolt_salvage",
     "v2store",
     "backup",
+    "x509",
+    "grpc_frames",
+    "authority",
+    "gateway",
+    "jwt",
+    "yaml",
 ];
 /// Longest input, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;

@@ -11,6 +11,7 @@ mod client;
 mod clients;
 mod compare;
 mod crash;
+mod debian;
 mod dist;
 mod etcdctl;
 mod failover;
@@ -27,6 +28,7 @@ mod sandbox;
 mod soak;
 mod steps;
 mod suites;
+mod tutorial;
 mod watching;
 mod workers;
 
@@ -65,6 +67,7 @@ fn run(workflow: Workflow) -> Result<()> {
         Workflow::Interop { part, short } => interop::interop(part, short),
         Workflow::Suites(options) => suites::suites(options),
         Workflow::Monitoring(options) => monitoring::monitoring(options),
+        Workflow::Tutorial => tutorial::tutorial(),
         Workflow::Bench(options) => bench::bench(options),
         Workflow::Pgo { profile } => pgo::pgo(profile),
         Workflow::Fuzz { targets, seconds } => fuzz::fuzz(&targets, seconds),

@@ -1,5 +1,16 @@
 //! `cargo xtask monitoring`: proves the alerts and the dashboard with a real Prometheus, `doctor` with real faults, and
 //! the console with a real browser.
+//!
+//! | part | what |
+//! |---|---|
+//! | `alerts` | provokes each of our alerts and of etcd's, with shorter times, until it fires and ends; queries each panel; runs `promtool` |
+//! | `doctor` | also shows `doctor` a healthy cluster 20 times; all cases run at ours and at Go's |
+//! | `layouts` | checks that the advice helps and loses no write |
+//! | `console` | compares plots and panels with a load of reads; opens 1, 5 and 7 members with long names, slow links and kubeadm's layout, and a mixed cluster with a cut link, a hostile name and a stopped member; tests the keyboard, the pointer, both colour schemes and four widths; pictures are in `target/monitoring/pictures/` |
+//!
+//! The layouts are `plain`, `kubeadm`, `k3s`, `users` (authentication is on), `names` (five long ones) and `forwarded`
+//! (one port). Each runs as `ours`, `go` and `mixed`. A seed picks one of the 18, as CI does. The logs are in
+//! `target/layouts/`.
 
 mod alerts;
 mod browser;

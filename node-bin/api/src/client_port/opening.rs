@@ -25,14 +25,14 @@ const READ_BYTES: usize = 4 * 1024;
 
 /// Protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(crate) enum Protocol {
     Http1,
     Http2,
     Tls,
 }
 
 /// A connection whose first bytes were examined. It returns them to its reader.
-pub(super) struct Opened<T> {
+pub(crate) struct Opened<T> {
     io: T,
     /// Received bytes that the reader has not read yet: at most one frame plus one read.
     unread: BytesMut,
@@ -43,7 +43,7 @@ pub(super) struct Opened<T> {
 }
 
 /// Reads until the protocol is known. The caller sets the deadline.
-pub(super) async fn open<T: AsyncRead + Unpin>(mut io: T) -> io::Result<(Protocol, Opened<T>)> {
+pub(crate) async fn open<T: AsyncRead + Unpin>(mut io: T) -> io::Result<(Protocol, Opened<T>)> {
     let mut unread = BytesMut::with_capacity(READ_BYTES);
     let protocol = loop {
         if io.read_buf(&mut unread).await? == 0 {
@@ -70,7 +70,7 @@ pub(super) async fn open<T: AsyncRead + Unpin>(mut io: T) -> io::Result<(Protoco
 
 impl<T> Opened<T> {
     /// Replaces every invalid `:authority` of this HTTP/2 connection.
-    pub(super) fn with_valid_authorities(mut self) -> Self {
+    pub(crate) fn with_valid_authorities(mut self) -> Self {
         let mut frames = Frames::new();
         self.checked = frames.check(&mut self.unread);
         self.frames = Some(frames);

@@ -7,13 +7,13 @@
 //! method that is served over gRPC is served here.
 
 mod converter;
-mod documents;
+pub(crate) mod documents;
 mod errors;
-mod from_json;
+pub(crate) mod from_json;
 mod request;
 mod response;
 mod routes;
-mod to_json;
+pub(crate) mod to_json;
 pub(crate) mod upgrade;
 
 use std::{sync::Arc, time::Duration};

@@ -16,7 +16,7 @@ use base64::{
     engine::general_purpose::{GeneralPurpose, NO_PAD},
 };
 use node_go::duration;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use self::keys::{Keys, SigningMethod};
@@ -125,13 +125,12 @@ impl JwtTokens {
         let token = std::str::from_utf8(token).ok()?;
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
-        let header = BASE64.decode(header).ok()?;
-        let header: JwtHeader = serde_json::from_slice(&header).ok()?;
+        let header: JwtHeader = object(header)?;
         let signature = BASE64.decode(signature).ok()?;
         if header.alg != self.method || !self.keys.verify(message.as_bytes(), &signature) {
             return None;
         }
-        let claims: StoredClaims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let claims: StoredClaims = object(claims)?;
         let now = seconds(now);
         let begun = claims.nbf.is_none_or(|begins| begins <= now);
         let ended = claims.exp.is_some_and(|ends| ends <= now);
@@ -140,6 +139,13 @@ impl JwtTokens {
             revision: claims.revision as u64,
         })
     }
+}
+
+/// Decodes a part of a token. serde alone would also take a list of the fields, which Go refuses.
+fn object<T: DeserializeOwned>(part: &str) -> Option<T> {
+    let json = BASE64.decode(part).ok()?;
+    json.trim_ascii_start().strip_prefix(b"{")?;
+    serde_json::from_slice(&json).ok()
 }
 
 fn seconds(time: SystemTime) -> f64 {

@@ -16,6 +16,9 @@ mod member {
         COMPILER_VERSION = Gauge Flag "etcd_server_go_version" [server_go_version],
             "1 for the compiler version; Go's server shows Go's version.",
             "No value is bad.";
+        BUILD_INFO = Gauge Flag "node_bin_build_info" [version, revision],
+            "1 for the version and the commit of this program.",
+            "Different values in a cluster mean an unfinished upgrade.";
         FEATURE_ENABLED = Gauge Flag "etcd_server_feature_enabled" [name, stage],
             "1 for a feature that is on, 0 for one that is off.",
             "Different values in a cluster mean that the members have different flags.";

@@ -125,6 +125,11 @@ impl ServerMetrics {
         let compiler = format!("rust{}", version::COMPILER);
         let labels = [("server_go_version", &*compiler)];
         metrics.set(COMPILER_VERSION, &labels, 1.0);
+        let labels = [
+            ("version", env!("CARGO_PKG_VERSION")),
+            ("revision", version::commit()),
+        ];
+        metrics.set(BUILD_INFO, &labels, 1.0);
         for gate in &GATES {
             let labels = [("name", gate.name), ("stage", gate.stage)];
             let is_on = f64::from(features.in_effect(gate));

@@ -34,6 +34,32 @@ impl CertificateNames {
             ips: fields.names.ips,
         })
     }
+
+    /// Whether the certificate is valid for a host name or an address, as by Go's `VerifyHostname`. If `host` has a
+    /// wildcard, the certificate must contain the same text.
+    pub(super) fn are_for(&self, host: &str) -> bool {
+        if let Ok(wanted) = host.parse::<IpAddr>() {
+            return self
+                .ips
+                .iter()
+                .any(|ip| ip.to_canonical() == wanted.to_canonical());
+        }
+        let relative = host.strip_suffix('.').unwrap_or(host);
+        let parent = relative.split_once('.').map(|(_, parent)| parent);
+        let fits = |name: &str| match name.strip_prefix("*.").zip(parent) {
+            Some((domain, parent)) => domain.eq_ignore_ascii_case(parent),
+            None => name.eq_ignore_ascii_case(relative),
+        };
+        let mut names = self.dns.iter().filter(|name| !name.is_empty());
+        names.any(|name| name.eq_ignore_ascii_case(host) || (is_host_name(relative) && fits(name)))
+    }
+}
+
+fn is_host_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_label =
+        |label: &str| !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed);
+    name.split('.').all(is_label)
 }
 
 /// The public key in a certificate, both in DER.
@@ -134,6 +160,40 @@ mod tests {
         };
         assert_eq!(names, expected);
         assert_eq!(serial(certificate.der()), Ok(vec![0x80, 1]));
+    }
+
+    #[test]
+    fn a_wildcard_stands_for_one_label() {
+        let names = CertificateNames {
+            dns: ["*.svc", "A.example", "a*.test", "b.test."]
+                .map(Into::into)
+                .into(),
+            ips: vec!["::ffff:10.0.0.1".parse().unwrap()],
+            ..CertificateNames::default()
+        };
+        for host in [
+            "etcd.svc",
+            "etcd.SVC.",
+            "*.svc",
+            "a.example.",
+            "b.test.",
+            "10.0.0.1",
+        ] {
+            assert!(names.are_for(host), "{host}");
+        }
+        for host in [
+            "",
+            "svc",
+            ".svc",
+            "a.b.svc",
+            "-a.svc",
+            "*.example",
+            "ab.test",
+            "b.test",
+            "::1",
+        ] {
+            assert!(!names.are_for(host), "{host}");
+        }
     }
 
     #[test]

@@ -98,8 +98,13 @@ impl<'a> Constraints<'a> {
         if !value.is_empty() || !both.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
             return None;
         }
+        let mut permitted = Subtrees::read(permitted)?;
+        permitted
+            .networks
+            .sort_by_key(|network| (network.len(), *network));
+        permitted.networks.dedup_by(|next, kept| covers(kept, next));
         Some(Constraints {
-            permitted: Subtrees::read(permitted)?,
+            permitted,
             excluded: Subtrees::read(excluded)?,
         })
     }
@@ -121,11 +126,8 @@ impl<'a> Constraints<'a> {
         let allows_dns = |name: &&str| allows_host(name, &permitted.dns, &excluded.dns);
         let allows_uri = |host: &&str| allows_host(host, &permitted.uri_hosts, &excluded.uri_hosts);
         let allows_ip = |ip: &IpAddr| {
-            // Go finds an address like `::ffff:10.0.0.1` in no ordinary network.
-            let is_mapped = ip.to_canonical() != *ip;
-            let has = |network: &&[u8]| is_in_network(*ip, network);
-            is_permitted(&permitted.networks, |network| !is_mapped && has(network))
-                && !excluded.networks.iter().any(has)
+            (permitted.networks.is_empty() || is_found(*ip, &permitted.networks))
+                && !(excluded.networks.iter()).any(|network| is_in_network(*ip, network))
         };
         let allows_mailbox = |mailbox: &Mailbox<'_>| {
             let is_named =
@@ -209,14 +211,42 @@ fn may_be_within(name: &str, domain: &str) -> bool {
     is_within(name, domain) || (name.starts_with('*') && are_siblings)
 }
 
+/// Whether Go finds an address in sorted networks, of which none covers the next. It tries only the last one that begins
+/// at or before the address, or else the first. So it misses some if an address of a network has bits beyond its mask.
+fn is_found(ip: IpAddr, networks: &[&[u8]]) -> bool {
+    let own = octets(ip);
+    let mut family = networks.iter().filter(|one| one.len() == 2 * own.len());
+    let before = family.clone().rfind(|one| one[..own.len()] <= own[..]);
+    let tried = before.or(family.next());
+    tried.is_some_and(|network| is_in_network_of_go(ip, network))
+}
+
+/// Whether a network has the first and the last address of another.
+fn covers(network: &[u8], other: &[u8]) -> bool {
+    let (base, mask) = other.split_at(other.len() / 2);
+    let last = Vec::from_iter(base.iter().zip(mask).map(|(base, mask)| base | !mask));
+    let has = |octets| address(octets).is_some_and(|ip| is_in_network_of_go(ip, network));
+    has(base) && has(&last)
+}
+
+/// For Go, an address like `::ffff:10.0.0.1` is only in networks whose address has that form, and no other is.
+fn is_in_network_of_go(ip: IpAddr, network: &[u8]) -> bool {
+    let is_mapped = |ip: IpAddr| ip.to_canonical() != ip;
+    let base = address(&network[..network.len() / 2]);
+    base.map(is_mapped) == Some(is_mapped(ip)) && is_in_network(ip, network)
+}
+
 fn is_in_network(ip: IpAddr, network: &[u8]) -> bool {
-    let (base, mask) = network.split_at(network.len() / 2);
-    let octets = match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
+    let ((base, mask), octets) = (network.split_at(network.len() / 2), octets(ip));
     let mut bytes = octets.iter().zip(base).zip(mask);
     octets.len() == base.len() && bytes.all(|((a, b), mask)| (a ^ b) & mask == 0)
+}
+
+fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
 }
 
 /// Whether the bytes are an address and a mask whose ones come first.
@@ -234,4 +264,41 @@ fn address(octets: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
     let v6 = <[u8; 16]>::try_from(octets).map(IpAddr::from);
     v4.or(v6).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether an address passes these permitted networks, which are an address and a mask each.
+    fn permits(networks: &[(&str, &str)], ip: &str) -> bool {
+        let element = |tag: u8, content: &[u8]| [&[tag, content.len() as u8], content].concat();
+        let subtree = |(base, mask): &(&str, &str)| {
+            let network = [base, mask].map(|text| octets(text.parse().unwrap()));
+            element(SEQUENCE, &element(IP, &network.concat()))
+        };
+        let subtrees = Vec::from_iter(networks.iter().flat_map(subtree));
+        let extension = element(SEQUENCE, &element(NESTED_FIELD, &subtrees));
+        let names = Names {
+            ips: vec![ip.parse().unwrap()],
+            ..Names::default()
+        };
+        let constraints = Constraints::read(Elements(&extension)).unwrap();
+        constraints.allow(&names)
+    }
+
+    #[test]
+    fn an_address_is_permitted_only_where_go_finds_it() {
+        let nested = [("10.1.0.0", "255.255.0.0"), ("10.0.0.0", "255.0.0.0")];
+        assert!(permits(&nested, "10.2.0.1") && !permits(&nested, "11.0.0.1"));
+        assert!(!permits(&nested, "::ffff:10.2.0.1"));
+        let all = ("192.0.2.1", "0.0.0.0");
+        assert!(permits(&[all], "10.1.0.1"));
+        assert!(!permits(
+            &[all, ("10.0.0.1", "255.255.255.255")],
+            "10.1.0.1"
+        ));
+        let mapped = [("::ffff:10.0.0.1", "ffff::")];
+        assert!(permits(&mapped, "::ffff:10.0.0.2") && !permits(&mapped, "::1"));
+    }
 }

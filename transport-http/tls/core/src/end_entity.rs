@@ -1,15 +1,12 @@
-//! Presents a certificate to rustls, which checks the signature of the handshake and the name of a server.
+//! Presents a certificate to rustls, which checks the signature of the handshake.
 //!
 //! Its parser refuses forms that Go accepts, such as version 1 and critical policies. So it gets a copy with the same key
-//! and the same alternative names, and no other extension. The chain is always verified with the original.
+//! and no extension. The chain is always verified with the original.
 
 use rustls::{CertificateError, Error, pki_types::CertificateDer};
 use x509_cert::der::{Decode, Encode, asn1::Any};
 
-use super::{
-    elements::{Elements, NESTED_FIELD, OBJECT_IDENTIFIER, OCTET_STRING, SEQUENCE},
-    fields::{ALTERNATIVE_NAMES, Fields},
-};
+use super::elements::{Elements, NESTED_FIELD, SEQUENCE};
 
 /// The field with the version, which version 1 lacks.
 const VERSION_3: &[u8] = &[NESTED_FIELD, 3, 2, 1, 2];
@@ -23,18 +20,12 @@ pub(super) fn plain(certificate: &[u8]) -> Result<CertificateDer<'static>, Error
 }
 
 fn copied(certificate: &[u8]) -> Option<Vec<u8>> {
-    let names = Fields::read(certificate).ok()?.owner.names;
     let mut parts = Elements(certificate).read(SEQUENCE)?;
     let mut signed = parts.read(SEQUENCE)?;
     signed.optional(NESTED_FIELD)?;
     let mut fields = VERSION_3.to_vec();
     for _ in 0..BASIC_FIELDS {
         fields.extend(signed.whole()?);
-    }
-    if !names.is_empty() {
-        let id = element(OBJECT_IDENTIFIER, ALTERNATIVE_NAMES)?;
-        let extension = element(SEQUENCE, &[id, element(OCTET_STRING, names)?].concat())?;
-        fields.extend(element(NESTED_FIELD + 3, &element(SEQUENCE, &extension)?)?);
     }
     element(SEQUENCE, &[&element(SEQUENCE, &fields)?, parts.0].concat())
 }

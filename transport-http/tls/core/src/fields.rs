@@ -19,7 +19,7 @@ const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ELLIPTIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 const SUBJECT_KEY_ID: &[u8] = &[0x55, 29, 14];
 const KEY_USAGE: &[u8] = &[0x55, 29, 15];
-pub(super) const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
+const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 29, 19];
 const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
 const CRL_POINTS: &[u8] = &[0x55, 29, 31];
@@ -69,7 +69,7 @@ pub(super) struct Owner<'a> {
     pub(super) subject: &'a [u8],
     key: &'a [u8],
     /// The extension with the alternative names, or empty.
-    pub(super) names: &'a [u8],
+    names: &'a [u8],
 }
 
 /// A key or a signature.

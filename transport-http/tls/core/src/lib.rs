@@ -30,6 +30,8 @@ mod end_entity;
 mod error;
 mod fields;
 mod files;
+#[doc(hidden)]
+pub mod internal;
 mod lifetime;
 mod origin;
 mod policies;

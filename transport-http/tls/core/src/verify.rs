@@ -4,17 +4,11 @@
 //! connections only.
 
 use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
-    client::{
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_name,
-    },
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     crypto::{verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::{
-        ParsedCertificate,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 use transport_http_net::{HandshakeCause, HandshakeError, internal::Introduction};
 
@@ -66,7 +60,7 @@ impl CertificateRules {
         }
         let names = CertificateNames::read(own).map_err(unreadable)?;
         if self.common_names.contains(&names.common_name)
-            || self.hostnames.iter().any(|name| is_for(own, &names, name))
+            || self.hostnames.iter().any(|name| names.are_for(name))
         {
             return Ok(());
         }
@@ -80,17 +74,19 @@ impl CertificateRules {
     }
 }
 
-/// Whether a certificate is valid for a host name or an address. If `host` has a wildcard, the certificate must contain
-/// the same text.
-fn is_for(certificate: &CertificateDer<'_>, names: &CertificateNames, host: &str) -> bool {
-    match ServerName::try_from(host) {
-        Ok(name) => check_server_name(certificate, &name).is_ok(),
-        Err(_) => names.dns.iter().any(|name| name.eq_ignore_ascii_case(host)),
-    }
-}
-
+/// Not with rustls, which refuses wildcards such as `*.svc`.
 fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Error> {
-    verify_server_name(&ParsedCertificate::try_from(&plain(certificate)?)?, name)
+    let names = CertificateNames::read(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    if names.are_for(&name.to_str()) {
+        return Ok(());
+    }
+    let dns = names.dns.iter().map(|name| format!("DnsName({name:?})"));
+    let ips = names.ips.iter().map(|ip| format!("IpAddress({ip})"));
+    Err(CertificateError::NotValidForNameContext {
+        expected: name.to_owned(),
+        presented: dns.chain(ips).collect(),
+    }
+    .into())
 }
 
 /// The methods that are the same for clients and servers.

@@ -1,4 +1,15 @@
 //! What `--self-heal` promises after any number of operators' mistakes. The cluster need not stay available.
+//!
+//! | check | rule |
+//! |---|---|
+//! | identity | No stranger joins the cluster, and no member joins a stranger's. |
+//! | last copy | No whole directory is put aside, and nothing that is aside is deleted. A ready member has each acknowledged write. |
+//! | rollout | A member that the rollout has wiped is not ready before it votes. |
+//! | exit status | No member ends with success, because no person removes one. No member panics. |
+//!
+//! A missing write is excused after what the page *Self-healing* says that the rules cannot exclude: all founders were
+//! empty, a member lost its log before it had ever served, or whole files lacked entries. Only a third of the plans
+//! have mistakes of the last kind. Status 0 is excused after all founders were empty, or two members had old copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 

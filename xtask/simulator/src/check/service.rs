@@ -1,6 +1,21 @@
 //! While a majority is well, clients are served, and a member that cannot serve says so.
 //!
 //! [`wellness`](super::wellness) decides when these rules apply.
+//!
+//! The bound is three election timeouts by the slowest clock, 3.3 s.
+//!
+//! | who | rule |
+//! |---|---|
+//! | client | It waits 0.5 s for a put, a read or a renewal, and then asks the next member. Once it has tried for the bound, the next well member serves it. |
+//! | renewed lease | A lease of 8 s stays while such a client renews it each second. |
+//! | abandoned lease | It is revoked within its TTL, 3 s and the bound. A new leader begins this time again. |
+//! | watch | It gets an event within the bound after the first member has applied it, or it ends. |
+//! | ready member | A member does not answer `SERVING` to gRPC health checks for longer than the bound while it serves no linearizable read. |
+//! | full disk | A member refuses puts at most 6 s and the bound after a snapshot was due that it cannot save. This rule needs no majority. |
+//!
+//! The rules for watches and ready members apply to well members, and to those whose disk is full or hangs. A watch may
+//! wait for a hanging disk until the request timeout. A member that is cut off or has a slow disk may let its clients
+//! wait, as in Go.
 
 use std::{collections::BTreeMap, fmt::Write, ops::Range, time::Duration};
 

@@ -1,6 +1,17 @@
 //! When a cluster must serve although a fault is at work.
 //!
 //! Invariant: these functions look only at faults, starts and elections, and never at what clients were answered.
+//!
+//! - A member is well if no fault has hit it for 10 s, and it has run for as long. A change of the members hits all of
+//!   them. A jump of the wall clock and a transfer of leadership hit none.
+//! - Nothing is promised until a new cluster has heard from all its members once.
+//! - Nothing is promised under a leader whose links work in part, or did in the last 10 s: raft may keep such a leader.
+//!   These are links that are slow, lossy, reset, deaf, closed to some members only, or just back after a cut, a pause
+//!   or a power loss.
+//! - The bound begins again when any fault begins or ends.
+//! - The bound also begins again with each lost election: a well member campaigns, resigns or joins a new term, and no
+//!   well member leads 0.5 s later. Timeouts are random, so votes can split. With pre-vote, this excuse ends after 10 s
+//!   without a leader. Without pre-vote it does not end, because a member with a short log can disturb each election.
 
 use std::{ops::Range, time::Duration};
 

@@ -2,6 +2,9 @@
 //!
 //! Invariant: a member that may not notice its loss meets no other fault, and the others have all committed entries. Raft
 //! promises nothing otherwise. A member that heals needs the operator only if its files do not prove the loss.
+//!
+//! That needs a cluster of at least three. The operator replaces the member 8 s later. A wiped first member may elect
+//! itself for a moment; only its answers to clients are checked.
 
 use std::{io, path::Path, time::Duration};
 

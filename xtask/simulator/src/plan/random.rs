@@ -2,6 +2,10 @@
 //!
 //! Each plan uses few kinds of faults, and these often. A bug that needs the same two faults at once is found sooner
 //! that way than with all kinds in each run. Part of the plans have a theme: a situation that chance alone seldom makes.
+//!
+//! Three plans of four have at least five faults, and their clients work until a thousand requests are answered. Faults
+//! overlap in part of these runs, and some wait for a dangerous moment such as an election or a sync. The other plans
+//! have one long fault of a minority, and clients that show who is served meanwhile.
 
 mod healing;
 mod links;

@@ -44,19 +44,12 @@ const PARTS: [(&str, Layout); 17] = [
 
 /// The rows of the README: the title, and the part, case and figure on the page.
 #[rustfmt::skip]
-const HEADLINES: [[&str; 4]; 12] = [
+const HEADLINES: [[&str; 4]; 5] = [
     ["three members under a real `kube-apiserver`: CPU time in a second, ms", "bench kubernetes", "Kubernetes", "CPU time in a second, ms"],
     ["three members, 1000 clients: puts per second", "bench", "put, 1000 clients", "operations per second"],
-    ["CPU time for one of these puts, µs", "bench", "put, 1000 clients", "server CPU per operation, µs"],
-    ["memory while 40 clients list 100 MB, MB; the benchmark kills a member above 2 GB", "bench storms", "lists, leader", "peak memory, MB"],
-    ["1000 watchers of one key: events per second", "bench watch", "1000 watchers of one key", "events per second"],
     ["peak memory while a million keys are put, MB", "bench store", "load", "peak memory, MB"],
-    ["start after `kill -9` with a million keys, s", "bench store", "start after kill -9", "time, s"],
-    ["a compressed snapshot of similar Kubernetes objects over 10 MB/s, s", "bench links", "Kubernetes objects, at 10 MB/s and 30 ms", "snapshot, s"],
     ["transport: an append of 1 KiB, 2048 in flight, µs", "bench transport", "1 KiB, 2048 in flight", "time, µs"],
-    ["transport: a single append of 64 bytes, µs", "bench transport", "64 B, 1 in flight", "time, µs"],
-    ["your own state machine, against dragonboat: commands per second of 1000 clients", "bench replica", "1000 clients, dragonboat with Pebble", "commands per second"],
-    ["the same against hashicorp/raft, with one client", "bench replica", "1 client, hashicorp/raft", "commands per second"],
+    ["**our weakest:** a put while a follower on the same cores serves large lists, median, ms", "bench ranges", "linearizable reads of a follower", "put median, ms"],
 ];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.

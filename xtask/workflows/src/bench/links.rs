@@ -2,6 +2,10 @@
 //!
 //! A follower catches up by entries, and then by a snapshot. Then clients put at the leader. Both servers take both roles.
 //! The data is written while the links are fast.
+//!
+//! A relay with a rate and a delay is before each peer port. The workflow fails if a follower does not catch up in two
+//! minutes, or has other data. With `--against`, it mixes our members with those of an earlier release. In one row,
+//! clients write meanwhile at a fifth of the link's rate. Only the row with Kubernetes' objects runs an API server.
 
 pub mod wire;
 

@@ -1,8 +1,21 @@
 //! `cargo xtask bench storms`: busy clients ask one of three members for more than it can give.
 //!
-//! Each row starts a new cluster with 100 MB of data. Beside the busy clients, a quiet one renews a lease, puts and reads,
+//! Each row starts a new cluster with 100 MB of data. A member with more than 2 GB is killed.
+//! Beside the busy clients, a quiet one renews a lease, puts and reads,
 //! and probes ask every member for `/livez` and at its peer port. The workflow fails if our server misses a limit of
 //! [`report`].
+//!
+//! | storm | the busy clients |
+//! |---|---|
+//! | `lists` | 40 read all keys |
+//! | `slow lists` | 100 do so, at 1 MB/s each |
+//! | `transaction` | one reads all keys 100 times in one transaction, at 1 MB/s |
+//! | `large puts` | 1000 put 1 MiB |
+//! | `small puts` | 10 000 put 1 kB; 2000 at the gateway, where each has a connection |
+//! | `watchers` | 200 watch all keys from the first revision on, at 1 MB/s each |
+//!
+//! The places are `leader`, `follower`, the leader's JSON `gateway`, and the leader with a million `small keys` instead
+//! of 10 000 large ones.
 
 pub mod container;
 mod observers;

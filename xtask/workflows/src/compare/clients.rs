@@ -4,6 +4,31 @@
 //! gives the mix a new member of Go's and then one of ours, and [`verdict`] compares what the healthy clients saw.
 //!
 //! Cores are shared, so a mix that fails on time alone runs again. More errors than at Go's fail at once.
+//!
+//! A mix has up to three loads, each over gRPC, the JSON gateway or the proxy. Light bystanders use the same routes.
+//!
+//! | load | what its clients do |
+//! |---|---|
+//! | frozen watchers, lists or uploads | stop moving before an event, after sending their lists, or in the middle of a put |
+//! | unread watches | leave watches unread, and make other calls on that connection |
+//! | handlers | call the server for each event before they read the next one |
+//! | many lists | read up to 100 lists on one connection, beside small calls |
+//! | slow uploads, slow watchers | move large values over links that need two seconds for them |
+//! | far client | puts and reads large values with round trips of up to 120 ms; five calls in a row count as one wait |
+//! | burst | send up to 1000 puts at once |
+//!
+//! In half of the mixes, our member and our proxy each have a cgroup of 256 MiB. Without cgroups, the member gets a
+//! quarter of that as `--max-in-flight-bytes`, and the output says so. Go's server does not adapt to a limit, so it
+//! runs without one.
+//!
+//! Our member and proxy must survive every mix. The rest is judged only if Go's member and proxy each stay below half
+//! of the limit, or below 1 GB without one. Then a mix fails if a client that is not frozen:
+//!
+//! - has more errors than at Go's server; calls time out 12 s after the mix begins;
+//! - has a longest wait of more than twice that at Go's, plus a second. Such a mix gets three tries.
+//!
+//! A failure prints the mix, the figures of both servers, and the command that repeats it. `--short` allows ten seconds
+//! instead of one, and times out after 30 s. Use an optimised server for all other runs.
 
 mod mix;
 pub(super) mod servers;

@@ -4,8 +4,32 @@
 //! server and then with one of Go's, both with their default settings. [`fault`] makes and heals the fault, [`observe`]
 //! has the clients, and [`verdict`] compares what they saw.
 //!
-//! Elections are random and cores are shared, so a row with longer waits runs a second time, and the output says so.
-//! A lost write or a wrong answer fails at once.
+//! Each fault but `stall` has four rows: at the `leader` and at a `follower`, in a `quiet` cluster (two puts) and a
+//! `busy` one (up to 40 puts a second). It lasts 16 s. The servers have their default settings. Their data is in
+//! memory, and their logs are in `target/faults/`.
+//!
+//! | fault | what happens to the member |
+//! |---|---|
+//! | `full` | another file fills its disk; then 80 MB of puts use up the space that its WAL has reserved |
+//! | `slow` | each sync takes 250 ms |
+//! | `hang` | no sync returns |
+//! | `stall` | no sync of a follower returns for 1.5, 3 and 5 s. Its clients know only this member, and repeat no call |
+//! | `pause` | its process is stopped |
+//! | `cut` | it exchanges no byte with its peers; clients still reach it |
+//! | `wipe` | it starts with an empty directory, and its flags name only itself, as those of kubeadm's first member do |
+//!
+//! Putters, a reader, a watcher and a lease holder begin at the faulty member and move on after an error. A call times
+//! out after 1.5 s. A member that ends is started again. A row fails if:
+//!
+//! - ours loses an acknowledged put, answers a stale read, misses an event or does not recover, whatever Go's does;
+//! - the clients of `stall` get an error that Go's do not get;
+//! - ours loses a renewed lease that Go's keeps, or keeps an abandoned one over 6 s longer;
+//! - a call, an event or the recovery takes over 3 s longer than at Go's;
+//! - a probe misleads over 3 s longer than Go's: `/health`, `/readyz` or gRPC health passes while reads fail, or
+//!   `/livez` fails while they work.
+//!
+//! Elections are random and cores are shared, so a row gets a second try for all but the first reason. The last table
+//! names those rows.
 
 pub mod fault;
 mod observe;

@@ -5,7 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use xtask::contents::{self, Part};
 
 use super::VERSION;
 use crate::workspace;
@@ -95,6 +96,7 @@ impl Architecture {
         cargo
             .arg(self.target())
             .current_dir(sources)
+            .env("NODE_BIN_COMMIT", commit()?)
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
         if !workspace::uses_test_builds() {
             cargo.args(["--profile", "dist"]);
@@ -111,6 +113,47 @@ impl Architecture {
         workspace::run(strip.arg("--strip-debug").args([&program, &stripped]))?;
         Ok(stripped)
     }
+
+    /// Writes the licences and the list of all that its program contains into a folder.
+    pub fn describe(&self, dir: &Path) -> Result<()> {
+        let zig = self.zig_libraries()?;
+        let libraries = [
+            ("musl", "MIT", "libc/musl/COPYRIGHT"),
+            (
+                "libunwind",
+                "Apache-2.0 WITH LLVM-exception",
+                "libunwind/LICENSE.TXT",
+            ),
+            ("zig-compiler-rt", "MIT", "../LICENSE"),
+        ];
+        let part = |(name, licence, file)| Part::library(name, licence, zig.join::<&str>(file));
+        contents::write(dir, Some(&self.target()), libraries.map(part).into())
+    }
+
+    /// The folder with the sources of the libraries that zig links. The wrapper shows it only in the path for headers.
+    fn zig_libraries(&self) -> Result<PathBuf> {
+        let ask = format!(
+            "cargo-zigbuild zig cc -- -target {}-linux-musl -E -v -x c /dev/null",
+            self.name
+        );
+        let printed = workspace::command(&ask).output()?.stderr;
+        let printed = String::from_utf8_lossy(&printed);
+        let mut folders = printed
+            .lines()
+            .filter_map(|line| line.strip_suffix("/libc/include/generic-musl"));
+        let folder = folders
+            .next_back()
+            .with_context(|| format!("`{ask}` names no headers of musl"))?;
+        Ok(workspace::root().join(folder.trim()))
+    }
+}
+
+/// The commit of the workspace, with `-dirty` if it has changes. The copy for the second build has no repository.
+fn commit() -> Result<String> {
+    let describe = "git describe --always --dirty --abbrev=10 --exclude=*";
+    Ok(workspace::output_of(&mut workspace::command(describe))?
+        .trim()
+        .into())
 }
 
 /// Checks that the compiler has the libraries of all targets.

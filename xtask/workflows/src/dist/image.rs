@@ -1,6 +1,6 @@
 //! The container image: an archive in the format of OCI, which `podman load`, `docker load` and `ctr images import` read.
 //!
-//! The image has no shell and no libraries, only the program with its names, CA certificates, and a folder for the data.
+//! The image has no shell and no libraries, only the program with its names, CA certificates, licences, and a folder for the data.
 
 use std::{
     fs::{self, Permissions},
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::{
     VERSION,
     archive::{Archiver, checksum, gzip, place},
+    build::Architecture,
     packages,
 };
 
@@ -67,13 +68,14 @@ fn settings() -> Value {
 pub fn image(
     archiver: &Archiver,
     program: &Path,
-    architecture: &str,
+    architecture: &Architecture,
     dir: &Path,
     archive: &Path,
 ) -> Result<()> {
     let cannot = || format!("cannot write {}", dir.display());
     let root = dir.join("root");
     packages::install(program, &root.join("usr/local/bin"))?;
+    architecture.describe(&root.join("usr/local/share/doc/node-bin"))?;
     // Docker and Podman provide this file, `ctr run` does not.
     place(
         &root.join("etc/hosts"),
@@ -111,7 +113,7 @@ pub fn image(
     let layer = blob(&dir.join("layer.tar.gz"), "layer.v1.tar+gzip")?;
     let config = write(json!({
         "created": archiver.date()?,
-        "architecture": architecture,
+        "architecture": architecture.package,
         "os": "linux",
         "config": settings(),
         "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{content}")]},

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use super::{
     VERSION,
     archive::{self, Archiver, place},
+    build::Architecture,
 };
 use crate::workspace;
 
@@ -25,6 +26,7 @@ const FILES: &str = "node-bin/dist";
 pub struct Programs<'a> {
     pub packed: &'a Path,
     pub runnable: &'a Path,
+    pub architecture: &'a Architecture,
 }
 
 impl Programs<'_> {
@@ -40,13 +42,7 @@ impl Programs<'_> {
     }
 
     /// Makes a Debian package. `dir` is an empty folder for its files.
-    pub fn debian(
-        &self,
-        archiver: &Archiver,
-        architecture: &str,
-        dir: &Path,
-        out: &Path,
-    ) -> Result<()> {
+    pub fn debian(&self, archiver: &Archiver, dir: &Path, out: &Path) -> Result<()> {
         let shared = dir.join("usr/share");
         self.fill(&dir.join("usr"))?;
         // Debian's zsh looks there.
@@ -64,11 +60,15 @@ impl Programs<'_> {
             let to = dir.join("DEBIAN").join(script);
             copy(&format!("{FILES}/debian/{script}"), &to, 0o755)?;
         }
-        place(&dir.join("DEBIAN/control"), control(architecture), 0o644)?;
+        place(
+            &dir.join("DEBIAN/control"),
+            control(self.architecture.package),
+            0o644,
+        )?;
         archiver.deb(dir, out)
     }
 
-    /// Fills a folder with what a machine needs: programs, manual pages, completions, alerts, unit and licence.
+    /// Fills a folder with what a machine needs: programs, manual pages, completions, alerts, unit and licences.
     fn fill(&self, dir: &Path) -> Result<()> {
         install(self.packed, &dir.join("bin"))?;
         for name in NAMES {
@@ -95,7 +95,7 @@ impl Programs<'_> {
         }
         let unit = dir.join("lib/systemd/system/etcd.service");
         copy(&format!("{FILES}/node-bin.service"), &unit, 0o644)?;
-        copy("LICENSE", &dir.join("share/doc/node-bin/LICENSE"), 0o644)
+        self.architecture.describe(&dir.join("share/doc/node-bin"))
     }
 }
 

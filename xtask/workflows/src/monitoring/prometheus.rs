@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, free_ports},
-    go_etcd, http_client,
+    debian, go_etcd, http_client,
     process::{Process, eventually},
     workspace,
 };
@@ -49,24 +49,9 @@ pub struct Installation {
 }
 
 impl Installation {
-    /// Unpacks Debian's packages into the target directory, so that no service starts.
+    /// Gets the programs, and writes the rules.
     pub fn obtain() -> Result<Installation> {
-        let dir = workspace::folder("monitoring")?;
-        let programs = dir.join("usr/bin");
-        if !["prometheus", "promtool", "jsonnet"]
-            .iter()
-            .all(|name| programs.join(name).is_file())
-        {
-            // `promtool` has a package of its own from Debian 13 on.
-            let unpack = "apt-get download prometheus jsonnet; apt-get download promtool || true; \
-                for package in *.deb; do dpkg -x \"$package\" .; done";
-            workspace::output_of(
-                workspace::program("sh")
-                    .args(["-ec", unpack])
-                    .current_dir(&dir),
-            )
-            .map_err(|error| anyhow!("no Prometheus: {error:#} (does `apt-get update` help?)"))?;
-        }
+        let (dir, programs) = (workspace::folder("monitoring")?, debian::prometheus()?);
         let module = workspace::output_of(&mut go_etcd::go(
             MIXIN_MODULE,
             "mod download -json go.etcd.io/etcd/v3",

@@ -1,4 +1,13 @@
 //! The plans of `--heal`: members with `--self-heal` lose files, one at a time, beside other faults.
+//!
+//! With `--heal`, the members have `--self-heal`, and the operator replaces none of them. One at a time is wiped or
+//! rolled back, loses its database or its WAL, has pages zeroed, or has its WAL cut. Other faults wait for the steps of
+//! the healing. All checks hold, and two more: the cluster gets all its voters back, and no sound member heals.
+//!
+//! - The files do not prove an old copy, a cut WAL, or the loss of all that one of two disks had. So these come only in
+//!   a calm cluster, as without the flag. If the member ends, the operator wipes it.
+//! - A wiped first member that nobody reaches at its start is killed and started again. It would found a cluster.
+//! - Auth is off, and no member gets another URL.
 
 use rand::Rng;
 

@@ -1,4 +1,8 @@
 //! The plans of `--mistakes`: operators do anything to members with `--self-heal`, also to several at once.
+//!
+//! With `--mistakes`, any number of these hit members that heal, at once and beside kills, power losses and partitions:
+//! wipes, damage, old copies, volumes that come late or under a running process, restores of some members, a stranger
+//! at a member's address, and a rollout that trusts the probes.
 
 use rand::Rng;
 

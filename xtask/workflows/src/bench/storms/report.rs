@@ -1,4 +1,14 @@
 //! The figures of a storm, and the limits for them.
+//!
+//! | limit | also with `--short` | also with `--container` |
+//! |---|---|---|
+//! | no member ends, and no election happens | yes | yes |
+//! | the busy clients get data, or the error for an answer that is too large | if they get any answer | yes |
+//! | every peer port answers within 200 ms | within 1 s | |
+//! | `/livez` answers within 1 s | | |
+//! | the quiet client has no error, and 99 % of its calls take at most 500 ms | | |
+//! | no member uses more than 1 GB | | |
+//! | with `--against`: the busy clients get 0.8 of the other server's bytes, if that survives | | |
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
 //! The sizes of our files and of bbolt's for the same rows, with drawn mixes of lengths.
+//!
+//! It loads them into both engines, deletes some rows, and defragments. It fails if our file is more than 5 % and 1 MiB
+//! larger than bbolt's.
 
 #[path = "../../../../../kvstore/bolt/src/tests/mixes.rs"]
 mod mixes;

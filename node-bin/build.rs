@@ -1,0 +1,55 @@
+//! Finds the commit of the sources, and gives it to the crate as `NODE_BIN_COMMIT`. Without one, that is empty.
+//!
+//! Only this crate reads it, so a new commit rebuilds no other.
+
+use std::{env, fs, path::Path, process::Command};
+
+/// A build without git may name the commit in this variable.
+const VARIABLE: &str = "NODE_BIN_COMMIT";
+/// Number of hexadecimal digits that name a commit.
+const DIGITS: usize = 10;
+
+fn main() {
+    println!("cargo::rerun-if-env-changed={VARIABLE}");
+    let commit = given().or_else(of_package).or_else(of_clone);
+    println!("cargo::rustc-env={VARIABLE}={}", commit.unwrap_or_default());
+}
+
+fn given() -> Option<String> {
+    let commit = env::var(VARIABLE).ok()?;
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || ".-".contains(letter);
+    if !commit.chars().all(is_plain) {
+        println!("cargo::error={VARIABLE} may have only letters, digits, dots and dashes");
+        return None;
+    }
+    Some(commit).filter(|commit| !commit.is_empty())
+}
+
+/// `cargo package` records the commit in this file.
+fn of_package() -> Option<String> {
+    let json = fs::read_to_string(".cargo_vcs_info.json").ok()?;
+    let (_, rest) = json.split_once("\"sha1\"")?;
+    Some(rest.split('"').nth(1)?.get(..DIGITS)?.into())
+}
+
+fn of_clone() -> Option<String> {
+    // Otherwise git would name the commit of any repository in which a copy of the sources lies.
+    if !Path::new("../.git").exists() {
+        return None;
+    }
+    let commit = rev_parse(&["HEAD"])?.get(..DIGITS)?.into();
+    for name in ["HEAD", "refs/heads", "reftable"] {
+        let path = rev_parse(&["--git-path", name])?;
+        // For a missing file, cargo would build again each time.
+        if Path::new(&path).exists() {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+    Some(commit)
+}
+
+fn rev_parse(words: &[&str]) -> Option<String> {
+    let output = Command::new("git").arg("rev-parse").args(words).output();
+    let output = output.ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim_end().into())
+}

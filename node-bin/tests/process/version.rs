@@ -1,0 +1,37 @@
+//! Tests that program, log and metrics name the same version and commit.
+
+use std::process::Command;
+
+use crate::member::{MemberProcess, Ports, SERVING, command, program};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const COMMIT: &str = env!("NODE_BIN_COMMIT");
+
+fn printed(command: &mut Command) -> String {
+    String::from_utf8(command.output().unwrap().stdout).unwrap()
+}
+
+#[test]
+fn program_log_and_metrics_name_version_and_commit() {
+    let build = format!("node-bin-{VERSION}+{COMMIT}");
+    let build = build.trim_end_matches('+');
+    let version = printed(&mut program("--version"));
+    assert!(
+        version.contains(&format!("\nGit SHA: {build}\n")),
+        "{version}"
+    );
+
+    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let mut member = MemberProcess::spawn(command("m", &data.path().join("m"), ports), ports);
+    let log = member.until(SERVING);
+    assert!(log.iter().any(|line| line["git-sha"] == build), "{log:?}");
+    let series = format!("node_bin_build_info{{revision=\"{COMMIT}\",version=\"{VERSION}\"}}");
+    assert_eq!(member.metric(&series), Some(1.0));
+}
+
+#[test]
+#[ignore = "needs git, and a clone"]
+fn the_commit_is_that_of_the_clone() {
+    let head = printed(Command::new("git").args(["rev-parse", "HEAD"]));
+    assert_eq!(head.get(..10), Some(COMMIT));
+}

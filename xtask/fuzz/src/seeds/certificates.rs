@@ -1,0 +1,125 @@
+//! Seeds for the target `x509`: a chain with every extension that the parser knows, and certificates with other keys.
+
+use std::{path::Path, sync::LazyLock};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use rcgen::{
+    BasicConstraints, CertificateParams, CrlDistributionPoint, CustomExtension, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+};
+
+/// The host name of the chain.
+pub const NAME: &str = "a.example";
+
+/// The key of all certificates of the chain: Ed25519 in PKCS #8.
+pub static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
+    let head = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    KeyPair::try_from([&head[..], &[7; 32]].concat()).unwrap()
+});
+
+const SEQUENCE: u8 = 0x30;
+// The tags of the kinds of names.
+const EMAIL: u8 = 0x81;
+const DNS: u8 = 0x82;
+const URI: u8 = 0x86;
+const IP: u8 = 0x87;
+// Object identifiers with their tags.
+const POLICY: &[u8] = &[6, 2, 0x2a, 1];
+const MAPPED_POLICY: &[u8] = &[6, 2, 0x2a, 2];
+const OCSP: &[u8] = &[6, 8, 0x2b, 6, 1, 5, 5, 7, 0x30, 1];
+
+/// The chain, and each certificate of the fixtures after its authority.
+pub fn seeds(fixtures: &Path) -> Vec<(String, Vec<u8>)> {
+    let first = |file: &str| {
+        let pem = std::fs::read_to_string(fixtures.join(file)).ok()?;
+        let (_, rest) = pem.split_once("-----BEGIN CERTIFICATE-----")?;
+        let digits = rest.split('-').next()?.replace('\n', "");
+        BASE64_STANDARD.decode(digits).ok()
+    };
+    let pairs = super::files(fixtures).into_iter().filter_map(|(file, _)| {
+        let own = first(&format!("{}.pem", file.strip_suffix(".ca.pem")?))?;
+        let pair = [first(&file)?, own].concat();
+        Some((file, pair))
+    });
+    pairs.chain([("chain".into(), chain().concat())]).collect()
+}
+
+/// The root, the member's certificate, and its two intermediates.
+pub fn chain() -> Vec<Vec<u8>> {
+    let subtrees = |tag, names: &[(u8, &[u8])]| {
+        let subtree = |(kind, name): &(u8, &[u8])| element(SEQUENCE, &element(*kind, name));
+        element(tag, &Vec::from_iter(names.iter().flat_map(subtree)))
+    };
+    let permitted: [(u8, &[u8]); 4] = [
+        (DNS, b"example"),
+        (EMAIL, b"example"),
+        (URI, b".example"),
+        (IP, &[10, 0, 0, 0, 255, 0, 0, 0]),
+    ];
+    let excluded: [(u8, &[u8]); 2] = [(DNS, b"b.example"), (EMAIL, b"\"b c\"@example")];
+    let constraints = [subtrees(0xa0, &permitted), subtrees(0xa1, &excluded)];
+    let root = authority("root", [extension(30, &constraints.concat())]);
+    let upper = authority(
+        "upper",
+        [
+            extension(32, &element(SEQUENCE, POLICY)),
+            extension(33, &element(SEQUENCE, &[POLICY, MAPPED_POLICY].concat())),
+            extension(36, &[0x80, 1, 1, 0x81, 1, 1]),
+            CustomExtension::from_oid_content(&[2, 5, 29, 54], vec![2, 1, 1]),
+        ],
+    );
+    let policies = || extension(32, &element(SEQUENCE, MAPPED_POLICY));
+    let lower = authority("lower", [policies()]);
+    let names = [
+        element(DNS, NAME.as_bytes()),
+        element(DNS, b"*.c.example"),
+        element(EMAIL, b"a.b@example"),
+        element(URI, b"spiffe://user@a.example:1/a%20b?c#d"),
+        element(IP, &[10, 0, 0, 1]),
+    ];
+    let access = element(SEQUENCE, &[OCSP, &element(URI, b"http://a")].concat());
+    let mut own = CertificateParams::default();
+    own.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    own.use_authority_key_identifier_extension = true;
+    let uris = vec!["http://a".into()];
+    own.crl_distribution_points = vec![CrlDistributionPoint { uris }];
+    own.custom_extensions = vec![
+        extension(17, &names.concat()),
+        policies(),
+        CustomExtension::from_oid_content(&[1, 3, 6, 1, 5, 5, 7, 1, 1], element(SEQUENCE, &access)),
+    ];
+    let links = [
+        (&root, &root),
+        (&own, &lower),
+        (&lower, &upper),
+        (&upper, &root),
+    ];
+    let issue = |(params, issuer): (&CertificateParams, _)| {
+        let signed = params.signed_by(&*KEY, &Issuer::from_params(issuer, &*KEY));
+        signed.unwrap().der().to_vec()
+    };
+    links.map(issue).into()
+}
+
+fn authority(name: &str, extensions: impl Into<Vec<CustomExtension>>) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(2));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.custom_extensions = extensions.into();
+    params
+}
+
+/// The extension 2.5.29.`number`, whose value is a sequence.
+fn extension(number: u64, content: &[u8]) -> CustomExtension {
+    CustomExtension::from_oid_content(&[2, 5, 29, number], element(SEQUENCE, content))
+}
+
+/// An element in DER, of less than 128 bytes.
+fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+    assert!(content.len() < 0x80);
+    [&[tag, content.len() as u8], content].concat()
+}

@@ -1,0 +1,3 @@
+module peers/chains
+
+go 1.26.0

@@ -1,0 +1,49 @@
+//! `cargo xtask deny [--no-advisories]`: runs cargo-deny with the rules of `.cargo/deny.toml`.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use xtask::workspace;
+
+/// Runs the workflow.
+pub fn deny(skips_advisories: bool) -> Result<()> {
+    let Some(program) = workspace::or_skip(obtain())? else {
+        return Ok(());
+    };
+    let command = |words: &str| {
+        let mut command = workspace::program(&program);
+        command
+            .current_dir(workspace::root())
+            .args(words.split(' '));
+        command
+    };
+    workspace::run(&mut command("--locked check licenses sources bans"))?;
+    if skips_advisories {
+        return Ok(());
+    }
+    // Their database is not in a registry, so some machines cannot have it.
+    match workspace::output_of(&mut command("fetch db")) {
+        Ok(_) => workspace::run(&mut command("--locked check --disable-fetch advisories")),
+        Err(why) => {
+            println!("advisories are NOT checked, because their database is out of reach: {why:#}");
+            Ok(())
+        }
+    }
+}
+
+/// Finds cargo-deny, or installs conda-forge's in the target directory.
+fn obtain() -> Result<PathBuf> {
+    if workspace::is_installed("cargo-deny") {
+        return Ok("cargo-deny".into());
+    }
+    let prefix = workspace::target().join("cargo-deny");
+    let program = prefix.join("bin/cargo-deny");
+    if !program.is_file() {
+        let mut create = workspace::command(
+            "micromamba create --yes --override-channels --channel conda-forge cargo-deny --prefix",
+        );
+        workspace::output_of(create.arg(prefix))
+            .context("this needs `cargo install --locked cargo-deny`, or micromamba")?;
+    }
+    Ok(program)
+}
