@@ -4,7 +4,8 @@
 //! intermediates. certval and pkix-path parse with `x509_cert`, which refuses the long policies of company authorities.
 //! OpenSSL needs more than a C compiler to build. And all of them follow RFC 5280 where Go does not.
 //!
-//! Invariant: the rules are those of Go's `crypto/x509`. A trusted certificate may identify its owner without a chain.
+//! Invariant: the rules are those of Go's `crypto/x509`. So is the order of the search, because it has a limit. A trusted
+//! certificate may identify its owner without a chain.
 
 use std::iter::once;
 
@@ -60,7 +61,8 @@ impl Authorities {
         // Go also refuses a malformed certificate that the chain does not need.
         let sent = others.iter().map(|other| read(other));
         let sent = sent.collect::<Result<Vec<_>, _>>()?;
-        chain::check_certificate(&own_fields, purpose, now)?;
+        chain::check_certificate(&own_fields, now)?;
+        chain::check_purpose(&own_fields, purpose)?;
         if self.0.iter().any(|trusted| trusted.certificate == *own) {
             return Ok(());
         }
@@ -97,26 +99,33 @@ impl<'a> Search<'a> {
         intermediates: &[&Fields<'a>],
     ) -> Result<(), ChainError> {
         let below: Vec<_> = once(own).chain(intermediates.iter().copied()).collect();
-        let name = intermediates.last().unwrap_or(&own).issuer;
+        let last = intermediates.last().unwrap_or(&own);
+        let (name, key_id) = (last.issuer, last.issuer_key_id);
         let roots = self.authorities.0.iter();
         let roots = roots.filter(|root| root.subject == name);
         let roots = roots.map(|root| read(&root.certificate));
         let roots = roots.collect::<Result<Vec<_>, _>>()?;
         let sent = self.sent.iter().filter(|sent| sent.owner.subject == name);
         let roots = roots.iter().map(|root| (root, true));
+        let mut issuers = Vec::from_iter(roots.chain(sent.map(|sent| (sent, false))));
+        issuers.sort_by_key(|(issuer, is_trusted)| {
+            let is_other = issuer.key_id != key_id;
+            let are_both_known = !issuer.key_id.is_empty() && !key_id.is_empty();
+            (!is_trusted, is_other, is_other && are_both_known)
+        });
 
         let mut refusal = ChainError::UnknownIssuer;
-        for (issuer, is_trusted) in roots.chain(sent.map(|sent| (sent, false))) {
+        for (issuer, is_trusted) in issuers {
             let left = self.issuers_left.checked_sub(1);
             self.issuers_left = left.ok_or(ChainError::TooManyIssuers)?;
             let link = chain::check_issuer(issuer, is_trusted, &below)
-                .and_then(|()| chain::check_certificate(issuer, self.purpose, self.now));
+                .and_then(|()| chain::check_certificate(issuer, self.now));
             let outcome = link.and_then(|()| match is_trusted {
-                true => chain::check_whole(own, intermediates, issuer),
+                true => chain::check_whole(own, intermediates, issuer, self.purpose),
                 false => self.complete(own, &[intermediates, &[issuer]].concat()),
             });
             match outcome {
-                Ok(()) => return Ok(()),
+                Ok(()) | Err(ChainError::TooManyIssuers) => return outcome,
                 Err(error) if refusal == ChainError::UnknownIssuer => refusal = error,
                 Err(_) => {}
             }
@@ -127,7 +136,9 @@ impl<'a> Search<'a> {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{BasicConstraints, CertificateParams, CustomExtension, IsCa, Issuer, KeyPair};
+    use rcgen::{
+        BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, Issuer, KeyPair,
+    };
 
     use super::*;
 
@@ -175,5 +186,31 @@ mod tests {
         let none = Authorities::default();
         let verified = none.verify(Purpose::Server, &own, &twins, UnixTime::now());
         assert_eq!(verified, Err(ChainError::TooManyIssuers));
+    }
+
+    /// `cargo xtask compare certificates` has found this chain. Go's search circles until it reaches its limit.
+    #[test]
+    fn twins_with_and_without_names_hide_the_way_to_the_root() {
+        let (key, root_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let mut root = authority();
+        root.distinguished_name.push(DnType::CommonName, "root");
+        let mut authorities = Authorities::default();
+        let trusted = root.self_signed(&root_key).unwrap().der().clone();
+        authorities.add(trusted).unwrap();
+
+        let mut named = CertificateParams::new(["twin".into()]).unwrap();
+        named.is_ca = authority().is_ca;
+        let plain = authority().self_signed(&key).unwrap().der().clone();
+        let named = named.self_signed(&key).unwrap().der().clone();
+        let by_root = authority().signed_by(&key, &Issuer::new(root, root_key));
+        let by_root = by_root.unwrap().der().clone();
+        let own = member(&Issuer::new(authority(), key));
+        let verify =
+            |others: [_; 3]| authorities.verify(Purpose::Server, &own, &others, UnixTime::now());
+        assert_eq!(verify([&by_root, &plain, &named].map(Clone::clone)), Ok(()));
+        assert_eq!(
+            verify([plain, named, by_root]),
+            Err(ChainError::TooManyIssuers)
+        );
     }
 }

@@ -63,12 +63,8 @@ pub(super) enum Purpose {
     Client,
 }
 
-/// Checks that a certificate is valid at this time, and serves the purpose.
-pub(super) fn check_certificate(
-    fields: &Fields<'_>,
-    purpose: Purpose,
-    time: UnixTime,
-) -> Result<(), ChainError> {
+/// Checks that a certificate is valid at this time.
+pub(super) fn check_certificate(fields: &Fields<'_>, time: UnixTime) -> Result<(), ChainError> {
     if fields.has_unknown_limit {
         return Err(ChainError::UnknownLimit);
     }
@@ -86,6 +82,11 @@ pub(super) fn check_certificate(
     if time > not_after {
         return Err(ChainError::Expired { time, not_after });
     }
+    Ok(())
+}
+
+/// Checks that the extended key usages of a certificate allow the purpose.
+pub(super) fn check_purpose(fields: &Fields<'_>, purpose: Purpose) -> Result<(), ChainError> {
     let wanted = match purpose {
         Purpose::Server => SERVER_USAGE,
         Purpose::Client => CLIENT_USAGE,
@@ -112,7 +113,7 @@ pub(super) fn check_issuer(
     is_trusted: bool,
     below: &[&Fields<'_>],
 ) -> Result<(), ChainError> {
-    let is_repeated = below.iter().any(|signed| signed.owner == issuer.owner);
+    let is_repeated = issuer.owner.is_among(below);
     let (last, rest) = below
         .split_last()
         .filter(|_| !is_repeated)
@@ -153,9 +154,11 @@ pub(super) fn check_whole(
     own: &Fields<'_>,
     intermediates: &[&Fields<'_>],
     root: &Fields<'_>,
+    purpose: Purpose,
 ) -> Result<(), ChainError> {
     let mut below = vec![&own.names];
     for issuer in intermediates.iter().copied().chain(once(root)) {
+        check_purpose(issuer, purpose)?;
         if !constraints::allow(issuer.constraints.as_ref(), &below) {
             return Err(ChainError::Names);
         }

@@ -45,6 +45,9 @@ pub(super) struct Fields<'a> {
     pub(super) version: i64,
     /// The name of the issuer in DER.
     pub(super) issuer: &'a [u8],
+    /// The identifiers of its own key and of the issuer's, or empty.
+    pub(super) key_id: &'a [u8],
+    pub(super) issuer_key_id: &'a [u8],
     /// The bytes that the issuer has signed.
     pub(super) signed: &'a [u8],
     pub(super) signature: AlgorithmBytes<'a>,
@@ -63,13 +66,26 @@ pub(super) struct Fields<'a> {
     pub(super) is_for_other_use: bool,
 }
 
-/// The subject, key and names of a certificate, in DER. Two certificates of a chain must not share all three.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// The subject, key and names of a certificate, in DER.
+#[derive(Debug, Default)]
 pub(super) struct Owner<'a> {
     pub(super) subject: &'a [u8],
     key: &'a [u8],
     /// The extension with the alternative names, or empty.
     names: &'a [u8],
+}
+
+impl Owner<'_> {
+    /// Whether a chain has this owner already: the same subject, key and names.
+    ///
+    /// As in Go, the search ends at a twin if only one of the two has names. So such twins can repeat.
+    pub(super) fn is_among(&self, chain: &[&Fields<'_>]) -> bool {
+        let owners = chain.iter().map(|fields| &fields.owner);
+        owners
+            .filter(|other| (other.subject, other.key) == (self.subject, self.key))
+            .take_while(|twin| twin.names.is_empty() == self.names.is_empty())
+            .any(|twin| twin.names == self.names)
+    }
 }
 
 /// A key or a signature.
@@ -190,8 +206,8 @@ impl<'a> Fields<'a> {
             POLICY_MAPPINGS => ("policy mappings", self.policies.add_mappings(value)),
             POLICY_CONSTRAINTS => ("policy constraints", self.policies.add_constraints(value)),
             INHIBIT_ANY_POLICY => ("inhibit any policy", self.policies.add_inhibit_any(value)),
-            SUBJECT_KEY_ID => ("subject key identifier", check_subject_key_id(value)),
-            AUTHORITY_KEY_ID => ("authority key identifier", check_authority_key_id(value)),
+            SUBJECT_KEY_ID => ("subject key identifier", self.add_key_id(value)),
+            AUTHORITY_KEY_ID => ("authority key identifier", self.add_issuer_key_id(value)),
             EXTENDED_KEY_USAGE => ("extended key usage", self.add_extended_usages(value)),
             CRL_POINTS => ("CRL distribution points", check_crl_points(value)),
             AUTHORITY_ACCESS => ("authority info access", check_access(value)),
@@ -203,6 +219,16 @@ impl<'a> Fields<'a> {
     fn add_extended_usages(&mut self, mut value: Elements<'a>) -> Option<()> {
         let usages = value.read(SEQUENCE)?;
         usages.each(|usages| usages.identifier().map(|usage| self.usages.push(usage)))
+    }
+
+    fn add_key_id(&mut self, mut value: Elements<'a>) -> Option<()> {
+        self.key_id = value.read(OCTET_STRING)?.0;
+        Some(())
+    }
+
+    fn add_issuer_key_id(&mut self, mut value: Elements<'a>) -> Option<()> {
+        self.issuer_key_id = value.read(SEQUENCE)?.optional(FIELD)?.0;
+        Some(())
     }
 
     fn add_usage(&mut self, mut value: Elements<'_>) -> Option<()> {
@@ -314,14 +340,6 @@ fn extension<'a>(list: &mut Elements<'a>) -> Option<(&'a [u8], bool, Elements<'a
         parts.flag()?,
         parts.read(OCTET_STRING)?,
     ))
-}
-
-fn check_subject_key_id(mut value: Elements<'_>) -> Option<()> {
-    value.read(OCTET_STRING).map(drop)
-}
-
-fn check_authority_key_id(mut value: Elements<'_>) -> Option<()> {
-    value.read(SEQUENCE)?.optional(FIELD).map(drop)
 }
 
 fn check_crl_points(mut value: Elements<'_>) -> Option<()> {

@@ -11,6 +11,7 @@ use rustls::{
 
 use super::{
     authorities::Authorities,
+    refusal::with_reason,
     verify::{CertificateRules, Verifier},
 };
 
@@ -33,13 +34,10 @@ pub fn verify(
     let chain = Vec::from_iter(chain.iter().map(|der| CertificateDer::from_slice(der)));
     let (own, others) = chain.split_first().ok_or("no certificate")?;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_seconds));
-    let verified = match server_name {
+    let name = server_name.map(ServerName::try_from).transpose();
+    let name = name.map_err(|error| error.to_string())?;
+    with_reason(|| match name {
         None => verifier.verify_client_cert(own, others, now).map(drop),
-        Some(name) => {
-            let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-            let verified = verifier.verify_server_cert(own, others, &name, &[], now);
-            verified.map(drop)
-        }
-    };
-    verified.map_err(|error| error.to_string())
+        Some(name) => (verifier.verify_server_cert(own, others, &name, &[], now)).map(drop),
+    })
 }

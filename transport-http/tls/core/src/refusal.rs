@@ -102,6 +102,16 @@ pub(super) fn of_rules(error: HandshakeError) -> Error {
     CertificateError::NotValidForName.into()
 }
 
+/// Runs a verification without a handshake, and returns why it refuses.
+pub(super) fn with_reason(verify: impl FnOnce() -> Result<(), Error>) -> Result<(), String> {
+    REFUSAL.sync_scope(RefCell::new(None), || {
+        verify().map_err(|error| match REFUSAL.with(RefCell::take) {
+            Some(refusal) => refusal.to_string(),
+            None => error.to_string(),
+        })
+    })
+}
+
 /// Runs a handshake. `hint` is added to the error if the other side does not speak TLS.
 pub(super) async fn explained<T>(
     handshake: impl Future<Output = io::Result<T>>,

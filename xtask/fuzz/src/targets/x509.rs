@@ -8,10 +8,11 @@ use x509_cert::der::{Decode, asn1::AnyRef};
 
 use super::super::seeds::certificates::{KEY, NAME};
 
-/// With more, a search could reach its limit of issuers, and the order would count.
 const CERTIFICATES_MAX: usize = 5;
 /// Length of a signature of Ed25519, with which a certificate ends.
 const SIGNATURE_BYTES: usize = 64;
+/// The error of a search that has reached its limit. There the order counts.
+const LIMIT: &str = "attempts limit reached";
 const NOW_SECONDS: u64 = 1_700_000_000;
 
 /// Certificates in DER: a trusted one, and then a chain. The order of its intermediates must not change the result, and
@@ -29,9 +30,11 @@ pub fn x509(mut data: &[u8]) {
     let mut reversed = chain.to_vec();
     reversed[1..].reverse();
     for name in [None, Some(NAME)] {
-        let passes = |trusted, chain| verify(trusted, chain, name, NOW_SECONDS).is_ok();
-        assert_eq!(passes(trusted, chain), passes(trusted, &reversed));
-        assert!(!passes(&[], chain));
+        match [chain, &reversed].map(|chain| verify(trusted, chain, name, NOW_SECONDS)) {
+            [Ok(()), Err(why)] | [Err(why), Ok(())] => assert!(why.contains(LIMIT), "{why}"),
+            _ => {}
+        }
+        assert!(verify(&[], chain, name, NOW_SECONDS).is_err());
     }
 }
 
