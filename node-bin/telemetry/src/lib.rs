@@ -8,4 +8,6 @@ pub mod log;
 pub mod metrics;
 pub mod per_thread;
 pub mod profiles;
+#[doc(hidden)]
+pub mod secrets;
 pub mod traces;

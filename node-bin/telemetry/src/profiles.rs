@@ -74,8 +74,11 @@ async fn index() -> Html<&'static str> {
 
 /// The program and its arguments, separated by NULs.
 async fn command_line() -> Response {
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    build_response(StatusCode::OK, TEXT, words.collect::<Vec<_>>().join("\0"))
+    build_response(
+        StatusCode::OK,
+        TEXT,
+        crate::secrets::command_line().join("\0"),
+    )
 }
 
 /// Says that symbols exist. The profiles have the names of functions already.

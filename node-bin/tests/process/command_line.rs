@@ -101,6 +101,19 @@ fn invalid_settings_exit_with_1_and_a_log_line() {
 }
 
 #[test]
+fn the_log_has_no_password() {
+    let output = run(
+        &["--heartbeat-interval=300", "--discovery-password", "sesame"],
+        &[("ETCD_ROOT_PASSWORD", "sesame")],
+    );
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        text.contains("--discovery-password") && !text.contains("sesame"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_variable_together_with_its_flag_is_fatal() {
     let output = run(&["--name=y"], &[("ETCD_NAME", "x")]);
     assert_eq!(output.status.code(), Some(1));

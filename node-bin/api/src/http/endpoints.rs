@@ -189,7 +189,7 @@ impl<S: ClientState> Endpoints<S> {
     fn debug_vars(&self) -> Response {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let vars = serde_json::json!({
-            "cmdline": std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>(),
+            "cmdline": node_telemetry::secrets::command_line(),
             "file_descriptor_limit": limit,
             "raft.status": self.state.raft_status(),
         });

@@ -2,10 +2,12 @@
 
 use node_config::{ADVERTISE_UNSET, Audience, Config, LoadError, Note, usage};
 
+use crate::secrets;
+
 /// Logs the messages that were collected while the configuration was read. Call it after the log is set up.
 pub fn announce(notes: &[Note], args: &[String]) {
     notes.iter().for_each(note);
-    let args: Vec<_> = args.iter().map(|arg| redacted(arg)).collect();
+    let args = secrets::arguments(args);
     tracing::info!(?args, "Running: ");
 }
 
@@ -14,20 +16,6 @@ pub fn announce(notes: &[Note], args: &[String]) {
 pub fn warn_of_file(config: &Config) {
     for problem in &config.file_warnings {
         tracing::warn!(problem, "check this line of the configuration file");
-    }
-}
-
-/// Hides secrets that people give to the flags of the backup by mistake: a private key, or keys in the URL.
-fn redacted(value: &str) -> &str {
-    // An abstract Unix socket has an `@` too, but no user before it.
-    let user = value
-        .split_once("://")
-        .and_then(|(_, rest)| rest.split_once('@'));
-    let has_keys = user
-        .is_some_and(|(user, _)| user.contains(':') || !(user.is_empty() || user.contains('/')));
-    match has_keys || value.to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
-        true => "(secret)",
-        false => value,
     }
 }
 
@@ -62,12 +50,12 @@ pub fn note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(
             variable_name = name,
-            variable_value = redacted(value),
+            variable_value = secrets::value(name, value),
             "recognized and used environment variable"
         ),
         Note::VariableUnknown(variable) => {
             tracing::warn!(
-                environment_variable = redacted(variable),
+                environment_variable = secrets::word(variable),
                 "unrecognized environment variable"
             );
         }
@@ -142,26 +130,6 @@ pub fn note(note: &Note) {
         Note::DefaultHost(host) => tracing::info!(host, "detected default host for advertise"),
         Note::DefaultDataDir(dir) => {
             tracing::warn!(data_dir = dir, "'data-dir' was empty; using default")
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::redacted;
-
-    #[test]
-    fn misplaced_secrets_are_hidden() {
-        for secret in [
-            "--backup-url=s3://id:se/cret@bucket",
-            "s3://secret@bucket",
-            "https://id:secret@host/bucket",
-            "ETCD_BACKUP_IDENTITY=AGE-SECRET-KEY-1ABC",
-        ] {
-            assert_eq!(redacted(secret), "(secret)");
-        }
-        for plain in ["file:///mnt/@backup", "unix://@etcd", "age1abc"] {
-            assert_eq!(redacted(plain), plain);
         }
     }
 }

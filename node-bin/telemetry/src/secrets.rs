@@ -1,0 +1,80 @@
+//! Hides secrets in the command line and in variables, before the log or an endpoint shows them.
+
+use std::env;
+
+const HIDDEN: &str = "(secret)";
+
+/// The words of this process's command line, without secrets.
+pub fn command_line() -> Vec<String> {
+    let words = env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let words = Vec::from_iter(words);
+    Vec::from_iter(arguments(&words).into_iter().map(String::from))
+}
+
+/// A value may be the word after its flag.
+pub(crate) fn arguments(words: &[String]) -> Vec<&str> {
+    let shown = |(at, one): (usize, _)| match words[..at].last() {
+        Some(flag) if flag.starts_with('-') && !flag.contains('=') => value(flag, one),
+        _ => word(one),
+    };
+    Vec::from_iter(words.iter().map(String::as_str).enumerate().map(shown))
+}
+
+/// The value of a flag or a variable.
+pub(crate) fn value<'a>(name: &str, value: &'a str) -> &'a str {
+    match is_for_password(name) {
+        true => HIDDEN,
+        false => word(value),
+    }
+}
+
+/// Hides `NAME=PASSWORD`, and what people give to the flags of the backup by mistake: a private key, or keys in the URL.
+pub(crate) fn word(word: &str) -> &str {
+    // An abstract Unix socket has an `@` too, but no user before it.
+    let user = word
+        .split_once("://")
+        .and_then(|(_, rest)| rest.split_once('@'));
+    let is_secret = user
+        .is_some_and(|(user, _)| user.contains(':') || !(user.is_empty() || user.contains('/')))
+        || word.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
+        || (word.split_once('=')).is_some_and(|(name, _)| is_for_password(name));
+    if is_secret { HIDDEN } else { word }
+}
+
+/// Also holds for the variables of other programs, such as `ETCD_ROOT_PASSWORD` of some images.
+fn is_for_password(name: &str) -> bool {
+    name.to_ascii_lowercase().ends_with("password")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misplaced_secrets_are_hidden() {
+        for secret in [
+            "--backup-url=s3://id:se/cret@bucket",
+            "s3://secret@bucket",
+            "https://id:secret@host/bucket",
+            "ETCD_BACKUP_IDENTITY=AGE-SECRET-KEY-1ABC",
+            "ETCD_ROOT_PASSWORD=secret",
+        ] {
+            assert_eq!(word(secret), HIDDEN);
+        }
+        for plain in ["file:///mnt/@backup", "unix://@etcd", "age1abc"] {
+            assert_eq!(word(plain), plain);
+        }
+    }
+
+    #[test]
+    fn a_password_is_hidden_in_each_form() {
+        let line =
+            "etcd --discovery-password a -discovery-password=b --name password --name=password c";
+        let words = Vec::from_iter(line.split(' ').map(String::from));
+        assert_eq!(
+            arguments(&words).join(" "),
+            "etcd --discovery-password (secret) (secret) --name password --name=password c"
+        );
+        assert_eq!(value("ETCD_DISCOVERY_PASSWORD", "a"), HIDDEN);
+    }
+}
