@@ -21,13 +21,13 @@ const LICENCE_FILES: [&str; 5] = ["copying", "copyright", "licence", "license", 
 const OF_RUST: &str = "share/doc/rust/COPYRIGHT-library.html";
 
 const HEAD: &str = "\
-The program node-bin contains the following parts. Their licence texts come after the list.
+This package of node-bin contains the following parts. Their licence texts come after the list.
 Some crates come without a text: the usual text of the licence that they name applies, with their authors as holders.
 Where a part offers a choice, a permissive licence applies.
 RUST-LICENSES.html has the licences of Rust's standard library.
 ";
 
-/// A crate or a library in the program.
+/// A crate or a library in a package.
 pub struct Part {
     /// Its entry in the CycloneDX list.
     component: Value,
@@ -41,6 +41,14 @@ impl Part {
             component: json!({"type": "library", "name": name, "licenses": [{"expression": licence}]}),
             licence_files: vec![file],
         }
+    }
+
+    /// A crate of the workspace's lock file, whose data is packed beside the program.
+    pub fn data(name: &str) -> Result<Part> {
+        let packages = packages()?;
+        let package = packages.iter().find(|one| one["name"] == name);
+        let part = package.and_then(Part::of_crate);
+        part.with_context(|| format!("cannot read the licence of {name}"))
     }
 
     /// A package in the output of `cargo metadata`.
@@ -76,9 +84,9 @@ impl Part {
 }
 
 /// Writes the files into a folder. `target` is that of rustc, by default this machine's.
-pub fn write(dir: &Path, target: Option<&str>, libraries: Vec<Part>) -> Result<()> {
+pub fn write(dir: &Path, target: Option<&str>, others: Vec<Part>) -> Result<()> {
     let mut parts = crates(target)?;
-    parts.extend(libraries);
+    parts.extend(others);
     let sysroot = workspace::output_of(&mut workspace::command("rustc --print sysroot"))?;
     let of_rust = workspace::read(&Path::new(sysroot.trim()).join(OF_RUST))?;
     let own = workspace::read(&workspace::root().join("LICENSE"))?;
@@ -105,15 +113,21 @@ fn crates(target: Option<&str>) -> Result<Vec<Part>> {
         let (name, rest) = line.split_once(" v")?;
         Some((name, rest.split(' ').next()?)).filter(|_| name != SERVER)
     }));
-    let mut metadata = workspace::cargo("metadata --locked --format-version 1");
-    let metadata = workspace::parsed(&workspace::output_of(&mut metadata)?)?;
+    let packages = packages()?;
     let part = |(name, version): (&str, &str)| {
-        let mut packages = metadata["packages"].as_array().into_iter().flatten();
-        let package = packages.find(|one| one["name"] == name && one["version"] == version);
+        let package = packages
+            .iter()
+            .find(|one| one["name"] == name && one["version"] == version);
         let part = package.and_then(Part::of_crate);
         part.with_context(|| format!("cannot read the licence of {name} {version}"))
     };
     linked.into_iter().map(part).collect()
+}
+
+fn packages() -> Result<Vec<Value>> {
+    let mut metadata = workspace::cargo("metadata --locked --format-version 1");
+    let metadata = workspace::parsed(&workspace::output_of(&mut metadata)?)?;
+    Ok(metadata["packages"].as_array().cloned().unwrap_or_default())
 }
 
 /// Also searches the folders below: some crates contain a C library with a licence of its own.

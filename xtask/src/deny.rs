@@ -22,12 +22,10 @@ pub fn deny(skips_advisories: bool) -> Result<()> {
         return Ok(());
     }
     // Their database is not in a registry, so some machines cannot have it.
-    match workspace::output_of(&mut command("fetch db")) {
-        Ok(_) => workspace::run(&mut command("--locked check --disable-fetch advisories")),
-        Err(why) => {
-            println!("advisories are NOT checked, because their database is out of reach: {why:#}");
-            Ok(())
-        }
+    let fetched = workspace::output_of(&mut command("fetch db"));
+    match workspace::or_skip(fetched.context("the database of advisories is out of reach"))? {
+        Some(_) => workspace::run(&mut command("--locked check --disable-fetch advisories")),
+        None => Ok(()),
     }
 }
 

@@ -10,7 +10,10 @@ mod image;
 mod packages;
 mod trials;
 
-use std::{env, fs, path::Path};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::{fs::Mode, process};
@@ -60,8 +63,12 @@ pub fn dist(options: cli::Dist) -> Result<()> {
     }
     // The modes of the packed files must not depend on the user.
     process::umask(Mode::from_raw_mode(0o022));
-    let archiver = Archiver::new()?;
-    let make = |sources: &Path, dir: &Path| make(&archiver, sources, profile.as_deref(), dir);
+    let (archiver, commit) = (Archiver::new()?, build::commit()?);
+    let make = |sources: &Path, dir: &Path| {
+        let build = |one: &Architecture| one.build(sources, &commit, profile.as_deref());
+        let built = ARCHITECTURES.iter().map(build);
+        pack(&archiver, &built.collect::<Result<Vec<_>>>()?, dir)
+    };
     let sums = make(&workspace::root(), &dir)?;
     println!("{sums}\nThe packages are in {}.", packages.display());
     if options.only_make {
@@ -79,12 +86,8 @@ pub fn dist(options: cli::Dist) -> Result<()> {
     Ok(())
 }
 
-/// Builds the programs and makes the packages in `dir`. Returns their checksums.
-fn make(archiver: &Archiver, sources: &Path, profile: Option<&Path>, dir: &Path) -> Result<String> {
-    let built = ARCHITECTURES
-        .iter()
-        .map(|architecture| architecture.build(sources, profile));
-    let built = built.collect::<Result<Vec<_>>>()?;
+/// Makes the packages in `dir`, from the program of each architecture. Returns their checksums.
+fn pack(archiver: &Archiver, built: &[PathBuf], dir: &Path) -> Result<String> {
     let own = ARCHITECTURES.iter().position(Architecture::is_own);
     let runnable = &built[own.context("packages can be made on x86-64 and arm64 only")?];
     let (parts, packages) = (dir.join("parts"), dir.join("packages"));
@@ -93,7 +96,7 @@ fn make(archiver: &Archiver, sources: &Path, profile: Option<&Path>, dir: &Path)
         let _ = fs::remove_dir_all(folder);
     }
     workspace::create_dir(&packages)?;
-    for (architecture, packed) in ARCHITECTURES.iter().zip(&built) {
+    for (architecture, packed) in ARCHITECTURES.iter().zip(built) {
         let name = architecture.release();
         let parts = parts.join(&name);
         let programs = Programs {

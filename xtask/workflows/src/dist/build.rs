@@ -73,7 +73,7 @@ impl Architecture {
     }
 
     /// Builds the server of the workspace in `sources`. With `SERVER_PROFILE=dev` it is not optimised.
-    pub fn build(&self, sources: &Path, profile: Option<&Path>) -> Result<PathBuf> {
+    pub fn build(&self, sources: &Path, commit: &str, profile: Option<&Path>) -> Result<PathBuf> {
         let home = env::var_os("HOME").unwrap_or_default();
         let crates =
             env::var_os("CARGO_HOME").map_or(Path::new(&home).join(".cargo"), PathBuf::from);
@@ -96,7 +96,7 @@ impl Architecture {
         cargo
             .arg(self.target())
             .current_dir(sources)
-            .env("NODE_BIN_COMMIT", commit()?)
+            .env("NODE_BIN_COMMIT", commit)
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
         if !workspace::uses_test_builds() {
             cargo.args(["--profile", "dist"]);
@@ -114,8 +114,8 @@ impl Architecture {
         Ok(stripped)
     }
 
-    /// Writes the licences and the list of all that its program contains into a folder.
-    pub fn describe(&self, dir: &Path) -> Result<()> {
+    /// Writes the licences and the list of all that its program contains, and of `more`, into a folder.
+    pub fn describe(&self, dir: &Path, more: Option<Part>) -> Result<()> {
         let zig = self.zig_libraries()?;
         let libraries = [
             ("musl", "MIT", "libc/musl/COPYRIGHT"),
@@ -127,7 +127,8 @@ impl Architecture {
             ("zig-compiler-rt", "MIT", "../LICENSE"),
         ];
         let part = |(name, licence, file)| Part::library(name, licence, zig.join::<&str>(file));
-        contents::write(dir, Some(&self.target()), libraries.map(part).into())
+        let parts = libraries.map(part).into_iter().chain(more);
+        contents::write(dir, Some(&self.target()), parts.collect())
     }
 
     /// The folder with the sources of the libraries that zig links. The wrapper shows it only in the path for headers.
@@ -149,7 +150,7 @@ impl Architecture {
 }
 
 /// The commit of the workspace, with `-dirty` if it has changes. The copy for the second build has no repository.
-fn commit() -> Result<String> {
+pub fn commit() -> Result<String> {
     let describe = "git describe --always --dirty --abbrev=10 --exclude=*";
     Ok(workspace::output_of(&mut workspace::command(describe))?
         .trim()

@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
+use xtask::contents::Part;
 
 use super::{
     VERSION,
@@ -75,7 +76,8 @@ pub fn image(
     let cannot = || format!("cannot write {}", dir.display());
     let root = dir.join("root");
     packages::install(program, &root.join("usr/local/bin"))?;
-    architecture.describe(&root.join("usr/local/share/doc/node-bin"))?;
+    let documents = root.join("usr/local/share/doc/node-bin");
+    architecture.describe(&documents, Some(Part::data("webpki-root-certs")?))?;
     // Docker and Podman provide this file, `ctr run` does not.
     place(
         &root.join("etc/hosts"),

@@ -95,7 +95,8 @@ impl Programs<'_> {
         }
         let unit = dir.join("lib/systemd/system/etcd.service");
         copy(&format!("{FILES}/node-bin.service"), &unit, 0o644)?;
-        self.architecture.describe(&dir.join("share/doc/node-bin"))
+        self.architecture
+            .describe(&dir.join("share/doc/node-bin"), None)
     }
 }
 
