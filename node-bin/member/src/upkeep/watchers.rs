@@ -44,13 +44,18 @@ fn is_damage(backend: &impl ServerBackend, error: &MemberError) -> bool {
         && backend.reader().has_found_corruption()
 }
 
-/// One step of a delivery. Returns whether there is more to deliver.
+/// Delivers one step from memory, or else everything on an offload thread. Returns whether there is more to deliver.
 async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
     if let Some(more) = hub.try_deliver()? {
         return Ok(more);
     }
+    // Each return to this task waits behind all calls on its thread. With one step in between, events would fall behind.
     let hub = hub.clone();
-    Ok(offload.compute(move || hub.deliver()).await??)
+    let all = move || -> Result<bool, ApplyError> {
+        while hub.deliver()? {}
+        Ok(false)
+    };
+    Ok(offload.compute(all).await??)
 }
 
 /// Delivers history to watchers that are behind.
