@@ -5,6 +5,7 @@ import (
 	"io"
 	"path/filepath"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/lni/dragonboat/v4"
@@ -40,20 +41,45 @@ func startDragonboat(dir string, addresses []string, usesTan bool) propose {
 		}))
 	}
 	// Commands need a deadline. They share one, which saves a timer for each.
-	deadline, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
-	time.AfterFunc(5*time.Minute, cancel)
-	return await(func() propose {
+	var deadline atomic.Pointer[context.Context]
+	renew := func() {
+		next, cancel := context.WithTimeout(context.Background(), 4*time.Second)
+		time.AfterFunc(5*time.Second, cancel)
+		deadline.Store(&next)
+	}
+	renew()
+	go func() {
+		for range time.Tick(time.Second) {
+			renew()
+		}
+	}()
+	find := func() propose {
 		for id, host := range hosts {
 			if leader, _, isKnown, _ := host.GetLeaderID(shard); isKnown && leader == id {
 				session := host.GetNoOPSession(shard)
 				return func(command []byte) error {
-					_, err := host.SyncPropose(deadline, session, command)
+					_, err := host.SyncPropose(*deadline.Load(), session, command)
 					return err
 				}
 			}
 		}
 		return nil
-	})
+	}
+	var leader atomic.Value
+	leader.Store(await(find))
+	// Large snapshots can cause an election, which drops commands. They are sent again, to the new leader.
+	return func(command []byte) error {
+		err := leader.Load().(propose)(command)
+		if err == nil {
+			return nil
+		}
+		for end := time.Now().Add(time.Minute); err != nil && time.Now().Before(end); {
+			time.Sleep(10 * time.Millisecond)
+			leader.Store(await(find))
+			err = leader.Load().(propose)(command)
+		}
+		return err
+	}
 }
 
 // dragonboatSum adds up the lengths of the commands. Its snapshots are written while commands go on.

@@ -11,6 +11,7 @@ pub mod wire;
 
 use std::{
     path::Path,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -55,6 +56,8 @@ const ENTRY: (usize, usize) = (250_000, 100);
 /// The data fits these numbers of entries, and `SMALL_PUTS` do not.
 const FLAGS: &[&str] = &["--snapshot-count=2000", "--snapshot-catchup-entries=1500"];
 const SMALL_PUTS: usize = 3600;
+/// Our leader compacts its log once the database has committed the entries, which can take a second.
+const COMPACTION_WAIT: Duration = Duration::from_secs(3);
 const PUTTERS: usize = 64;
 const PUT_TIME: Duration = Duration::from_secs(3);
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(120);
@@ -176,7 +179,7 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
         move_leader(cluster, 0)?;
         let url = cluster.members[0].client_url.clone();
         let leader = Client::lazy(&url)?;
-        let mut catch_up = |entries: Vec<TxnRequest>, at_once| {
+        let mut catch_up = |entries: Vec<TxnRequest>, at_once, needs_snapshot| {
             wires.set(None);
             cluster.members[FOLLOWER].terminate()?;
             let calls = stream::iter(entries).map(|entry| leader.call(entry));
@@ -185,6 +188,9 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
                     .buffer_unordered(at_once)
                     .try_for_each(async |_| Ok(())),
             )?;
+            if needs_snapshot {
+                thread::sleep(COMPACTION_WAIT);
+            }
             wires.set(Some(row.shape));
             let (begun, before) = (Instant::now(), wires.carried());
             cluster.start(FOLLOWER)?;
@@ -200,6 +206,10 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             healthy?;
             let carried = (wires.carried() - before) as f64 / 1e6;
             let measured = (begun.elapsed().as_secs_f64(), carried);
+            let snapshots = follower.metric("etcd_network_snapshot_receive_success");
+            if needs_snapshot && snapshots < Some(1.0) {
+                bail!("the follower has caught up without a snapshot");
+            }
             let (follower, revision) = (
                 Client::lazy(&follower.client_url)?,
                 block_on(leader.revision())?,
@@ -214,9 +224,9 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
                 false => bail!("the follower has other data than the leader"),
             }
         };
-        let by_entries = catch_up(entries(values, row.bytes), 4)?;
+        let by_entries = catch_up(entries(values, row.bytes), 4, false)?;
         let small = txn(vec![(0, Bytes::new())]);
-        let by_snapshot = catch_up(vec![small; SMALL_PUTS], PUTTERS)?;
+        let by_snapshot = catch_up(vec![small; SMALL_PUTS], PUTTERS, true)?;
         let puts = block_on(puts_beside(&url, PUTTERS, async {
             sleep(PUT_TIME).await;
             Ok(())
