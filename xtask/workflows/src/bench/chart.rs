@@ -14,7 +14,7 @@ const BARS: [(&str, [&str; 3]); 10] = [
     ("Kubernetes with 1000 nodes: CPU time", ["bench kubernetes", "Kubernetes", "CPU time in a second, ms"]),
     ("leases of 130 000 nodes: CPU time", ["bench nodes", "130 000 nodes", "server CPU per update, µs"]),
     ("puts of 1000 clients: CPU time", ["bench", "put, 1000 clients", "server CPU per operation, µs"]),
-    ("puts of 1000 clients: peak memory", ["bench quiet", "200 000 puts of 1000 clients", "peak memory, MB"]),
+    ("200 000 puts: peak memory", ["bench quiet", "200 000 puts of 1000 clients", "peak memory, MB"]),
     ("puts of one client: median latency", ["bench", "put, 1 client", "median latency, µs"]),
     ("puts beside a follower's lists: median latency", ["bench ranges", "linearizable reads of a follower", "put median, ms"]),
     ("10 puts a second: bytes written", ["bench quiet", "10 puts a second", "a member's device writes, kB/s"]),
