@@ -11,7 +11,7 @@ pub fn command_line() -> Vec<String> {
     Vec::from_iter(arguments(&words).into_iter().map(String::from))
 }
 
-/// A value may be the word after its flag.
+/// The arguments without secrets. A password may be the word after its flag.
 pub(crate) fn arguments(words: &[String]) -> Vec<&str> {
     let shown = |(at, one): (usize, _)| match words[..at].last() {
         Some(flag) if flag.starts_with('-') && !flag.contains('=') => value(flag, one),
@@ -20,7 +20,7 @@ pub(crate) fn arguments(words: &[String]) -> Vec<&str> {
     Vec::from_iter(words.iter().map(String::as_str).enumerate().map(shown))
 }
 
-/// The value of a flag or a variable.
+/// The value of a flag or a variable, unless it is a secret.
 pub(crate) fn value<'a>(name: &str, value: &'a str) -> &'a str {
     match is_for_password(name) {
         true => HIDDEN,
@@ -41,7 +41,7 @@ pub(crate) fn word(word: &str) -> &str {
     if is_secret { HIDDEN } else { word }
 }
 
-/// Also holds for the variables of other programs, such as `ETCD_ROOT_PASSWORD` of some images.
+/// Whether a flag or a variable takes a password. Names that we do not know count too, such as `ETCD_ROOT_PASSWORD`.
 fn is_for_password(name: &str) -> bool {
     name.to_ascii_lowercase().ends_with("password")
 }

@@ -49,7 +49,7 @@ async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberE
     if let Some(more) = hub.try_deliver()? {
         return Ok(more);
     }
-    // Each return to this task waits behind all calls on its thread. With one step in between, events would fall behind.
+    // This task shares its thread with clients' calls. Returning to it after each step would delay events.
     let hub = hub.clone();
     let all = move || -> Result<bool, ApplyError> {
         while hub.deliver()? {}

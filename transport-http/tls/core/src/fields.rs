@@ -78,7 +78,8 @@ pub(super) struct Owner<'a> {
 impl Owner<'_> {
     /// Whether a chain has this owner already: the same subject, key and names.
     ///
-    /// As in Go, the search ends at a twin if only one of the two has names. So such twins can repeat.
+    /// A twin has the same subject and key. As in Go, the search ends at a twin if only one of the two has alternative
+    /// names. So such twins can repeat in a chain.
     pub(super) fn is_among(&self, chain: &[&Fields<'_>]) -> bool {
         let owners = chain.iter().map(|fields| &fields.owner);
         owners

@@ -11,7 +11,7 @@ use super::super::seeds::certificates::{KEY, NAME};
 const CERTIFICATES_MAX: usize = 5;
 /// Length of a signature of Ed25519, with which a certificate ends.
 const SIGNATURE_BYTES: usize = 64;
-/// The error of a search that has reached its limit. There the order counts.
+/// The error of a search that has reached its limit. Such a search depends on the order of the intermediates.
 const LIMIT: &str = "attempts limit reached";
 const NOW_SECONDS: u64 = 1_700_000_000;
 
