@@ -306,7 +306,11 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
 }
 
 fn wrong_type(flag: &Flag, json: &Json) -> String {
-    let reason = format!("invalid value {json}");
+    // The message goes to the log.
+    let reason = match flag.name.ends_with("password") {
+        true => "invalid value".into(),
+        false => format!("invalid value {json}"),
+    };
     match json {
         Json::String(text) if flag.parse(text).is_ok() => {
             format!("{reason}; remove the quotes")
@@ -425,6 +429,10 @@ mod tests {
             (
                 "name: 5",
                 "f.yml, line 1: name: invalid value 5; put quotes around it",
+            ),
+            (
+                "discovery-config: {auth: {password: 73737373}}",
+                "f.yml, line 1: discovery-config.auth.password: invalid value; put quotes around it",
             ),
             (
                 "quota-backend-bytes: 8GB",

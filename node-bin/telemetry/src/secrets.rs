@@ -22,7 +22,7 @@ pub(crate) fn arguments(words: &[String]) -> Vec<&str> {
 
 /// The value of a flag or a variable, unless it is a secret.
 pub(crate) fn value<'a>(name: &str, value: &'a str) -> &'a str {
-    match is_for_password(name) {
+    match has_password(name, value) {
         true => HIDDEN,
         false => word(value),
     }
@@ -37,13 +37,15 @@ pub(crate) fn word(word: &str) -> &str {
     let is_secret = user
         .is_some_and(|(user, _)| user.contains(':') || !(user.is_empty() || user.contains('/')))
         || word.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
-        || (word.split_once('=')).is_some_and(|(name, _)| is_for_password(name));
+        || (word.split_once('=')).is_some_and(|(name, value)| has_password(name, value));
     if is_secret { HIDDEN } else { word }
 }
 
-/// Whether a flag or a variable takes a password. Names that we do not know count too, such as `ETCD_ROOT_PASSWORD`.
-fn is_for_password(name: &str) -> bool {
-    name.to_ascii_lowercase().ends_with("password")
+/// Whether a flag or a variable has a password. Names that we do not know count too, such as `ETCD_ROOT_PASSWORD`.
+fn has_password(name: &str, value: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    // Go's help offers `USER:PASSWORD` for `--discovery-user`, although its server takes all of it as the name.
+    name.ends_with("password") || (name.ends_with("user") && value.contains(':'))
 }
 
 #[cfg(test)]
@@ -58,10 +60,16 @@ mod tests {
             "https://id:secret@host/bucket",
             "ETCD_BACKUP_IDENTITY=AGE-SECRET-KEY-1ABC",
             "ETCD_ROOT_PASSWORD=secret",
+            "--discovery-user=root:secret",
         ] {
             assert_eq!(word(secret), HIDDEN);
         }
-        for plain in ["file:///mnt/@backup", "unix://@etcd", "age1abc"] {
+        for plain in [
+            "file:///mnt/@backup",
+            "unix://@etcd",
+            "age1abc",
+            "--discovery-user=root",
+        ] {
             assert_eq!(word(plain), plain);
         }
     }

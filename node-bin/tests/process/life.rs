@@ -287,6 +287,20 @@ fn slow_requests_are_named_without_their_values() {
 }
 
 #[test]
+fn a_password_in_the_name_of_a_user_is_not_logged() {
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
+    let mut server = command("m", &data.path().join("m"), ports);
+    server.arg("--discovery-user=root:sesame");
+    let lines = MemberProcess::spawn(server, ports).until(SERVING);
+    let text = String::from_iter(lines.iter().map(ToString::to_string));
+    assert!(
+        text.contains("discovery-user") && !text.contains("sesame"),
+        "{text}"
+    );
+}
+
+#[test]
 fn start_and_end_have_the_lines_that_harnesses_wait_for() {
     let data = tempfile::tempdir().unwrap();
     let ports = Ports::free();

@@ -11,6 +11,8 @@ use node_go::{duration, url};
 use serde_json::Value;
 use transport_core::{ClusterId, MemberId};
 
+use crate::secrets;
+
 /// Before the sockets are opened. `has_member` tells whether the data directory has the folder of a member.
 pub fn configuring(config: &Config, has_member: bool) {
     let data_dir = config.data_dir.display();
@@ -26,7 +28,11 @@ pub fn configuring(config: &Config, has_member: bool) {
 
 /// The settings, before the member starts. `is_initialized` tells whether the data directory has a member.
 pub fn starting(config: &Config, is_initialized: bool) {
-    let settings = Value::Object(config.logged(is_initialized)).to_string();
+    let mut settings = config.logged(is_initialized);
+    if let Some(Value::String(user)) = settings.get_mut("discovery-user") {
+        *user = secrets::value("discovery-user", user).into();
+    }
+    let settings = Value::Object(settings).to_string();
     tracing::info!(settings, "starting an etcd server");
 }
 
