@@ -75,6 +75,10 @@ pub fn dist(options: cli::Dist) -> Result<()> {
         return Ok(());
     }
     trials::run(&packages)?;
+    ensure!(
+        build::commit()? == commit,
+        "the sources have changed meanwhile, so a second build cannot give the same bytes"
+    );
     // Neither the sources nor the other files of this build are where those of the first build are.
     let again = workspace::folder("dist/again")?;
     workspace::copy_sources(&workspace::root(), &again)?;

@@ -11,6 +11,9 @@ use xtask::contents::{self, Part};
 use super::VERSION;
 use crate::workspace;
 
+/// Options of the C compiler. Without them, mimalloc contains the time of its build.
+const WITHOUT_CLOCK: &str = r#"-Wno-builtin-macro-redefined -D__DATE__="" -D__TIME__="""#;
+
 /// A kind of processor.
 pub struct Architecture {
     /// Its name in Rust and in the kernel.
@@ -97,12 +100,15 @@ impl Architecture {
             .arg(self.target())
             .current_dir(sources)
             .env("NODE_BIN_COMMIT", commit)
+            .env("TARGET_CFLAGS", WITHOUT_CLOCK)
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
         if !workspace::uses_test_builds() {
             cargo.args(["--profile", "dist"]);
         }
         if sources != workspace::root() {
             cargo.env("CARGO_TARGET_DIR", sources.join("target"));
+            // Otherwise zig would take the C parts of the first build from its cache.
+            cargo.env("ZIG_GLOBAL_CACHE_DIR", sources.join("target/zig"));
         }
         let program = workspace::executable(&mut cargo, "node-bin")?;
         let libraries =
