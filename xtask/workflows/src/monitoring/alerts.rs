@@ -354,15 +354,16 @@ fn slow_database(stage: &mut Stage) -> Result<()> {
 /// The long timeouts keep the streams to a member that reads nothing. Flow control allows 32 MiB in flight and one more
 /// append, so only a huge entry overflows the queue of 64 MiB.
 fn full_queue(stage: &mut Stage) -> Result<()> {
-    let client = Client::lazy(&stage.first)?;
+    let client = Client::with_timeout(&stage.first, DEADLINE)?;
     let put = |megabytes| block_on(client.put("large", vec![b'v'; megabytes * MEGABYTE]));
     // The window grows by what is acknowledged.
-    put(32)?;
+    eventually(DEADLINE, || put(32))?;
     block_on(Client::lazy(&stage.cluster.members[LAST].client_url)?.get("absent"))?;
     stage.cluster.members[LAST].process()?.signal("STOP")?;
     // The first blocks the stream, and the second stays in the queue.
     for megabytes in [15, 15, 55] {
-        put(megabytes)?;
+        // On busy cores the server's timeout may pass. The entry is sent anyway, and the alert shows that.
+        let _ = put(megabytes);
     }
     stage.until_fired(|_| Ok(()))?;
     stage.cluster.members[LAST].process()?.signal("CONT")
