@@ -91,7 +91,9 @@ pub fn up(options: cli::Up) -> Result<()> {
         if workspace::is_installed("curl") {
             print_stream_request(cluster)?;
         }
-        println!("\nCtrl-C stops them.");
+        let folder = cluster.members[0].log.with_file_name("");
+        println!("\nTheir data and logs are in {}", folder.display());
+        println!("Ctrl-C stops them, and deletes that folder.");
         let signals = Signals::new([SIGINT, SIGTERM]);
         let mut signals = signals.context("cannot wait for Ctrl-C")?;
         signals.forever().next();

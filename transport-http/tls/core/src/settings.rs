@@ -142,6 +142,7 @@ impl TlsSettings {
     }
 
     /// The cryptography provider with the allowed cipher suites.
+    #[allow(deprecated, reason = "ring lacks post-quantum key exchange")]
     pub(super) fn provider(&self) -> Result<CryptoProvider, TlsError> {
         let mut provider = CryptoProvider {
             signature_verification_algorithms: ALGORITHMS,
