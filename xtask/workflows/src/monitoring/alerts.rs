@@ -47,7 +47,7 @@ const CASES: [(&str, Case); 15] = [
     ("light: backup away", ("", backup_away, "EtcdBackupBehind")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
     ("load: slow database", ("", slow_database, "EtcdStoreBehind")),
-    ("load: full queue", ("--raft-read-timeout=300s --raft-write-timeout=300s --max-request-bytes=60000000", full_queue, "EtcdMessagesDropped")),
+    ("load: full queue", ("--election-timeout=10000 --raft-read-timeout=300s --raft-write-timeout=300s --max-request-bytes=60000000", full_queue, "EtcdMessagesDropped")),
     ("load: free space", ("", free_space, "etcdDatabaseHighFragmentationRatio")),
 ];
 
@@ -352,18 +352,18 @@ fn slow_database(stage: &mut Stage) -> Result<()> {
 }
 
 /// The long timeouts keep the streams to a member that reads nothing. Flow control allows 32 MiB in flight and one more
-/// append, so only a huge entry overflows the queue of 64 MiB.
+/// append, so only a huge entry overflows the queue of 64 MiB. On busy cores such an entry delays heartbeats for seconds,
+/// and an election would reset the window.
 fn full_queue(stage: &mut Stage) -> Result<()> {
     let client = Client::with_timeout(&stage.first, DEADLINE)?;
     let put = |megabytes| block_on(client.put("large", vec![b'v'; megabytes * MEGABYTE]));
     // The window grows by what is acknowledged.
-    eventually(DEADLINE, || put(32))?;
+    put(32)?;
     block_on(Client::lazy(&stage.cluster.members[LAST].client_url)?.get("absent"))?;
     stage.cluster.members[LAST].process()?.signal("STOP")?;
     // The first blocks the stream, and the second stays in the queue.
     for megabytes in [15, 15, 55] {
-        // On busy cores the server's timeout may pass. The entry is sent anyway, and the alert shows that.
-        let _ = put(megabytes);
+        put(megabytes)?;
     }
     stage.until_fired(|_| Ok(()))?;
     stage.cluster.members[LAST].process()?.signal("CONT")
