@@ -12,7 +12,8 @@ use super::VERSION;
 use crate::workspace;
 
 /// Options of the C compiler. Without them, mimalloc contains the time of its build.
-const WITHOUT_CLOCK: &str = r#"-Wno-builtin-macro-redefined -D__DATE__="" -D__TIME__="""#;
+const CFLAGS_WITHOUT_TIMESTAMPS: &str =
+    r#"-Wno-builtin-macro-redefined -D__DATE__="" -D__TIME__="""#;
 
 /// A kind of processor.
 pub struct Architecture {
@@ -100,7 +101,7 @@ impl Architecture {
             .arg(self.target())
             .current_dir(sources)
             .env("NODE_BIN_COMMIT", commit)
-            .env("TARGET_CFLAGS", WITHOUT_CLOCK)
+            .env("TARGET_CFLAGS", CFLAGS_WITHOUT_TIMESTAMPS)
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
         if !workspace::uses_test_builds() {
             cargo.args(["--profile", "dist"]);
