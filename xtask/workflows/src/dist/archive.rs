@@ -31,12 +31,12 @@ impl Archiver {
             .into())
     }
 
-    /// Packs a file or folder of `dir`. Everything in the archive belongs to root.
-    pub fn tar(&self, dir: &Path, name: &str, archive: &Path) -> Result<()> {
+    /// Packs files and folders of `dir`. Everything in the archive belongs to root.
+    pub fn tar(&self, dir: &Path, names: &[&str], archive: &Path) -> Result<()> {
         let options = "--create --sort=name --format=gnu --owner=0 --group=0 --numeric-owner";
         let mut tar = workspace::command(&format!("tar {options} --mtime=@{}", self.time));
         tar.arg("--file").arg(archive).arg("--directory").arg(dir);
-        workspace::run(tar.arg(name))
+        workspace::run(tar.args(names))
     }
 
     /// Packs a folder that has the control files in `DEBIAN`.
@@ -92,7 +92,7 @@ mod tests {
                 place(&dir.path().join("package").join(name), name, mode).unwrap();
             }
             let archive = dir.path().join("package.tar");
-            archiver.tar(dir.path(), "package", &archive).unwrap();
+            archiver.tar(dir.path(), &["package"], &archive).unwrap();
             gzip(&archive).unwrap();
             fs::read(dir.path().join("package.tar.gz")).unwrap()
         };

@@ -91,7 +91,7 @@ pub fn image(
     fs::set_permissions(&data, Permissions::from_mode(0o1777)).with_context(cannot)?;
 
     let layer = dir.join("layer.tar");
-    archiver.tar(&root, ".", &layer)?;
+    archiver.tar(&root, &["."], &layer)?;
     let content = checksum(&layer)?;
     gzip(&layer)?;
     let layout = dir.join("layout");
@@ -153,7 +153,9 @@ pub fn image(
     ] {
         place(&layout.join(file), content.to_string(), 0o644)?;
     }
-    archiver.tar(&layout, ".", archive)
+    // Not `.`: scanners find no file whose name in the archive begins with `./`.
+    let names = ["blobs", "index.json", "manifest.json", "oci-layout"];
+    archiver.tar(&layout, &names, archive)
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ impl Programs<'_> {
         let sums = archive::checksums(&files)?;
         place(&files.join("share/doc/node-bin/SHA256SUMS"), sums, 0o644)?;
         let archive = out.join(format!("{name}.tar"));
-        archiver.tar(dir, name, &archive)?;
+        archiver.tar(dir, &[name], &archive)?;
         archive::gzip(&archive)
     }
 

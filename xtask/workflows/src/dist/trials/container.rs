@@ -51,13 +51,15 @@ pub fn run(image: &Path) -> Result<()> {
 impl Image {
     /// Follows the digests from the index to the files.
     fn unpack(archive: &Path, dir: &Path) -> Result<Image> {
-        let unpack = |archive: &Path, to: &str| {
+        let unpack = |archive: &Path, to: &str, names: &[&str]| {
             let to = dir.join(to);
             workspace::create_dir(&to)?;
             let mut tar = workspace::command("tar --extract --file");
-            workspace::run(tar.arg(archive).arg("--directory").arg(to))
+            workspace::run(tar.arg(archive).arg("--directory").arg(to).args(names))
         };
-        unpack(archive, "layout")?;
+        // By their exact names, as scanners look for them.
+        let names = ["blobs", "index.json", "manifest.json", "oci-layout"];
+        unpack(archive, "layout", &names)?;
         let blob = |part: &Value| {
             let digest = part["digest"].as_str().unwrap_or_default();
             dir.join("layout/blobs").join(digest.replace(':', "/"))
@@ -69,7 +71,7 @@ impl Image {
         let index = read(&dir.join("layout/index.json"))?;
         let manifest = read(&blob(&index["manifests"][0]))?;
         let mut config = read(&blob(&manifest["config"]))?;
-        unpack(&blob(&manifest["layers"][0]), "rootfs")?;
+        unpack(&blob(&manifest["layers"][0]), "rootfs", &[])?;
         Ok(Image {
             dir: dir.into(),
             settings: config["config"].take(),
