@@ -153,7 +153,7 @@ pub fn image(
     ] {
         place(&layout.join(file), content.to_string(), 0o644)?;
     }
-    // Not `.`: scanners find no file whose name in the archive begins with `./`.
+    // Trivy and Syft cannot open an image whose top-level names begin with `./`.
     let names = ["blobs", "index.json", "manifest.json", "oci-layout"];
     archiver.tar(&layout, &names, archive)
 }

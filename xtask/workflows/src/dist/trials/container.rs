@@ -57,7 +57,7 @@ impl Image {
             let mut tar = workspace::command("tar --extract --file");
             workspace::run(tar.arg(archive).arg("--directory").arg(to).args(names))
         };
-        // By their exact names, as scanners look for them.
+        // Scanners look for these exact names. tar fails if one is missing.
         let names = ["blobs", "index.json", "manifest.json", "oci-layout"];
         unpack(archive, "layout", &names)?;
         let blob = |part: &Value| {
