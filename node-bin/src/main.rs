@@ -3,7 +3,7 @@
 mod allocator;
 mod notify;
 
-use std::{env, ffi::OsString, fmt::Display, io, path::Path, process::ExitCode, thread};
+use std::{env, ffi::OsString, fmt::Display, io, process::ExitCode, thread};
 
 use node_bin::{
     config::{self, Config, Outcome},
@@ -29,8 +29,9 @@ fn main() -> ExitCode {
 
 fn run_program() -> ExitCode {
     let mut args: Vec<_> = env::args_os().collect();
-    // The first argument can select a program of etcd, of which this is the server. In containers it often has a path.
-    if args.get(1).and_then(|word| Path::new(word).file_name()) == Some("etcd".as_ref()) {
+    // Containers often repeat the program name after the image's entry point, as in `run IMAGE /usr/local/bin/etcd`.
+    let repeats_name = (args.get(1)).is_some_and(|first| node_tools::names_program(first, "etcd"));
+    if repeats_name {
         args.remove(1);
     }
     if let Some(code) = tools::run(&args) {
@@ -42,7 +43,12 @@ fn run_program() -> ExitCode {
     let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));
     let variables: Vec<(String, String)> = variables.collect();
     let mut notes = Vec::new();
-    let config = match config::load(args.get(1..).unwrap_or_default(), &variables, &mut notes) {
+    let flags = args.get(1..).unwrap_or_default();
+    // After a repeated name, earlier releases dropped that name and kept the first flag.
+    if !repeats_name && let Err(error) = config::dropped_flag::check(flags, &variables) {
+        return ExitCode::from(log::report(&error, &notes, &args));
+    }
+    let config = match config::load(flags, &variables, &mut notes) {
         Ok(Outcome::Run(config)) => *config,
         Ok(Outcome::Print(text)) => {
             print!("{text}");

@@ -13,6 +13,8 @@ pub mod backup;
 pub mod cluster;
 mod command_line;
 pub mod discovery;
+#[doc(hidden)]
+pub mod dropped_flag;
 mod effective;
 mod environment;
 pub mod features;

@@ -1,10 +1,13 @@
-//! Tests of the command line: output and exit codes of a process that starts no member.
+//! Tests of the command line: output, exit codes, and which arguments take effect.
 
-use std::process::Output;
+use std::{
+    path::Path,
+    process::{Output, Stdio},
+};
 
 use serde_json::Value;
 
-use crate::member::program;
+use crate::member::{MemberProcess, Ports, arguments, program};
 
 fn run(args: &[&str], variables: &[(&str, &str)]) -> Output {
     program("")
@@ -130,4 +133,53 @@ fn a_variable_together_with_its_flag_is_fatal() {
             .starts_with("conflicting environment variable"),
         "{last}"
     );
+}
+
+/// Starts the member `m` in this working directory, with `first` before the flags for its name and ports.
+fn start_in(dir: &Path, first: &[&str]) -> MemberProcess {
+    let ports = Ports::free();
+    let mut flags = arguments("m", Path::new(""), ports);
+    flags.retain(|flag| flag != "--data-dir" && !flag.is_empty());
+    let mut command = program("");
+    command.args(first).args(flags).current_dir(dir);
+    command.stdout(Stdio::null()).stderr(Stdio::piped());
+    MemberProcess::spawn(command, ports)
+}
+
+/// Writes one key and stops the member. Returns the revision of the write.
+fn revision_after_put(mut member: MemberProcess) -> i64 {
+    member.until(crate::member::SERVING);
+    let response = member.ports.put("key", "value").unwrap();
+    assert!(member.terminate().success());
+    response.header.unwrap().revision
+}
+
+#[test]
+fn a_flag_is_never_taken_for_a_program_name() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["etcd", "etcdctl", "etcdutl"] {
+        let flag = format!("--data-dir=lib/{name}");
+        assert_eq!(revision_after_put(start_in(dir.path(), &[&flag])), 2);
+        assert!(dir.path().join("lib").join(name).join("member").is_dir());
+    }
+    assert!(!dir.path().join("m.etcd").exists());
+}
+
+#[test]
+fn data_that_an_earlier_release_left_elsewhere_stops_the_member_until_the_operator_chooses() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |first: &[&str]| start_in(dir.path(), first);
+    assert_eq!(revision_after_put(start(&[])), 2);
+
+    let (log, code) = start(&["--data-dir=lib/etcd"]).end();
+    let error = log.last().unwrap()["error"].as_str().unwrap();
+    assert_eq!(code, Some(1));
+    assert!(error.contains("/m.etcd, remove that argument"), "{error}");
+    assert!(error.ends_with("--data-dir lib/etcd"), "{error}");
+    assert!(!dir.path().join("lib").exists());
+
+    assert_eq!(revision_after_put(start(&[])), 3);
+    assert_eq!(revision_after_put(start(&["--data-dir", "lib/etcd"])), 2);
+    let after_name = ["/usr/local/bin/etcd", "--data-dir=lib/etcd"];
+    assert_eq!(revision_after_put(start(&after_name)), 3);
 }

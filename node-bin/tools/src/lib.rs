@@ -146,13 +146,19 @@ enum Snapshot {
     File(etcdutl::Snapshot),
 }
 
+/// Whether an argument is the name or path of this program. A flag such as `--data-dir=/var/lib/etcd` never is.
+#[doc(hidden)]
+pub fn names_program(argument: &OsStr, program: &str) -> bool {
+    !argument.as_encoded_bytes().starts_with(b"-")
+        && Path::new(argument).file_name() == Some(program.as_ref())
+}
+
 /// The tool of etcd that the name of this process selects, or its first argument. The arguments start with that name.
 fn tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
     let named = |word: &OsString| {
-        let name = Path::new(word).file_name()?;
         ["etcdctl", "etcdutl"]
             .into_iter()
-            .find(|tool| name == *tool)
+            .find(|tool| names_program(word, tool))
     };
     let (own, rest) = args.split_first()?;
     let selected = named(own).map(|name| (name, args));

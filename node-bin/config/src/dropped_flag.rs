@@ -1,0 +1,159 @@
+//! Protects data that earlier releases wrote to the wrong directory.
+//!
+//! Releases up to 0.1.1 mistook a first argument such as `--data-dir=/var/lib/etcd` for the program name and dropped it.
+//! The member then kept its data wherever the remaining settings pointed, usually in `./NAME.etcd`. Now that the flag
+//! takes effect, the same command line would start the member without that data. Only the operator knows which copy is
+//! the right one, so the member exits instead.
+//!
+//! Invariant: the check only reads, and fails only if the earlier location differs from the current one and holds data.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{self, Path},
+};
+
+use super::{Config, LoadError, Outcome, command_line, invalid, load, table::find};
+
+/// Fails if an earlier release ignored the first of these arguments and, as a result, stored a member's data elsewhere.
+/// `args` starts right after the path of the executable.
+pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), LoadError> {
+    let Some((first, rest)) = args.split_first() else {
+        return Ok(());
+    };
+    let Some((flag, value)) = first.split_once('=') else {
+        return Ok(());
+    };
+    if !flag.starts_with('-') || Path::new(first).file_name() != Some("etcd".as_ref()) {
+        return Ok(());
+    }
+    let Some(setting) = find(flag.trim_start_matches('-')) else {
+        return Ok(());
+    };
+    // A configuration file overrides every other flag. It may also be a pipe, which can be read only once.
+    if setting.name != "config-file" && names_file(rest, variables) {
+        return Ok(());
+    }
+    // The flag's own variable is a conflict now. Reporting that first would lead the operator to unset the variable, and
+    // with it the only trace of where the data is.
+    let mut other_variables = variables.to_vec();
+    other_variables.retain(|(name, _)| *name != setting.variable());
+    let (Some(earlier), Some(current)) = (config(rest, variables), config(args, &other_variables))
+    else {
+        return Ok(());
+    };
+
+    let (what, stray, configured) = if has_moved(&earlier.member_dir(), &current.member_dir()) {
+        ("data", earlier.data_dir, current.data_dir)
+    } else if has_moved(&earlier.wal_dir(), &current.wal_dir()) {
+        ("write-ahead log", earlier.wal_dir(), current.wal_dir())
+    } else {
+        return Ok(());
+    };
+    let [stray, configured] = [stray, configured].map(|dir| path::absolute(&dir).unwrap_or(dir));
+    let (stray, configured) = (stray.display(), configured.display());
+    invalid(format!(
+        "found a member's {what} in {stray}, but the flags now select {configured}. node-bin 0.1.1 and earlier ignored \
+         the first argument, {first}, so the newest data may be in {stray}. To continue with {stray}, remove that \
+         argument; if this runs in a container, make sure that the directory is on a volume. To use {configured} \
+         instead, pass the flag as two arguments: {flag} {value}"
+    ))
+}
+
+fn names_file(args: &[String], variables: &[(String, String)]) -> bool {
+    let is_file = |(name, path): &(String, String)| name == "ETCD_CONFIG_FILE" && !path.is_empty();
+    variables.iter().any(is_file)
+        || command_line::parse(args).is_ok_and(|line| !line.settings.text("config-file").is_empty())
+}
+
+/// The configuration, if a member would start with it.
+fn config(args: &[String], variables: &[(String, String)]) -> Option<Box<Config>> {
+    match load(args, variables, &mut Vec::new()) {
+        Ok(Outcome::Run(config)) => Some(config),
+        Ok(Outcome::Print(_)) | Err(_) => None,
+    }
+}
+
+/// Whether `earlier` has content and is not the same directory as `current`, even through a link or a bind mount.
+fn has_moved(earlier: &Path, current: &Path) -> bool {
+    let identity = |dir| fs::metadata(dir).map(|dir| (dir.dev(), dir.ino())).ok();
+    let has_content = fs::read_dir(earlier).is_ok_and(|mut entries| entries.next().is_some());
+    has_content && identity(earlier) != identity(current)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// A directory in which `old` is the data directory of a member.
+    fn host() -> TempDir {
+        let root = tempfile::tempdir().unwrap();
+        let wal = root.path().join("old/member/wal");
+        fs::create_dir_all(&wal).unwrap();
+        fs::write(wal.join("0.wal"), "").unwrap();
+        root
+    }
+
+    /// Runs the check with `@` standing for the directory. Returns the error in the same notation.
+    fn error(root: &TempDir, line: &str, variables: &[(&str, &str)]) -> Option<String> {
+        let root = root.path().to_str().unwrap();
+        let expand = |text: &str| text.replace('@', root);
+        let args: Vec<_> = line.split(' ').map(expand).collect();
+        let variables = variables.iter();
+        let variables = variables.map(|(name, value)| (name.to_string(), expand(value)));
+        let error = check(&args, &variables.collect::<Vec<_>>()).err()?;
+        Some(error.to_string().replace(root, "@"))
+    }
+
+    #[test]
+    fn every_flag_that_moves_data_is_reported_with_both_directories() {
+        let root = host();
+        fs::create_dir_all(root.path().join("n.etcd/member/snap")).unwrap();
+        let file = format!("data-dir: {}/new\n", root.path().display());
+        fs::write(root.path().join("etcd"), file).unwrap();
+        let in_old = &[("ETCD_DATA_DIR", "@/old")][..];
+        for (line, variables, stray, configured) in [
+            (
+                "--data-dir=@/a/etcd --name=@/n",
+                &[][..],
+                "@/n.etcd",
+                "@/a/etcd",
+            ),
+            ("-data-dir=@/a/etcd/", in_old, "@/old", "@/a/etcd/"),
+            ("--wal-dir=@/a/etcd", in_old, "@/old/member/wal", "@/a/etcd"),
+            ("--config-file=@/etcd", in_old, "@/old", "@/new"),
+        ] {
+            let error = error(&root, line, variables).expect(line);
+            let expected = format!("in {stray}, but the flags now select {configured}.");
+            assert!(error.contains(&expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn other_command_lines_pass() {
+        let root = host();
+        symlink("old", root.path().join("etcd")).unwrap();
+        let in_old = &[("ETCD_DATA_DIR", "@/old")][..];
+        for (line, variables) in [
+            // The argument was never dropped.
+            ("--data-dir @/a/etcd", in_old),
+            ("--name=n --data-dir=@/a/etcd", in_old),
+            ("--data-dir=@/a/data", in_old),
+            ("etcd --data-dir=@/a/etcd", in_old),
+            // Dropping it moved nothing.
+            ("--data-dir=@/a/etcd --data-dir=@/old", &[]),
+            ("--log-outputs=@/a/etcd", in_old),
+            ("--data-dir=@/etcd", in_old),
+            // The earlier location is empty.
+            ("--data-dir=@/a/etcd --name=@/n", &[]),
+            // No member starts.
+            ("--data-dir=@/a/etcd --version", in_old),
+        ] {
+            assert_eq!(error(&root, line, variables), None, "{line}");
+        }
+    }
+}
