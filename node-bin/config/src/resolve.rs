@@ -5,10 +5,12 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{SocketAddr, ToSocketAddrs},
+    net::SocketAddr,
     thread,
     time::{Duration, Instant},
 };
+
+use transport_http_net::internal::lookup;
 
 use super::url::Url;
 
@@ -50,7 +52,7 @@ impl SystemResolver {
 
 impl Resolver for SystemResolver {
     fn resolve(&self, host_port: &str) -> io::Result<BTreeSet<SocketAddr>> {
-        host_port.to_socket_addrs().map(Iterator::collect)
+        Ok(lookup(host_port)?.into_iter().collect())
     }
 
     fn pause(&self) -> bool {

@@ -4,18 +4,10 @@
 //! The records have hosts and ports, but no names of members. Only this member's name matters at the start: its record
 //! is the one that leads to the same address as one of its advertised URLs.
 
-use std::{collections::BTreeSet, io, net::SocketAddr};
+use std::{collections::BTreeSet, net::SocketAddr};
 
-use domain::{
-    base::{Name, Rtype, iana::Rcode},
-    rdata::Srv,
-    resolv::{
-        StubResolver,
-        stub::conf::{ResolvConf, ServerConf, Transport},
-    },
-};
 use node_go::url;
-use transport_http::net::resolv_conf::system_resolver;
+use transport_http_net::internal::Dns;
 
 use crate::{
     Url,
@@ -56,20 +48,9 @@ pub enum SrvError {
     Cluster(#[from] ClusterError),
 }
 
-/// Host and port of a record.
-type Target = (String, u16);
-
 /// Looks up the records of both services.
 pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, SrvError> {
-    let resolver = match dns.server {
-        None => system_resolver(),
-        Some(address) => {
-            let mut settings = ResolvConf::new();
-            let server = ServerConf::new(address, Transport::UdpTcp);
-            settings.servers.push(server);
-            StubResolver::from_conf(settings)
-        }
-    };
+    let resolver = dns.server.map_or_else(Dns::system, Dns::with_server);
     let suffix = match &*dns.service_name {
         "" => String::new(),
         name => format!("-{name}"),
@@ -77,7 +58,7 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
     let (mut urls, mut errors) = (Vec::new(), Vec::new());
     for (scheme, service) in services {
         let name = format!("_{service}{suffix}._tcp.{}", dns.domain);
-        let found = targets(&resolver, &name).await;
+        let found = resolver.services(&name).await;
         let error = found.as_ref().err().map(ToString::to_string);
         let found = found.unwrap_or_default();
         let mut found: Vec<Url> = found
@@ -101,44 +82,6 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
         return Err(SrvError::Lookup(errors.join(", ")));
     }
     Ok(urls)
-}
-
-/// Looks up a name as it is, and if it has no records, below the search domains of the system.
-async fn targets(resolver: &StubResolver, name: &str) -> io::Result<Vec<Target>> {
-    let search = resolver.options().search.as_slice().iter();
-    let search = search.map(|domain| format!("{}.{domain}", name.trim_end_matches('.')));
-    let names = std::iter::once(name.to_owned()).chain(search.filter(|_| !name.ends_with('.')));
-    let mut first = None;
-    for name in names {
-        match records(resolver, &name).await {
-            Ok(found) => return Ok(found),
-            Err(error) => {
-                first.get_or_insert(error);
-            }
-        }
-    }
-    Err(first.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
-}
-
-async fn records(resolver: &StubResolver, name: &str) -> io::Result<Vec<Target>> {
-    let question = Name::vec_from_str(name).map_err(io::Error::other)?;
-    let answer = resolver.query((question, Rtype::SRV)).await?.into_message();
-    let missing = |reason: &str| io::Error::new(io::ErrorKind::NotFound, reason);
-    match answer.header().rcode() {
-        Rcode::NOERROR => {}
-        Rcode::NXDOMAIN => return Err(missing("no such host")),
-        code => return Err(io::Error::other(format!("the name server answers {code}"))),
-    }
-    let records = answer.answer().map_err(io::Error::other)?;
-    let mut targets = Vec::new();
-    for record in records.limit_to_in::<Srv<_>>() {
-        let record = record.map_err(io::Error::other)?.into_data();
-        targets.push((record.target().to_string(), record.port()));
-    }
-    if targets.is_empty() {
-        return Err(missing("there are no such records"));
-    }
-    Ok(targets)
 }
 
 /// Gives this member's URL its name, and the others numbers. Blocking.
@@ -198,6 +141,8 @@ pub fn initial_cluster(
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
 
     /// Host `aN` has the address 10.0.0.N, and `name` that of `a1`.

@@ -9,7 +9,7 @@ mod socket;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
+    net::{Ipv6Addr, SocketAddr},
     sync::Arc,
 };
 
@@ -178,7 +178,7 @@ fn listen(url: &Url, rules: &BindRules) -> Result<ListeningSocket, ListenError> 
 
 fn bind(address: &str, rules: &BindRules) -> io::Result<TcpListener> {
     // If a name has IPv4 and IPv6 addresses, IPv4 is used, as in Go.
-    let mut addresses: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
+    let mut addresses = transport_http_net::internal::lookup(address)?;
     addresses.sort_by_key(SocketAddr::is_ipv6);
     let first = addresses
         .first()

@@ -9,10 +9,13 @@
 #![forbid(unsafe_code)]
 
 mod connector;
+#[cfg(feature = "dns")]
+mod dns;
 mod error;
 mod handshakes;
 mod introduction;
 mod log_gate;
+mod lookup;
 mod race;
 mod resolver;
 mod tcp;
@@ -31,10 +34,13 @@ pub use url::PeerUrl;
 /// What `transport-http` and `transport-http-tls` share. It may change in any version.
 #[doc(hidden)]
 pub mod internal {
+    #[cfg(feature = "dns")]
+    pub use crate::dns::{Dns, system_settings};
     pub use crate::{
         handshakes::{FAILURES, METRICS, Side},
         introduction::Introduction,
         log_gate::LogGate,
+        lookup::lookup,
         race::race,
         resolver::Resolver,
     };

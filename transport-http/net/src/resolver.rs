@@ -5,7 +5,7 @@
 use std::{
     collections::HashMap,
     fmt, io,
-    net::{IpAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -16,6 +16,8 @@ use futures_util::{
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::lookup::lookup_host;
 
 /// How long a result is cached: dials that start together share it, and a changed address is noticed soon.
 const CACHED: Duration = Duration::from_secs(1);
@@ -41,10 +43,7 @@ pub struct Resolver {
 
 impl Default for Resolver {
     fn default() -> Self {
-        Resolver::new(|host| {
-            let addresses = (host, 0).to_socket_addrs()?;
-            Ok(addresses.map(|address| address.ip()).collect())
-        })
+        Resolver::new(|host| Ok(lookup_host(host, 0)?.iter().map(SocketAddr::ip).collect()))
     }
 }
 

@@ -34,8 +34,8 @@ impl OriginChecker {
                     let names = names_in(&hosts.unwrap_or_default(), address);
                     #[cfg(feature = "reverse-dns")]
                     if names.is_empty() {
-                        let resolver = spawn_blocking(super::resolv_conf::system_resolver).await?;
-                        return names_in_dns(address, &resolver).await;
+                        let dns = spawn_blocking(transport_http_net::internal::Dns::system).await?;
+                        return dns.names(address).await;
                     }
                     Ok(names)
                 })
@@ -115,16 +115,6 @@ fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
     names
 }
 
-/// All names of an address in DNS.
-#[cfg(feature = "reverse-dns")]
-async fn names_in_dns(
-    address: IpAddr,
-    resolver: &domain::resolv::StubResolver,
-) -> io::Result<Vec<String>> {
-    let found = resolver.lookup_addr(address).await?;
-    Ok(found.iter().map(|name| name.to_string()).collect())
-}
-
 /// A wildcard matches any number of labels, as in etcd.
 fn matches(name: &str, found: &str) -> bool {
     match name.strip_prefix('*').filter(|rest| rest.starts_with('.')) {
@@ -149,16 +139,6 @@ fn mismatch(remote: IpAddr, names: &[String]) -> String {
 #[cfg(all(test, feature = "reverse-dns"))]
 mod tests {
     use std::future::{pending, ready};
-
-    use domain::{
-        base::{Message, MessageBuilder, Name, iana::Rcode},
-        rdata::Ptr,
-        resolv::{
-            StubResolver,
-            stub::conf::{ResolvConf, ServerConf, Transport},
-        },
-    };
-    use tokio::net::UdpSocket;
 
     use super::*;
 
@@ -253,34 +233,5 @@ mod tests {
             "10.0.0.7 m7 m7.example # the seventh\n10.0.0.8 m8\n#10.0.0.7 old\n10.0.0.7\tdb\n";
         let names = names_in(hosts, REMOTE.parse().unwrap());
         assert_eq!(names, ["m7", "m7.example", "db"]);
-    }
-
-    /// Answers one question with the names of an address.
-    async fn name_server(socket: UdpSocket, names: &[&str]) {
-        let mut bytes = [0; 512];
-        let (length, asker) = socket.recv_from(&mut bytes).await.unwrap();
-        let question = Message::from_octets(&bytes[..length]).unwrap();
-        let answer = MessageBuilder::new_vec();
-        let mut answer = answer.start_answer(&question, Rcode::NOERROR).unwrap();
-        let address = question.sole_question().unwrap();
-        for name in names {
-            let name = Ptr::new(Name::vec_from_str(name).unwrap());
-            answer.push((address.qname(), 60, name)).unwrap();
-        }
-        socket.send_to(&answer.finish(), asker).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn all_names_in_dns_are_found() {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let mut settings = ResolvConf::new();
-        let server = ServerConf::new(socket.local_addr().unwrap(), Transport::UdpTcp);
-        settings.servers.push(server);
-        let resolver = StubResolver::from_conf(settings);
-        let names = ["m7.example", "other.example"];
-        let remote = REMOTE.parse().unwrap();
-        let (found, ()) =
-            tokio::join!(names_in_dns(remote, &resolver), name_server(socket, &names));
-        assert_eq!(found.unwrap(), names);
     }
 }
