@@ -3,7 +3,7 @@
 mod allocator;
 mod notify;
 
-use std::{env, ffi::OsString, fmt::Display, io, process::ExitCode, thread};
+use std::{env, ffi::OsString, fmt::Display, io, process::ExitCode};
 
 use node_bin::{
     config::{self, Config, Outcome},
@@ -12,7 +12,7 @@ use node_bin::{
     start::STOP_MAX,
     tools,
 };
-use node_host::open_files;
+use node_host::{open_files, systemd, threads};
 use node_telemetry::log;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -82,12 +82,11 @@ fn run_program() -> ExitCode {
 
 /// The runtime that serves clients. It leaves one core to raft, the log and the apply thread.
 fn clients_runtime() -> io::Result<Runtime> {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
     let wanted = env::var("TOKIO_WORKER_THREADS").ok();
     let wanted = wanted.and_then(|threads| threads.parse().ok());
     Builder::new_multi_thread()
         .thread_name("clients")
-        .worker_threads(wanted.unwrap_or(cores - 1).max(1))
+        .worker_threads(wanted.unwrap_or(threads::cores() - 1).max(1))
         .enable_all()
         .build()
 }
@@ -104,7 +103,7 @@ async fn run(config: Config) -> ExitCode {
     let Err(error) = ended.await else {
         return ExitCode::SUCCESS;
     };
-    let help = error.help();
+    let help = error.help().or_else(|| systemd::sandbox_advice(&error));
     match error {
         Failure::Start(_) | Failure::Healing(_) => {
             tracing::error!(fatal = true, %error, help, "failed to start the member");

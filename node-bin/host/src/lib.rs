@@ -5,8 +5,12 @@
 
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod disk;
 pub mod listen;
 pub mod memory;
 pub mod open_files;
 pub mod systemd;
+#[doc(hidden)]
+pub mod threads;
 pub mod tls;

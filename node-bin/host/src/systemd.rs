@@ -1,15 +1,77 @@
-//! Messages to systemd, for units with `Type=notify`. Abstract sockets (`@name`) are not supported.
+//! Running under systemd: readiness messages for units with `Type=notify`, and advice when a unit's sandbox is in the way.
 
-use std::{env, io, os::unix::net::UnixDatagram, path::Path};
+use std::{
+    env,
+    error::Error,
+    ffi::OsStr,
+    io, iter,
+    os::unix::net::{SocketAddr, UnixDatagram},
+};
 
 /// Sends a message to the socket in `NOTIFY_SOCKET`. Returns false if there is none.
 ///
 /// # Errors
 /// The message cannot be sent.
 pub fn notify(message: &str) -> io::Result<bool> {
-    let Some(socket) = env::var_os("NOTIFY_SOCKET") else {
+    let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return Ok(false);
     };
-    UnixDatagram::unbound()?.send_to(message.as_bytes(), Path::new(&socket))?;
+    send(&socket, message)?;
     Ok(true)
+}
+
+fn send(socket: &OsStr, message: &str) -> io::Result<usize> {
+    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address(socket)?)
+}
+
+/// A leading `@` selects Linux's abstract namespace, as described in sd_notify(3).
+fn address(socket: &OsStr) -> io::Result<SocketAddr> {
+    #[cfg(target_os = "linux")]
+    if let Some(name) = socket.as_encoded_bytes().strip_prefix(b"@") {
+        use std::os::linux::net::SocketAddrExt;
+        return SocketAddr::from_abstract_name(name);
+    }
+    SocketAddr::from_pathname(socket)
+}
+
+/// What to check if a service was denied access to a file. The unit's sandbox is invisible from a shell, where the same
+/// user can open the same path.
+#[doc(hidden)]
+pub fn sandbox_advice(error: &(dyn Error + 'static)) -> Option<&'static str> {
+    let is_service = env::var_os("INVOCATION_ID").is_some();
+    (is_service && is_denied(error)).then_some(
+        "if the service's user has access to this path, the systemd unit may restrict it: run `systemctl edit` on the \
+         unit and add ReadWritePaths=DIRECTORY, and also ProtectHome=no for a path below /home or /root",
+    )
+}
+
+fn is_denied(error: &(dyn Error + 'static)) -> bool {
+    use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    iter::successors(Some(error), |&error| error.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| matches!(cause.kind(), PermissionDenied | ReadOnlyFilesystem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_arrives_at_a_path_and_at_an_abstract_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
+        let mut sockets = vec![path.display().to_string()];
+        if cfg!(target_os = "linux") {
+            sockets.push(format!("@{}-abstract", path.display()));
+        }
+        for socket in sockets {
+            let manager = UnixDatagram::bind_addr(&address(socket.as_ref()).unwrap()).unwrap();
+            let is_file = manager.local_addr().unwrap().as_pathname().is_some();
+            assert_eq!(is_file, !socket.starts_with('@'));
+            send(socket.as_ref(), "READY=1").unwrap();
+            let mut message = [0; 16];
+            let length = manager.recv(&mut message).unwrap();
+            assert_eq!(&message[..length], b"READY=1");
+        }
+    }
 }

@@ -23,7 +23,6 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    thread::available_parallelism,
     time::Duration,
 };
 
@@ -132,7 +131,7 @@ impl Default for InFlightOptions {
 impl InFlightOptions {
     fn limits(&self, kind: Kind) -> Limits {
         let long = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
-        let cores = available_parallelism().map_or(1, usize::from);
+        let cores = node_host::threads::cores();
         let (limit, timeout) = match kind {
             // Calls wait here for the other kinds.
             Kind::Arrived => (self.bytes / 4, long),

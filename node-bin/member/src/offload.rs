@@ -12,7 +12,6 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    thread::available_parallelism,
     time::Duration,
 };
 
@@ -54,7 +53,7 @@ impl Offload {
     /// # Errors
     /// Those of the system.
     pub fn start() -> io::Result<Offload> {
-        let cores = available_parallelism().map_or(1, usize::from);
+        let cores = node_host::threads::cores();
         let runtime = Builder::new_multi_thread()
             .thread_name("requests")
             .worker_threads(cores.div_ceil(2))
@@ -73,7 +72,7 @@ impl Offload {
     }
 
     fn on(handle: Handle, runtime: Option<Runtime>) -> Offload {
-        let cores = available_parallelism().map_or(1, usize::from);
+        let cores = node_host::threads::cores();
         Offload {
             disk: DiskThreads {
                 runtime: handle,

@@ -12,7 +12,7 @@ use std::{io, process};
 use clap::Subcommand;
 use node_host::{open_files, systemd};
 use tokio::{
-    runtime::Runtime,
+    runtime::Builder,
     signal::unix::{SignalKind, signal},
 };
 
@@ -58,7 +58,12 @@ impl Proxy {
 fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), ProxyError> {
     open_files::raise_limit();
     let cannot_start = |error: io::Error| ProxyError::Start(error.to_string());
-    let runtime = Runtime::new().map_err(cannot_start)?;
+    let mut builder = Builder::new_multi_thread();
+    // tokio reads this variable itself.
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        builder.worker_threads(node_host::threads::cores());
+    }
+    let runtime = builder.enable_all().build().map_err(cannot_start)?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).map_err(cannot_start)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(cannot_start)?;

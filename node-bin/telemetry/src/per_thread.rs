@@ -1,9 +1,6 @@
 //! One value per thread, so that threads do not contend for a cache line.
 
-use std::{
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    thread::available_parallelism,
-};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// Values per core. Additional threads share values.
 const VALUES_PER_CORE: usize = 2;
@@ -18,7 +15,7 @@ struct Padded<T>(T);
 
 impl<T: Default> Default for PerThread<T> {
     fn default() -> Self {
-        let cores = available_parallelism().map_or(1, usize::from);
+        let cores = node_host::threads::cores();
         let count = (cores * VALUES_PER_CORE).next_power_of_two();
         PerThread((0..count).map(|_| Padded::default()).collect())
     }

@@ -3,7 +3,7 @@
 //! At most half of the cores hash at the same time; other callers wait in order. Invariant: the number of waiting
 //! callers and their waiting time are limited. A running hash is finished even if its caller is gone.
 
-use std::{num::NonZero, sync::Arc, thread, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvstore::auth::password;
@@ -28,7 +28,7 @@ pub struct Passwords {
 impl Passwords {
     /// `cost` is `--bcrypt-cost`. A caller that has waited for `timeout` gets `TooManyRequests`.
     pub fn new(cost: u32, timeout: Duration) -> Passwords {
-        let cores = thread::available_parallelism().map_or(1, NonZero::get);
+        let cores = node_host::threads::cores();
         Passwords {
             cost,
             timeout,

@@ -4,8 +4,9 @@
 //! while a reserve is still free. There is no alarm: it would stop the writes of the whole cluster, and stay until an
 //! operator clears it.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use node_host::disk::{self, Space};
 use raft_node::Trouble;
 use tokio::{
     task::spawn_blocking,
@@ -34,30 +35,10 @@ enum FreeSpace {
     Ample,
 }
 
-/// Sizes of a file system in bytes. Both are 0 if it does not tell them.
-#[derive(Clone, Copy, Debug, Default)]
-struct Space {
-    total: u64,
-    free: u64,
-}
-
-impl Space {
-    fn of(dir: &Path) -> io::Result<Space> {
-        let sizes = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
-        // File systems keep some blocks for root.
-        let blocks = match rustix::process::geteuid().is_root() {
-            true => sizes.f_bfree.max(sizes.f_bavail),
-            false => sizes.f_bavail,
-        };
-        Ok(Space {
-            total: sizes.f_blocks.saturating_mul(sizes.f_frsize),
-            free: blocks.saturating_mul(sizes.f_frsize),
-        })
-    }
-
-    fn room(self) -> FreeSpace {
-        let reserve = (self.total / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
-        match self.free {
+impl FreeSpace {
+    fn of(space: Space) -> FreeSpace {
+        let reserve = (space.total / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
+        match space.free {
             free if free < reserve => FreeSpace::Full,
             free if free < 2 * reserve => FreeSpace::Tight,
             _ => FreeSpace::Ample,
@@ -69,12 +50,15 @@ impl Space {
 pub(super) async fn watch(member: Arc<RunningMember>) {
     let (mut room, mut measured, mut checked) = (FreeSpace::Ample, None, None);
     let mut reclaimed: Option<Instant> = None;
+    let dir = member.config.snap_dir();
+    let uses_root_blocks = spawn_blocking(move || disk::uses_root_blocks(&dir)).await;
+    let uses_root_blocks = uses_root_blocks.unwrap_or(false);
     loop {
         let applied = member.node.status().applied;
         let is_due =
             |(index, at): (u64, Instant)| index != applied || at.elapsed() >= IDLE_INTERVAL;
         if room == FreeSpace::Full || measured.is_none_or(is_due) {
-            room = measure(&member).await.room();
+            room = FreeSpace::of(measure(&member, uses_root_blocks).await);
             measured = Some((applied, Instant::now()));
         }
         let is_full = room == FreeSpace::Full || member.reader.disk_is_full();
@@ -103,9 +87,9 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
 
 /// Measures on a blocking thread, because a network file system may hang. Without a result, only a failed write shows that
 /// the disk is full.
-async fn measure(member: &RunningMember) -> Space {
+async fn measure(member: &RunningMember, uses_root_blocks: bool) -> Space {
     let dir = member.config.snap_dir();
-    let measured = spawn_blocking(move || Space::of(&dir)).await;
+    let measured = spawn_blocking(move || disk::space(&dir, uses_root_blocks)).await;
     let mut space = measured.ok().and_then(Result::ok).unwrap_or_default();
     // The database commits later, and would take that from the reserve.
     space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
@@ -127,7 +111,11 @@ mod tests {
             (0, 0, FreeSpace::Ample),
         ] {
             let [total, free] = [total, free].map(|mib: u64| mib << 20);
-            assert_eq!(Space { total, free }.room(), room, "{free} of {total}");
+            assert_eq!(
+                FreeSpace::of(Space { total, free }),
+                room,
+                "{free} of {total}"
+            );
         }
     }
 }
