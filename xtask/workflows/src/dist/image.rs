@@ -1,6 +1,7 @@
 //! The container image: an archive in the format of OCI, which `podman load`, `docker load` and `ctr images import` read.
 //!
-//! The image has no shell and no libraries, only the program with its names, CA certificates, licences, and a folder for the data.
+//! The image has no shell and no libraries, only the program with its names, CA certificates, licences, `/tmp`, and a
+//! directory for the data.
 
 use std::{
     fs::{self, Permissions},
@@ -85,10 +86,11 @@ pub fn image(
         0o644,
     )?;
     place(&root.join(AUTHORITIES), authorities(), 0o644)?;
-    let data = root.join(&DATA[1..]);
     // The container may run as any user.
-    fs::create_dir_all(&data).with_context(cannot)?;
-    fs::set_permissions(&data, Permissions::from_mode(0o1777)).with_context(cannot)?;
+    for writable in [&DATA[1..], "tmp"].map(|path| root.join(path)) {
+        fs::create_dir_all(&writable).with_context(cannot)?;
+        fs::set_permissions(&writable, Permissions::from_mode(0o1777)).with_context(cannot)?;
+    }
 
     let layer = dir.join("layer.tar");
     archiver.tar(&root, &["."], &layer)?;

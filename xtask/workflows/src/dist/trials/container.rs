@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::{
@@ -34,6 +34,11 @@ struct Image {
 pub fn run(image: &Path) -> Result<()> {
     let dir = crate::tempdir()?;
     let image = Image::unpack(image, dir.path())?;
+    let tmp = fs::metadata(dir.path().join("rootfs/tmp")).context("the image has no /tmp")?;
+    ensure!(
+        tmp.permissions().mode() & 0o7777 == 0o1777,
+        "not every user can write to /tmp"
+    );
     image.serves(&[], &[], "default")?;
     image.serves(
         &[],
@@ -45,7 +50,11 @@ pub fn run(image: &Path) -> Result<()> {
     )?;
     // As etcd's own guide runs its image.
     image.serves(&["/usr/local/bin/etcd", "--name=n2"], &[], "n2")?;
-    image.serves(&["--name=n3"], &[], "n3")
+    image.serves(&["--name=n3"], &[], "n3")?;
+    image.serves(&["--data-dir=/var/lib/etcd", "--name=n4"], &[], "n4")?;
+    let has_member = dir.path().join("n4/member").is_dir();
+    ensure!(has_member, "--data-dir has no effect as the first argument");
+    Ok(())
 }
 
 impl Image {

@@ -79,6 +79,29 @@ const STEPS: &[(&str, &str)] = &[
         "dpkg --purge etcd-server >/dev/null; ls -d /var/lib/etcd /etc/default/etcd 2>&1 | grep -c 'No such'",
         "2",
     ),
+    // A machine with the group but not the user, which `useradd --user-group` rejects.
+    (
+        "groupadd --force --system etcd && dpkg --install PACKAGE >/dev/null && id --group --name etcd",
+        "etcd",
+    ),
+    // The data can be wherever Debian's unit allows it. A private /tmp would lose it at the restart.
+    (
+        "for dir in /home/etcd /var/tmp/etcd /usr/local/etcd; do install -d -o etcd $dir && \
+         echo ETCD_DATA_DIR=$dir >/etc/default/etcd && systemctl restart etcd && ls $dir; done",
+        "member\nmember\nmember",
+    ),
+    // If an operator's own restriction hides the directory, the log says what to change.
+    (
+        "mkdir /etc/systemd/system/etcd.service.d && echo ETCD_DATA_DIR=/home/etcd >/etc/default/etcd && \
+         printf '[Service]\\nProtectHome=yes\\n' >/etc/systemd/system/etcd.service.d/override.conf && \
+         systemctl daemon-reload; systemctl restart etcd 2>/dev/null; journalctl --sync; \
+         journalctl -u etcd | grep -o -m 1 ProtectHome=no",
+        "ProtectHome=no",
+    ),
+    (
+        "rm -r /etc/systemd/system/etcd.service.d && dpkg --purge etcd-server >/dev/null && systemctl reset-failed",
+        "",
+    ),
     // A new machine.
     (
         "dpkg --install PACKAGE >/dev/null && etcdctl put greeting hello",

@@ -35,7 +35,7 @@ pub fn run(tarball: &Path, architecture: &Architecture) -> Result<()> {
         programs = emulated;
     }
     let mut cluster = Cluster::new(&[&programs.join("etcd")], &["--enable-pprof"])?;
-    // The container image has no folder for temporary files.
+    // A container with a read-only root has no directory for temporary files.
     cluster.members[0].launcher = vec!["env".into(), format!("TMPDIR={}/none", dir.display())];
     cluster.run(|cluster| {
         profile(&cluster.members[0].client_url, dir)?;
