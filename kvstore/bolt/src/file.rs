@@ -5,6 +5,9 @@
 //!
 //! Invariant: a page is in the cache only while some state that can be read contains it. After that, its number may
 //! belong to other content.
+//!
+//! Invariant: every read ends within a page of the state that is being read. A defragmentation may truncate the file
+//! right after that state's last page, even if its high-water mark is greater.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -84,23 +87,20 @@ impl PageFile {
     ) -> Result<VecDeque<Page>, BoltError> {
         let first = branch.child(places.start);
         let mut numbers = vec![first];
-        let mut gap = 1;
         for place in places.skip(1) {
             let (before, next) = (numbers[numbers.len() - 1], branch.child(place));
             let is_near = next > before && next - before <= GAP_PAGES_MAX;
             if !is_near || next >= (first + ahead).min(high_water) {
                 break;
             }
-            gap = next - before;
             numbers.push(next);
         }
         let last = numbers[numbers.len() - 1];
         if numbers.len() == 1 || first < 2 {
             return Ok([self.load(first, high_water)?].into());
         }
-        // Assume that the last leaf is as long as its neighbour.
-        let end = (last + gap).min(high_water);
-        let mut bytes = vec![0; (end - first) as usize * self.page_size];
+        // Only the first page of the last leaf is known to exist. If that leaf is longer, it is loaded separately below.
+        let mut bytes = vec![0; (last + 1 - first) as usize * self.page_size];
         self.disk.read(first * self.page_size as u64, &mut bytes)?;
         let bytes = Bytes::from(bytes);
         let mut pages = VecDeque::with_capacity(numbers.len());

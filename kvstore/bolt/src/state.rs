@@ -24,7 +24,7 @@ pub(super) struct State {
     pub txid: u64,
     /// Root page of the bucket list.
     pub list: u64,
-    /// Length of the file in pages.
+    /// Length of the file in pages when the state was committed. Unused pages at the end may have been truncated since.
     pub high_water: u64,
     /// By ascending name.
     pub buckets: Vec<Bucket>,

@@ -8,6 +8,7 @@ mod mixes;
 mod room;
 mod simulated;
 mod sizes;
+mod views;
 
 use std::ops::{Bound, ControlFlow};
 

@@ -1,0 +1,88 @@
+//! An open view reads the same rows after every step of a defragmentation, although the file shrinks underneath it.
+
+use std::ops::{Bound, ControlFlow};
+
+use proptest::prelude::*;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{
+    Rows,
+    engine::{delete, put, rows},
+    image_of, open,
+};
+use crate::{Database, Defragmentation, FileView, disk::MemoryDisk};
+
+const KEYS: u32 = 120;
+/// Leaves of one to four pages, which scans read ahead.
+const VALUE_BYTES: [usize; 6] = [100, 700, 3000, 5000, 9000, 14_000];
+/// Maximum number of views that are open at the same time.
+const VIEWS_MAX: usize = 3;
+
+fn any_row(random: &mut SmallRng, key: u32) -> (u32, usize) {
+    (key, VALUE_BYTES[random.random_range(0..VALUE_BYTES.len())])
+}
+
+/// Reads a view in every way: a full scan, a partial scan, a lookup, and sometimes its image.
+fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
+    assert!(rows(view) == *expected);
+
+    let first = random.random_range(0..expected.len());
+    let last = random.random_range(first..expected.len());
+    let ((from, value), (to, _)) = (&expected[first], &expected[last]);
+    let mut found = Rows::new();
+    let range = (Bound::Included(&from[..]), Bound::Included(&to[..]));
+    let scanned = view.scan(b"key", range, &mut |key, value| {
+        found.push((key.to_vec(), value.to_vec()));
+        ControlFlow::Continue(())
+    });
+    scanned.unwrap();
+    assert!(found == expected[first..=last]);
+    assert!(view.get(b"key", from).unwrap().unwrap() == *value);
+
+    if random.random_ratio(1, 8) {
+        assert!(rows(&open(&image_of(view)).unwrap()) == *expected);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    #[test]
+    fn old_views_are_readable_after_every_step_of_a_defragmentation(
+        seed: u64,
+        is_patient: bool,
+        has_cache: bool,
+        write_share in prop_oneof![Just(0.0), Just(0.3)],
+    ) {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        let database = Database::on(MemoryDisk::default(), usize::from(has_cache) << 20).unwrap();
+        let mut views: Vec<(FileView, Rows)> = Vec::new();
+        for _ in 0..3 {
+            put(&database, (0..KEYS).map(|key| any_row(random, key)));
+            // Key 0 always stays, so that no view is empty.
+            delete(&database, (1..KEYS).filter(|_| random.random_bool(0.6)));
+            let mut progress = match is_patient {
+                true => Defragmentation::patient(),
+                false => Defragmentation::default(),
+            };
+            let mut is_complete = false;
+            while !is_complete {
+                if random.random_bool(write_share) {
+                    let key = random.random_range(0..KEYS);
+                    put(&database, [any_row(random, key)]);
+                }
+                if progress.waits_for_readers() || views.len() == VIEWS_MAX {
+                    views.remove(0);
+                } else if random.random() {
+                    let view = database.view();
+                    let expected = rows(&view);
+                    views.push((view, expected));
+                }
+                is_complete = database.defragment(&mut progress).unwrap();
+                for (view, expected) in &views {
+                    assert_reads(view, expected, random);
+                }
+            }
+        }
+    }
+}
