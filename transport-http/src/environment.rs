@@ -1,5 +1,7 @@
 //! What all peers and remotes of a transport share, and what the channels of one of them share.
 
+pub(crate) mod refusals;
+
 use std::{
     future::Future,
     sync::{
@@ -16,11 +18,12 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::{
     MemberId,
-    handshake::{Headers, Identity, Verdict, Version},
+    handshake::{Headers, Identity},
     raftpb::{Message, MessageType},
 };
 use transport_http_net::internal::LogGate;
 
+use self::refusals::RefusalLog;
 use crate::{
     config::TransportConfig,
     error::CriticalError,
@@ -59,8 +62,7 @@ pub(crate) struct Environment {
     pub(crate) snapshot_sends: Arc<Semaphore>,
     pub(crate) snapshot_limiter: SnapshotLimiter,
     pub(crate) leader: watch::Sender<KnownLeader>,
-    /// Guards the log line about members of other clusters.
-    strangers: LogGate,
+    pub(crate) refusals: RefusalLog,
 }
 
 impl Environment {
@@ -86,34 +88,9 @@ impl Environment {
             snapshot_sends: Arc::new(Semaphore::new(limits.snapshot_sends)),
             snapshot_limiter: SnapshotLimiter::new(limits.snapshot_bytes_per_second),
             leader: watch::Sender::default(),
-            strangers: LogGate::default(),
+            refusals: RefusalLog::new(config.identity()),
             config,
         }
-    }
-
-    /// Logs a request that is refused because its sender belongs to another cluster (etcd: rafthttp/http.go,
-    /// `checkClusterCompatibilityFromHeader`).
-    pub(crate) fn refused(&self, verdict: &Verdict, headers: &HeaderMap) {
-        if *verdict != Verdict::ClusterIdMismatch {
-            return;
-        }
-        let Some(held_back) = self.strangers.open() else {
-            return;
-        };
-        let (local, remote) = (&self.identity, Headers::new(headers));
-        let text = |version: Result<Version, _>| version.ok().map(|version| version.to_string());
-        tracing::warn!(
-            "local-member-id" = %local.id,
-            "local-member-cluster-id" = %local.cluster_id,
-            "local-member-server-version" = %local.server_version,
-            "local-member-server-minimum-cluster-version" = %local.min_cluster_version,
-            "remote-peer-server-name" = remote.server_from().map(|id| id.to_string()),
-            "remote-peer-server-version" = text(remote.server_version()),
-            "remote-peer-server-minimum-cluster-version" = text(remote.min_cluster_version()),
-            "remote-peer-cluster-id" = remote.cluster_id(),
-            "held-back" = held_back,
-            "request cluster ID mismatch"
-        );
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -148,6 +125,8 @@ pub(crate) struct PeerContext {
     pub(crate) paused: AtomicBool,
     pub(crate) cancel: CancellationToken,
     lost_wrapped: LogGate,
+    /// Guards the errors about posts that the member rejects as incompatible.
+    pub(crate) ignored_posts: LogGate,
 }
 
 impl PeerContext {
@@ -166,6 +145,7 @@ impl PeerContext {
             paused: AtomicBool::new(false),
             cancel: env.cancel.child_token(),
             lost_wrapped: LogGate::default(),
+            ignored_posts: LogGate::default(),
         })
     }
 

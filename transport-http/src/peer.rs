@@ -16,6 +16,7 @@ use transport_http_net::internal::LogGate;
 use crate::{
     environment::{Environment, PeerContext},
     net::{PeerUrl, url_picker::UrlPicker},
+    observe::log_fields::{is_buffer_full, message_type},
     pipeline::Pipeline,
     prober::Prober,
     queue::encoded_message::{EncodedMessage, EncodedMessages},
@@ -154,6 +155,19 @@ impl Peer {
         self.context.send_failed();
         env.report_if_snapshot(*id, message);
         if let Some(held_back) = self.dropped.open() {
+            // This is the text of current etcd releases. The next line adds the reason.
+            if is_buffer_full(refused.reason) {
+                tracing::warn!(
+                    "message-type" = message_type(message),
+                    "local-member-id" = %env.config.id,
+                    from = %MemberId(message.from),
+                    "remote-peer-id" = %id,
+                    "remote-peer-name" = %channel,
+                    "remote-peer-active" = self.context.activity.is_active(),
+                    "held-back" = held_back,
+                    "dropped internal Raft message since sending buffer is full"
+                );
+            }
             tracing::warn!(
                 "message-type" = ?message.route_kind(),
                 "local-member-id" = %env.config.id,

@@ -203,7 +203,8 @@ impl Pipeline {
         if is_wrapped && !self.takes_wrapped.load(Relaxed) {
             let judge = |head: &Parts, body: &[u8]| match head.status {
                 StatusCode::NOT_FOUND => Ok(false),
-                _ => check_answer(env, head, body).map(|()| wrapped::is_accepted(&head.headers)),
+                _ => check_answer(&self.peer, head, body)
+                    .map(|()| wrapped::is_accepted(&head.headers)),
             };
             let within = env.config.limits.post_timeout;
             if !self
@@ -215,7 +216,7 @@ impl Pipeline {
             self.takes_wrapped.store(true, Relaxed);
         }
         let path = if is_wrapped { wrapped::PATH } else { RAFT_PATH };
-        let judge = |head: &Parts, body: &[u8]| check_answer(env, head, body);
+        let judge = |head: &Parts, body: &[u8]| check_answer(&self.peer, head, body);
         self.request(kept, path, Some(message), answer_timeout, judge)
             .await
     }

@@ -15,6 +15,7 @@ use transport_http_net::internal::LogGate;
 use crate::{
     environment::{Environment, PeerContext},
     net::PeerUrl,
+    observe::log_fields::{is_buffer_full, message_type},
     pipeline::Pipeline,
     queue::encoded_message::EncodedMessage,
 };
@@ -68,9 +69,26 @@ impl Remote {
             self.context.count_failure();
             env.report_if_snapshot(*id, message.as_ref());
             if let Some(held_back) = self.full.open() {
+                let from = MemberId(message.as_ref().from);
+                let is_active = self.context.activity.is_active();
+                // etcd words the line differently for an active remote.
+                if is_active && is_buffer_full(reason) {
+                    tracing::warn!(
+                        "message-type" = message_type(message.as_ref()),
+                        "local-member-id" = %env.config.id,
+                        %from,
+                        "remote-peer-id" = %id,
+                        "remote-peer-active" = is_active,
+                        "held-back" = held_back,
+                        "dropped internal Raft message since sending buffer is full (overloaded network)"
+                    );
+                }
                 tracing::warn!(
                     "message-type" = ?message.as_ref().route_kind(),
-                    "remote-peer-id" = %self.context.id,
+                    "local-member-id" = %env.config.id,
+                    %from,
+                    "remote-peer-id" = %id,
+                    "remote-peer-active" = is_active,
                     reason = %reason,
                     "held-back" = held_back,
                     "dropped Raft message since sending buffer is full (overloaded network)"

@@ -122,6 +122,7 @@ impl SnapshotSender {
             tracing::warn!(
                 "snapshot-index" = index,
                 "remote-peer-id" = %id,
+                bytes = total,
                 error = %error,
                 "failed to send database snapshot"
             );

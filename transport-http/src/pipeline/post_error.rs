@@ -1,9 +1,9 @@
 //! Why a posted message or snapshot was not accepted.
 
 use http::{StatusCode, response::Parts};
-use transport_core::handshake::PostVerdict;
+use transport_core::handshake::{Headers, PostVerdict};
 
-use crate::{environment::Environment, error::ClientError};
+use crate::{environment::PeerContext, error::ClientError};
 
 /// The error of a POST that was not answered with 204.
 #[derive(Debug, thiserror::Error)]
@@ -22,14 +22,35 @@ pub(crate) enum PostError {
     Status(StatusCode, String),
 }
 
-/// Returns `Ok` if the peer's raft has accepted the message.
-pub(crate) fn check_answer(env: &Environment, head: &Parts, body: &[u8]) -> Result<(), PostError> {
-    let status = head.status;
+/// Returns `Ok` if the peer's raft has accepted the message. Logs the same rejections as etcd's `checkPostResponse`.
+pub(crate) fn check_answer(peer: &PeerContext, head: &Parts, body: &[u8]) -> Result<(), PostError> {
+    let (env, status) = (&peer.env, head.status);
     match PostVerdict::read(status, body) {
         PostVerdict::Delivered => Ok(()),
         PostVerdict::Removed if env.is_from_member(&head.headers) => Err(PostError::Removed),
-        PostVerdict::IncompatibleVersion => Err(PostError::IncompatibleVersion),
-        PostVerdict::ClusterIdMismatch => Err(PostError::ClusterIdMismatch),
+        PostVerdict::IncompatibleVersion => {
+            if let Some(held_back) = peer.ignored_posts.open() {
+                tracing::error!(
+                    "remote-peer-id" = %peer.id,
+                    error = %PostError::IncompatibleVersion,
+                    "held-back" = held_back,
+                    "request sent was ignored by peer"
+                );
+            }
+            Err(PostError::IncompatibleVersion)
+        }
+        PostVerdict::ClusterIdMismatch => {
+            if let Some(held_back) = peer.ignored_posts.open() {
+                tracing::error!(
+                    "remote-peer-id" = %peer.id,
+                    "remote-peer-cluster-id" = Headers::new(&head.headers).cluster_id().unwrap_or_default(),
+                    "local-member-cluster-id" = %env.config.cluster_id,
+                    "held-back" = held_back,
+                    "request sent was ignored due to cluster ID mismatch"
+                );
+            }
+            Err(PostError::ClusterIdMismatch)
+        }
         PostVerdict::Removed | PostVerdict::PreconditionFailed | PostVerdict::Unexpected(_) => {
             Err(PostError::Status(status, excerpt(body)))
         }

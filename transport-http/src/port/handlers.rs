@@ -23,6 +23,7 @@ use transport_core::{
 
 use super::{request_body::TimedBody, response_body::PeerBody};
 use crate::{
+    environment::refusals::RefusalLog,
     prober,
     raft::{ProcessError, Raft},
     snapshot::transfer,
@@ -112,7 +113,10 @@ impl<R: Raft> Transport<R> {
             self,
         );
         let stream = checked.inspect_err(|verdict| {
-            self.0.env.refused(verdict, request.headers());
+            self.0
+                .env
+                .refusals
+                .stream(verdict, request.uri().path(), request.headers());
             if let Verdict::SenderNotFound(Some(introduction)) = verdict {
                 self.introduce(introduction);
             }
@@ -137,9 +141,10 @@ impl<R: Raft> Transport<R> {
         request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
         let shared = &self.0;
+        let log = &shared.env.refusals;
         let checked = check_post(&shared.env.identity, request.method(), request.headers());
         let introduction =
-            checked.inspect_err(|verdict| shared.env.refused(verdict, request.headers()))?;
+            checked.inspect_err(|verdict| log.incompatible(verdict, request.headers()))?;
         introduction
             .iter()
             .for_each(|introduction| self.introduce(introduction));
@@ -149,13 +154,13 @@ impl<R: Raft> Transport<R> {
             .await
             .inspect_err(|_| self.count_received_failure(from))?;
         let length = bytes.len() as u64;
-        let message = decode_message(bytes).map_err(|_| {
+        let message = decode_message(bytes).map_err(|error| {
             self.count_received_failure(from);
-            Verdict::MessageMalformed
+            log.malformed(error)
         })?;
         if message.is_wrapped() {
-            reserved
-                .take_for_entries(&message.context, shared.env.config.limits.post_body_bytes)?;
+            let limit = shared.env.config.limits.post_body_bytes;
+            reserved.take_for_entries(&message.context, limit, log)?;
         }
         let sender = self.roster().context(MemberId(message.from)).cloned();
         if let Some(sender) = &sender {
@@ -195,7 +200,7 @@ impl<R: Raft> Transport<R> {
         request: Request<PeerBody>,
     ) -> Result<(Bytes, Reservation), Verdict> {
         let shared = &self.0;
-        let config = &shared.env.config;
+        let (config, log) = (&shared.env.config, &shared.env.refusals);
         let limit = config.limits.post_body_bytes;
         let mut reserved = Reservation {
             budget: shared.posted.clone(),
@@ -205,10 +210,13 @@ impl<R: Raft> Transport<R> {
         let mut whole = BytesMut::new();
         let mut first = None;
         while let Some(chunk) = body.chunk().await {
-            let chunk = chunk.map_err(|_| Verdict::MessageUnreadable)?;
+            let chunk = chunk.map_err(|error| log.unreadable(error))?;
             let over = whole.len() + first.as_ref().map_or(0, Bytes::len) + chunk.len() > limit;
-            if over || !reserved.take(chunk.len()) {
-                return Err(Verdict::MessageUnreadable);
+            if over {
+                return Err(log.unreadable(format_args!("the message exceeds {limit} bytes")));
+            }
+            if !reserved.take(chunk.len()) {
+                return Err(log.unreadable("the memory for posted messages is exhausted"));
             }
             // Most bodies arrive in one piece, which is not copied.
             match first.take() {
@@ -221,7 +229,7 @@ impl<R: Raft> Transport<R> {
             }
         }
         let whole = first.unwrap_or_else(|| whole.freeze());
-        reserved.take_for_entries(&whole, limit)?;
+        reserved.take_for_entries(&whole, limit, log)?;
         Ok((whole, reserved))
     }
 
@@ -232,17 +240,20 @@ impl<R: Raft> Transport<R> {
         within: Duration,
     ) -> Result<(), ProcessError> {
         let shared = &self.0;
+        let is_snapshot = message.route_kind() == Some(MessageType::Snapshot);
+        let snapshot_sender = is_snapshot.then_some(MemberId(message.from));
         let processing = tokio::time::timeout(within, shared.owner.process(message));
         let processed = tokio::select! {
             biased;
             () = shared.env.cancel.cancelled() => return Err(ProcessError::Stopped),
             processed = processing => processed,
         };
-        processed.unwrap_or_else(|_| {
+        let processed = processed.unwrap_or_else(|_| {
             Err(ProcessError::Dropped(format!(
                 "raft did not take the message within {within:?}"
             )))
-        })
+        });
+        processed.inspect_err(|error| shared.env.refusals.unprocessed(error, snapshot_sender))
     }
 
     /// The answer to an accepted message or snapshot.
@@ -298,11 +309,19 @@ struct Reservation {
 
 impl Reservation {
     /// Takes the memory for the decoded entries of a message. An entry of 4 bytes takes 56 bytes in memory.
-    fn take_for_entries(&mut self, encoded: &Bytes, limit: usize) -> Result<(), Verdict> {
-        let entries = entries_footprint(encoded).map_err(|_| Verdict::MessageMalformed)?;
+    fn take_for_entries(
+        &mut self,
+        encoded: &Bytes,
+        limit: usize,
+        log: &RefusalLog,
+    ) -> Result<(), Verdict> {
+        let entries = entries_footprint(encoded).map_err(|error| log.malformed(error))?;
         match self.bytes + entries <= limit && self.take(entries) {
             true => Ok(()),
-            false => Err(Verdict::MessageUnreadable),
+            false => {
+                Err(log
+                    .unreadable("the decoded entries would exceed the memory for posted messages"))
+            }
         }
     }
 

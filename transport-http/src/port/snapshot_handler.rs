@@ -16,10 +16,11 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_receiver::{Pieces, envelope, feed, pieces, save},
+    snapshot_receiver::{Pieces, check, envelope, feed, pieces, save},
 };
 use crate::{
     observe::{
+        log_fields::message_type,
         metrics::{SnapshotMetrics, UNKNOWN_SNAPSHOT_SENDER},
         progress::Progress,
     },
@@ -80,7 +81,7 @@ impl<R: Raft> Transport<R> {
         let env = &self.0.env;
         let introduction = check_post(&env.identity, method, headers).inspect_err(|verdict| {
             env.metrics.snapshot_refused();
-            env.refused(verdict, headers);
+            env.refusals.incompatible(verdict, headers);
         })?;
         introduction
             .iter()
@@ -109,7 +110,9 @@ impl<R: Raft> Transport<R> {
     ) -> Result<Envelope, Verdict> {
         let env = &self.0.env;
         let received = envelope(body, env.config.limits.snapshot_envelope_bytes).await;
-        received.inspect_err(|_| {
+        let kind = received.as_ref().ok().map(|it| message_type(&it.message));
+        received.and_then(check).inspect_err(|verdict| {
+            env.refusals.envelope(verdict, from, kind);
             self.count_received_failure(from);
             env.metrics.snapshot_refused();
         })
@@ -188,13 +191,15 @@ impl<R: Raft> Transport<R> {
     pub(super) fn admit_snapshot(&self, message: &Message) -> Result<(), Verdict> {
         let shared = &self.0;
         let (from, to) = (MemberId(message.from), MemberId(message.to));
-        if to != shared.env.config.id {
-            return Err(refused(ProcessError::NotForUs(to)));
-        }
-        if shared.owner.is_id_removed(from) {
-            return Err(refused(ProcessError::Removed(from)));
-        }
-        Ok(())
+        let error = if to != shared.env.config.id {
+            ProcessError::NotForUs(to)
+        } else if shared.owner.is_id_removed(from) {
+            ProcessError::Removed(from)
+        } else {
+            return Ok(());
+        };
+        shared.env.refusals.misdirected(&error);
+        Err(refused(error))
     }
 }
 

@@ -34,13 +34,13 @@ const SPACE_CHECK_BYTES: usize = 1 << 20;
 /// a block. Beyond it, the socket waits.
 const PIECES_AHEAD_MAX: usize = 4;
 
-/// Reads the message before the database, which may have `limit` bytes.
+/// Reads the message before the database, which may have `limit` bytes. Pass the result to [`check`].
 pub(crate) async fn envelope(body: &mut TimedBody, limit: u64) -> Result<Envelope, Verdict> {
     let mut decoder = EnvelopeDecoder::new(limit);
     while let Some(piece) = body.chunk().await {
         let piece = piece.map_err(malformed)?;
         if let Some(envelope) = decoder.feed(piece).map_err(malformed)? {
-            return check(envelope);
+            return Ok(envelope);
         }
     }
     Err(malformed(decoder.finish()))
@@ -52,7 +52,8 @@ pub(super) fn malformed(cause: impl ToString) -> Verdict {
     }
 }
 
-fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
+/// Rejects a message that is not a complete snapshot.
+pub(super) fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
     if envelope.message.kind() != Some(MessageType::Snapshot) {
         return Err(Verdict::SnapshotWrongType);
     }

@@ -267,7 +267,7 @@ impl<'a> Upload<'a> {
     fn judge(&self, head: &Parts, text: &[u8]) -> Result<(), SendError> {
         let env = &self.peer.env;
         let is_final = env.is_from_member(&head.headers) && head.status != transfer::INTERRUPTED;
-        check_answer(env, head, text).map_err(|error| match is_final {
+        check_answer(self.peer, head, text).map_err(|error| match is_final {
             true => SendError::Refused(error),
             false => SendError::Link(error),
         })

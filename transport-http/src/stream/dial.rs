@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use transport_core::{
     MemberId,
-    handshake::{DialVerdict, StreamKind},
+    handshake::{DialVerdict, Headers, StreamKind},
 };
 
 use crate::{
@@ -34,8 +34,9 @@ pub(crate) enum DialError {
     NotFound(MemberId),
     #[error("incompatible version")]
     IncompatibleVersion,
+    /// Holds the cluster ID in the peer's response.
     #[error("cluster ID mismatch")]
-    ClusterIdMismatch,
+    ClusterIdMismatch(String),
     #[error("unexpected status {0}")]
     Status(StatusCode),
 }
@@ -62,7 +63,7 @@ impl DialError {
             DialError::Removed => "removed",
             DialError::NotFound(_) => "not_found",
             DialError::IncompatibleVersion => "incompatible_version",
-            DialError::ClusterIdMismatch => "cluster_id_mismatch",
+            DialError::ClusterIdMismatch(_) => "cluster_id_mismatch",
             DialError::Status(_) => "status",
         }
     }
@@ -140,7 +141,10 @@ async fn request_stream(
         DialVerdict::Unsupported => Err(DialError::Unsupported),
         DialVerdict::NotFound => Err(DialError::NotFound(peer.id)),
         DialVerdict::IncompatibleVersion => Err(DialError::IncompatibleVersion),
-        DialVerdict::ClusterIdMismatch => Err(DialError::ClusterIdMismatch),
+        DialVerdict::ClusterIdMismatch => {
+            let remote = Headers::new(&head.headers).cluster_id().unwrap_or_default();
+            Err(DialError::ClusterIdMismatch(remote.into()))
+        }
         DialVerdict::Removed | DialVerdict::PreconditionFailed | DialVerdict::Unexpected(_) => {
             Err(DialError::Status(head.status))
         }

@@ -7,6 +7,7 @@ use std::{iter, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use transport_core::{
+    MemberId,
     lane::{Budget, DropReason, NotQueued},
     raftpb::{Message, MessageType},
 };
@@ -14,7 +15,10 @@ use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::{Environment, PeerContext},
-    observe::metrics::DroppedMessages,
+    observe::{
+        log_fields::{is_buffer_full, message_type},
+        metrics::DroppedMessages,
+    },
     queue::{
         encoded_message::MessageBatch,
         metered_lane::{MeteredLane, TakenOut},
@@ -201,10 +205,23 @@ impl Inbox {
         };
         self.peer.metrics.received_failures.increment(1);
         if let Some(held_back) = self.refused.open() {
+            let is_active = self.peer.activity.is_active();
+            if is_buffer_full(refused.reason) {
+                let internal = if is_active { "internal " } else { "" };
+                tracing::warn!(
+                    "message-type" = message_type(&refused.message),
+                    "local-member-id" = %self.peer.env.config.id,
+                    from = %MemberId(refused.message.from),
+                    "remote-peer-id" = %self.peer.id,
+                    "remote-peer-active" = is_active,
+                    "held-back" = held_back,
+                    "dropped {internal}Raft message since receiving buffer is full (overloaded network)"
+                );
+            }
             tracing::warn!(
                 "message-type" = ?refused.message.route_kind(),
                 "remote-peer-id" = %self.peer.id,
-                "remote-peer-active" = self.peer.activity.is_active(),
+                "remote-peer-active" = is_active,
                 queue = queue.name,
                 reason = %refused.reason,
                 "held-back" = held_back,
@@ -252,6 +269,7 @@ impl Inbox {
             return queue.dropped.count(DropReason::Stopped, 1);
         }
         queue.dropped.count(DropReason::Refused, 1);
+        self.peer.env.refusals.misdirected(error);
         if let Some(held_back) = self.failed.open() {
             tracing::warn!(
                 "remote-peer-id" = %self.peer.id,
@@ -267,7 +285,7 @@ impl Inbox {
 mod tests {
     use futures_util::FutureExt;
     use tokio::runtime::Handle;
-    use transport_core::{ClusterId, MemberId};
+    use transport_core::ClusterId;
 
     use super::*;
     use crate::{

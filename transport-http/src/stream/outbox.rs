@@ -49,6 +49,7 @@ pub(crate) struct Outbox {
     state: Mutex<OutboxState>,
     opened: LogGate,
     closed: LogGate,
+    broken: LogGate,
 }
 
 struct OutboxState {
@@ -135,6 +136,7 @@ impl Outbox {
             }),
             opened: LogGate::default(),
             closed: LogGate::default(),
+            broken: LogGate::default(),
         }
     }
 
@@ -267,6 +269,15 @@ impl Outbox {
         drop(state);
         (self.peer.activity).deactivate(self.kind.into(), action, reason);
         self.peer.send_failed();
+        if let Some(held_back) = self.broken.open() {
+            tracing::warn!(
+                "stream-writer-type" = %self.kind,
+                "local-member-id" = %self.peer.env.config.id,
+                "remote-peer-id" = %self.peer.id,
+                "held-back" = held_back,
+                "lost TCP streaming connection with remote peer"
+            );
+        }
         self.log_closed(reason);
     }
 

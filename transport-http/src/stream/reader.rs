@@ -84,6 +84,7 @@ pub(crate) struct StreamReader {
     metrics: StreamInMetrics,
     inbox: Arc<Inbox>,
     refused: LogGate,
+    ignored: LogGate,
     opened: LogGate,
     closed: LogGate,
 }
@@ -96,6 +97,7 @@ impl StreamReader {
             metrics: peer.metrics.stream_in(Channel::from(kind).as_str()),
             inbox: Arc::clone(inbox),
             refused: LogGate::default(),
+            ignored: LogGate::default(),
             opened: LogGate::default(),
             closed: LogGate::default(),
         }
@@ -115,6 +117,7 @@ impl StreamReader {
 
     fn not_dialled(&self, error: &DialError) {
         self.metrics.dial_failures.count(error.cause(), 1);
+        self.log_if_incompatible(error);
         if error.is_refusal()
             && let Some(held_back) = self.refused.open()
         {
@@ -133,6 +136,33 @@ impl StreamReader {
         }
         if matches!(error, DialError::Removed) {
             self.peer.says_removed();
+        }
+    }
+
+    /// Logs etcd's warnings for a peer that has an incompatible version or belongs to another cluster.
+    fn log_if_incompatible(&self, error: &DialError) {
+        let config = &self.peer.env.config;
+        let (message, remote_cluster) = match error {
+            DialError::IncompatibleVersion => (
+                "request sent was ignored by remote peer due to server version incompatibility",
+                None,
+            ),
+            DialError::ClusterIdMismatch(remote) => (
+                "request sent was ignored by remote peer due to cluster ID mismatch",
+                Some(remote),
+            ),
+            _ => return,
+        };
+        if let Some(held_back) = self.ignored.open() {
+            tracing::warn!(
+                "remote-peer-id" = %self.peer.id,
+                "remote-peer-cluster-id" = remote_cluster,
+                "local-member-id" = %config.id,
+                "local-member-cluster-id" = %config.cluster_id,
+                error = %error,
+                "held-back" = held_back,
+                "{message}"
+            );
         }
     }
 

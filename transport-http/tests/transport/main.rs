@@ -12,6 +12,7 @@ mod limits;
 mod links;
 mod listen;
 mod liveness;
+mod log_lines;
 mod membership;
 mod merged_appends;
 mod message_pump;

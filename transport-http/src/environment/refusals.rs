@@ -1,0 +1,187 @@
+//! Logs the requests and messages that this member rejects, with etcd's messages and field names.
+//!
+//! Invariant: each message is rate-limited on its own, so a frequent cause never hides a rare one.
+//!
+//! etcd: server/etcdserver/api/rafthttp/http.go, and `EtcdServer.Process`.
+
+use std::fmt::Display;
+
+use http::HeaderMap;
+use transport_core::{
+    MemberId,
+    handshake::{Headers, Identity, Verdict, Version},
+};
+use transport_http_net::internal::LogGate;
+
+use crate::raft::ProcessError;
+
+/// Logs a warning with the local member's ID, unless the gate of this name is closed.
+macro_rules! gated {
+    ($log:ident.$gate:ident, $($fields_and_message:tt)+) => {
+        if let Some(held_back) = $log.gates.$gate.open() {
+            tracing::warn!("local-member-id" = %$log.local.id, "held-back" = held_back, $($fields_and_message)+);
+        }
+    };
+}
+
+/// The warnings about rejected input. All senders share the rate limits, because anyone can claim a new ID.
+pub(crate) struct RefusalLog {
+    local: Identity,
+    gates: Gates,
+}
+
+#[derive(Default)]
+struct Gates {
+    version: LogGate,
+    cluster_id: LogGate,
+    invalid_from: LogGate,
+    removed_stream: LogGate,
+    unknown_sender: LogGate,
+    wrong_receiver: LogGate,
+    unreadable: LogGate,
+    malformed: LogGate,
+    malformed_snapshot: LogGate,
+    wrong_type: LogGate,
+    removed_sender: LogGate,
+    other_member: LogGate,
+    unprocessed: LogGate,
+}
+
+impl RefusalLog {
+    pub(crate) fn new(local: Identity) -> Self {
+        let gates = Gates::default();
+        RefusalLog { local, gates }
+    }
+
+    /// Logs a request whose sender has an incompatible version or belongs to another cluster. Ignores other verdicts.
+    pub(crate) fn incompatible(&self, verdict: &Verdict, headers: &HeaderMap) {
+        let (local, remote) = (&self.local, Headers::new(headers));
+        let (gate, error, message) = match verdict {
+            Verdict::IncompatibleVersion => (
+                &self.gates.version,
+                Some(verdict.text()),
+                "failed version compatibility check",
+            ),
+            Verdict::ClusterIdMismatch => {
+                (&self.gates.cluster_id, None, "request cluster ID mismatch")
+            }
+            _ => return,
+        };
+        let Some(held_back) = gate.open() else {
+            return;
+        };
+        let text = |version: Result<Version, _>| version.ok().map(|version| version.to_string());
+        tracing::warn!(
+            "local-member-id" = %local.id,
+            "local-member-cluster-id" = %local.cluster_id,
+            "local-member-server-version" = %local.server_version,
+            "local-member-server-minimum-cluster-version" = %local.min_cluster_version,
+            "remote-peer-server-name" = remote.server_from().map(|id| id.to_string()),
+            "remote-peer-server-version" = text(remote.server_version()),
+            "remote-peer-server-minimum-cluster-version" = text(remote.min_cluster_version()),
+            "remote-peer-cluster-id" = remote.cluster_id(),
+            error = error.as_deref(),
+            "held-back" = held_back,
+            "{message}"
+        );
+    }
+
+    /// Logs a rejected stream request. The last segment of `path` is the sender's ID.
+    pub(crate) fn stream(&self, verdict: &Verdict, path: &str, headers: &HeaderMap) {
+        let (id, cluster_id) = (self.local.id, self.local.cluster_id);
+        let from = path.rsplit('/').next().unwrap_or_default();
+        match verdict {
+            Verdict::InvalidFrom => gated!(
+                self.invalid_from,
+                "remote-peer-id-stream-handler" = %id,
+                path = from,
+                error = "not a hexadecimal member ID",
+                "failed to parse path into ID"
+            ),
+            Verdict::RemovedMember => gated!(
+                self.removed_stream,
+                "remote-peer-id-stream-handler" = %id,
+                "remote-peer-id-from" = from,
+                "rejected stream from remote peer because it was removed"
+            ),
+            Verdict::SenderNotFound(_) => gated!(
+                self.unknown_sender,
+                "remote-peer-id-stream-handler" = %id,
+                "remote-peer-id-from" = from,
+                "cluster-id" = %cluster_id,
+                "failed to find remote peer in cluster"
+            ),
+            Verdict::ToFieldMismatch => gated!(
+                self.wrong_receiver,
+                "remote-peer-id-stream-handler" = %id,
+                "remote-peer-id-header" = Headers::new(headers).raft_to().unwrap_or_default(),
+                "remote-peer-id-from" = from,
+                "cluster-id" = %cluster_id,
+                "ignored streaming request; ID mismatch"
+            ),
+            _ => self.incompatible(verdict, headers),
+        }
+    }
+
+    /// Logs a posted message that cannot be read, and returns the verdict for it.
+    pub(crate) fn unreadable(&self, error: impl Display) -> Verdict {
+        gated!(self.unreadable, %error, "failed to read Raft message");
+        Verdict::MessageUnreadable
+    }
+
+    /// Logs a posted message that cannot be decoded, and returns the verdict for it.
+    pub(crate) fn malformed(&self, error: impl Display) -> Verdict {
+        gated!(self.malformed, %error, "failed to unmarshal Raft message");
+        Verdict::MessageMalformed
+    }
+
+    /// Logs a snapshot request that does not start with a snapshot message. `kind` is the type that it has, if any.
+    pub(crate) fn envelope(&self, verdict: &Verdict, from: Option<MemberId>, kind: Option<&str>) {
+        let from = from.unwrap_or(MemberId(0));
+        match verdict {
+            Verdict::SnapshotMalformed { cause } => gated!(
+                self.malformed_snapshot,
+                "remote-snapshot-sender-id" = %from,
+                error = cause,
+                "failed to decode Raft message"
+            ),
+            Verdict::SnapshotWrongType => gated!(
+                self.wrong_type,
+                "remote-snapshot-sender-id" = %from,
+                "message-type" = kind,
+                "unexpected Raft message type"
+            ),
+            _ => {}
+        }
+    }
+
+    /// Logs a message that is from a removed member or for another member. Ignores other errors.
+    pub(crate) fn misdirected(&self, error: &ProcessError) {
+        match error {
+            ProcessError::Removed(id) => gated!(
+                self.removed_sender,
+                "removed-member-id" = %id,
+                "rejected Raft message from removed member"
+            ),
+            ProcessError::NotForUs(id) => gated!(
+                self.other_member,
+                "mismatch-member-id" = %id,
+                "rejected Raft message to mismatch member"
+            ),
+            ProcessError::Stopped | ProcessError::Dropped(_) => {}
+        }
+    }
+
+    /// Logs a posted message or snapshot that raft has not accepted.
+    pub(crate) fn unprocessed(&self, error: &ProcessError, snapshot_sender: Option<MemberId>) {
+        self.misdirected(error);
+        if let ProcessError::Dropped(error) = error {
+            gated!(
+                self.unprocessed,
+                "remote-snapshot-sender-id" = snapshot_sender.map(tracing::field::display),
+                error,
+                "failed to process Raft message"
+            );
+        }
+    }
+}
