@@ -7,7 +7,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use node_config::{Audience, Config, TlsConfig, Url};
 use transport_http::{
     SharedRecorder,
-    tls::{Tls, TlsError, TlsSettings},
+    tls::{Tls, TlsError, TlsSettings, internal::first_pem_block},
 };
 
 /// Loads the certificates for one type of port; `None` if no flag asks for TLS.
@@ -36,7 +36,7 @@ pub fn load(
     if !settings.is_empty() {
         tracing::info!(tls_info = ?settings, "starting with {name} TLS");
     }
-    Tls::load(settings, recorder).map(Some)
+    Tls::load_for_server(settings, recorder).map(Some)
 }
 
 fn make_certificate<'a>(
@@ -54,6 +54,11 @@ fn make_certificate<'a>(
 
 /// Decodes the first block of a PEM file.
 pub fn first_pem(file: &[u8]) -> Option<Vec<u8>> {
+    first_pem_block(file).or_else(|| reflowed_pem(file))
+}
+
+/// Decodes a block that is indented or has lost its line breaks. etcd rejects it, but earlier releases accepted it.
+fn reflowed_pem(file: &[u8]) -> Option<Vec<u8>> {
     const DASHES: &str = "-----";
     let text = std::str::from_utf8(file).ok()?;
     let (_, block) = text.split_once("-----BEGIN ")?;

@@ -1,13 +1,15 @@
 //! The signatures that are accepted in certificates and handshakes.
 //!
 //! ring verifies most of them. RustCrypto verifies the kinds that ring lacks and Go accepts: RSA keys of less than 2048
-//! bits, P-521 keys, and SHA-512 with a smaller curve.
+//! or more than 8192 bits, P-521 keys, and SHA-512 with a smaller curve.
 //!
 //! Invariant: no algorithm uses SHA-1 or MD5.
 
+use std::ops::RangeInclusive;
+
 use rsa::{
-    PublicKey,
-    pkcs1::DecodeRsaPublicKey,
+    BoxedUint, PublicKey,
+    pkcs1::{RsaPublicKeyRef, der::Decode},
     sha2::{Digest, Sha256, Sha384, Sha512},
     signature::{self, hazmat::PrehashVerifier},
 };
@@ -40,9 +42,6 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
         &PKCS1_SHA256,
         &PKCS1_SHA384,
         &PKCS1_SHA512,
-        usual::RSA_PKCS1_2048_8192_SHA256_ABSENT_PARAMS,
-        usual::RSA_PKCS1_2048_8192_SHA384_ABSENT_PARAMS,
-        usual::RSA_PKCS1_2048_8192_SHA512_ABSENT_PARAMS,
     ],
     mapping: &[
         (
@@ -78,46 +77,49 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
 /// With the feature `rare-keys`, no key or signature lacks a feature.
 pub(super) fn unsupported(
     _: &AlgorithmBytes<'_>,
-    _: Option<&AlgorithmBytes<'_>>,
+    _: Option<AlgorithmIdentifier>,
 ) -> Option<&'static str> {
     None
 }
 
 static PSS_SHA256: Rsa = Rsa {
     usual: usual::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
-    small: PublicKey::pss_verify::<Sha256>,
+    other: PublicKey::pss_verify::<Sha256>,
 };
 static PSS_SHA384: Rsa = Rsa {
     usual: usual::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
-    small: PublicKey::pss_verify::<Sha384>,
+    other: PublicKey::pss_verify::<Sha384>,
 };
 static PSS_SHA512: Rsa = Rsa {
     usual: usual::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
-    small: PublicKey::pss_verify::<Sha512>,
+    other: PublicKey::pss_verify::<Sha512>,
 };
 static PKCS1_SHA256: Rsa = Rsa {
     usual: usual::RSA_PKCS1_2048_8192_SHA256,
-    small: PublicKey::pkcs1v15_verify::<Sha256>,
+    other: PublicKey::pkcs1v15_verify::<Sha256>,
 };
 static PKCS1_SHA384: Rsa = Rsa {
     usual: usual::RSA_PKCS1_2048_8192_SHA384,
-    small: PublicKey::pkcs1v15_verify::<Sha384>,
+    other: PublicKey::pkcs1v15_verify::<Sha384>,
 };
 static PKCS1_SHA512: Rsa = Rsa {
     usual: usual::RSA_PKCS1_2048_8192_SHA512,
-    small: PublicKey::pkcs1v15_verify::<Sha512>,
+    other: PublicKey::pkcs1v15_verify::<Sha512>,
 };
 
-/// Shortest signature of a key that ring accepts, in bytes.
-const RSA_USUAL_BYTES: usize = 2048 / 8;
+/// Signature lengths of the keys that ring accepts, in bytes.
+const RSA_USUAL_BYTES: RangeInclusive<usize> = 2048 / 8..=8192 / 8;
 
-/// RSA with keys of 1024 bits and more.
+/// Supported key sizes. The maximum bounds the cost of a verification, and is also OpenSSL's.
+const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
+
+/// RSA with keys of all supported sizes.
 #[derive(Debug)]
 struct Rsa {
-    /// For keys of 2048 bits and more.
+    /// For keys of 2048 to 8192 bits.
     usual: &'static dyn SignatureVerificationAlgorithm,
-    /// For smaller keys.
-    small: fn(&PublicKey, &[u8], &[u8]) -> rsa::Result<()>,
+    /// For smaller and larger keys.
+    other: fn(&PublicKey, &[u8], &[u8]) -> rsa::Result<()>,
 }
 
 impl SignatureVerificationAlgorithm for Rsa {
@@ -128,12 +130,15 @@ impl SignatureVerificationAlgorithm for Rsa {
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
         // A signature is as long as the modulus of its key.
-        if signature.len() >= RSA_USUAL_BYTES {
+        if RSA_USUAL_BYTES.contains(&signature.len()) {
             return self.usual.verify_signature(public_key, message, signature);
         }
-        // Keys of less than 1024 bits are an error here.
-        let key = PublicKey::from_pkcs1_der(public_key).map_err(|_| InvalidSignature)?;
-        (self.small)(&key, message, signature).map_err(|_| InvalidSignature)
+        let key = RsaPublicKeyRef::from_der(public_key).map_err(|_| InvalidSignature)?;
+        let [modulus, exponent] = [key.modulus, key.public_exponent]
+            .map(|number| BoxedUint::from_be_slice_vartime(number.as_bytes()));
+        let key = PublicKey::new_with_size_limits(modulus, exponent, RSA_BITS);
+        let key = key.map_err(|_| InvalidSignature)?;
+        (self.other)(&key, message, signature).map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {

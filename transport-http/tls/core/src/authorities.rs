@@ -57,9 +57,9 @@ impl Authorities {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), ChainError> {
-        let own_fields = read(own)?;
+        let own_fields = read_sent(own)?;
         // Go also refuses a malformed certificate that the chain does not need.
-        let sent = others.iter().map(|other| read(other));
+        let sent = others.iter().map(|other| read_sent(other));
         let sent = sent.collect::<Result<Vec<_>, _>>()?;
         chain::check_certificate(&own_fields, now)?;
         chain::check_purpose(&own_fields, purpose)?;
@@ -79,6 +79,18 @@ impl Authorities {
 
 fn read(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
     Fields::read(certificate).map_err(ChainError::Unreadable)
+}
+
+/// Parses a certificate from the handshake, with the checks that Go applies before it builds a chain.
+fn read_sent(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
+    let fields = read(certificate)?;
+    if fields.validity().is_none() {
+        return Err(ChainError::Unreadable(ParseError::Invalid("validity")));
+    }
+    if fields.key.is_oversized_rsa_key() {
+        return Err(ChainError::OversizedKey);
+    }
+    Ok(fields)
 }
 
 /// A search in depth for a valid chain.

@@ -63,7 +63,7 @@ impl TlsSettings {
             ..TlsSettings::default()
         };
         let usable = FileContents::read(&settings)
-            .and_then(|contents| TlsConfigs::build(&settings, &contents).map(drop));
+            .and_then(|contents| TlsConfigs::build(&settings, &contents, None).map(drop));
         match usable {
             Ok(()) => return Ok(settings),
             Err(TlsError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}

@@ -1,19 +1,12 @@
-//! Reads names and serial numbers from certificates and revocation lists (CRLs). The TLS library does not offer them.
+//! Reads names and serial numbers from certificates. The TLS library does not offer them.
 //!
 //! Invariant: input that cannot be read is an error, never an empty result.
 
-use std::{collections::HashSet, net::IpAddr};
+use std::net::IpAddr;
 
-use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
-use x509_cert::{
-    crl::CertificateList,
-    der::{self, Decode, Encode, Tagged, asn1::Any},
-};
+use x509_cert::der::{self, Decode, Encode, Tagged, asn1::Any};
 
-use super::{error::ParseError, fields::Fields};
-
-/// Every PEM file contains this text.
-const PEM_BEGIN: &[u8] = b"-----BEGIN ";
+use super::{elements::without_leading_zeros, error::ParseError, fields::Fields};
 
 /// The names and addresses in a certificate.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,7 +31,10 @@ impl CertificateNames {
     /// Whether the certificate is valid for a host name or an address, as by Go's `VerifyHostname`. If `host` has a
     /// wildcard, the certificate must contain the same text.
     pub(super) fn are_for(&self, host: &str) -> bool {
-        if let Ok(wanted) = host.parse::<IpAddr>() {
+        let bracketed = host
+            .strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'));
+        if let Ok(wanted) = bracketed.unwrap_or(host).parse::<IpAddr>() {
             return self
                 .ips
                 .iter()
@@ -70,7 +66,7 @@ pub(super) fn public_key(certificate: &[u8]) -> der::Result<Vec<u8>> {
 /// The serial number of a certificate in DER, without leading zeros.
 pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, ParseError> {
     let serial = field(certificate, 0).map_err(ParseError::Der)?;
-    Ok(without_leading_zeros(serial.value()))
+    Ok(without_leading_zeros(serial.value()).to_vec())
 }
 
 /// A field by its place after the version. `x509_cert` cannot read all certificates whole, such as those from before 1970.
@@ -82,56 +78,6 @@ fn field(certificate: &[u8], place: usize) -> der::Result<Any> {
         .into_iter()
         .skip_while(|field| field.tag().is_context_specific());
     Ok(fields.nth(place).ok_or_else(missing)?)
-}
-
-/// The serial numbers of revoked certificates. As in etcd, a list applies to all authorities, and its signature and age
-/// are not checked.
-#[derive(Debug, Default)]
-pub(super) struct RevokedSerials(HashSet<Vec<u8>>);
-
-impl RevokedSerials {
-    /// Reads one list in DER, or any number of them in PEM.
-    pub(super) fn read(file: &[u8]) -> Result<RevokedSerials, ParseError> {
-        let is_pem = file
-            .windows(PEM_BEGIN.len())
-            .any(|window| window == PEM_BEGIN);
-        let mut serials = HashSet::new();
-        if !is_pem {
-            add_serials(file, &mut serials)?;
-            return Ok(RevokedSerials(serials));
-        }
-        let lists = CertificateRevocationListDer::pem_slice_iter(file)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| ParseError::Pem(error.to_string()))?;
-        if lists.is_empty() {
-            return Err(ParseError::NoCrl);
-        }
-        for list in lists {
-            add_serials(&list, &mut serials)?;
-        }
-        Ok(RevokedSerials(serials))
-    }
-
-    pub(super) fn contains(&self, serial: &[u8]) -> bool {
-        self.0.contains(serial)
-    }
-}
-
-fn add_serials(list: &[u8], serials: &mut HashSet<Vec<u8>>) -> Result<(), ParseError> {
-    let list: CertificateList = CertificateList::from_der(list).map_err(ParseError::Der)?;
-    let revoked = list.tbs_cert_list.revoked_certificates;
-    serials.extend(
-        revoked
-            .into_iter()
-            .flatten()
-            .map(|entry| without_leading_zeros(entry.serial_number.as_bytes())),
-    );
-    Ok(())
-}
-
-fn without_leading_zeros(serial: &[u8]) -> Vec<u8> {
-    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
-    serial[zeros..].to_vec()
 }
 
 #[cfg(test)]
@@ -178,6 +124,7 @@ mod tests {
             "a.example.",
             "b.test.",
             "10.0.0.1",
+            "[::ffff:10.0.0.1]",
         ] {
             assert!(names.are_for(host), "{host}");
         }
@@ -197,15 +144,12 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_errors() {
+    fn a_truncated_certificate_is_an_error() {
         let key = KeyPair::generate().unwrap();
         let certificate = params().self_signed(&key).unwrap();
         let der = certificate.der();
         for cut in 0..der.len() {
             assert!(CertificateNames::read(&der[..cut]).is_err() && serial(&der[..cut]).is_err());
-        }
-        for file in [&b""[..], b"x", der, certificate.pem().as_bytes()] {
-            assert!(RevokedSerials::read(file).is_err());
         }
     }
 }

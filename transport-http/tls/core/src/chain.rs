@@ -13,7 +13,7 @@ use super::{
     elements::{Elements, INTEGER, SEQUENCE},
     error::ParseError,
     fields::{AlgorithmBytes, Fields},
-    policies,
+    policies, signature_id,
 };
 
 // Extended key usages in DER.
@@ -45,6 +45,8 @@ pub(super) enum ChainError {
     UnknownKindOfKey,
     /// An RSA key has a public exponent that Go refuses.
     LargeExponent,
+    /// The other side has sent a certificate with an RSA key of more than 8192 bits.
+    OversizedKey,
     /// This kind of key or signature needs the feature `rare-keys`.
     Unsupported(&'static str),
     /// The issuer has the right name and another key.
@@ -133,15 +135,13 @@ pub(super) fn check_issuer(
 
 fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), ChainError> {
     let (signature, key) = (&signed.signature, &issuer.key);
-    if let Some(kind) = unsupported(key, Some(signature)) {
+    let id = signature_id::canonical(signature.algorithm).ok_or(ChainError::UnknownAlgorithm)?;
+    if let Some(kind) = unsupported(key, Some(id)) {
         return Err(ChainError::Unsupported(kind));
     }
-    let known = ALGORITHMS.all.iter();
-    let mut known = known
-        .filter(|known| *known.signature_alg_id() == *signature.algorithm)
-        .peekable();
-    known.peek().ok_or(ChainError::UnknownAlgorithm)?;
-    let algorithm = known.find(|known| *known.public_key_alg_id() == *key.algorithm);
+    let algorithm = ALGORITHMS.all.iter().find(|known| {
+        known.signature_alg_id() == id && *known.public_key_alg_id() == *key.algorithm
+    });
     algorithm
         .ok_or(ChainError::UnknownKindOfKey)?
         .verify_signature(key.bytes, signed.signed, signature.bytes)

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use x509_cert::{
-    der::{Decode, asn1::AnyRef},
-    time::Time,
+use jiff::civil::{DateTime, date};
+use x509_cert::der::{
+    Decode, Encode,
+    asn1::{Any, AnyRef},
 };
 
 pub(super) const BOOLEAN: u8 = 1;
@@ -15,8 +16,8 @@ pub(super) const INTEGER: u8 = 2;
 pub(super) const BIT_STRING: u8 = 3;
 pub(super) const OCTET_STRING: u8 = 4;
 const OBJECT_IDENTIFIER: u8 = 6;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
+pub(super) const UTC_TIME: u8 = 0x17;
+pub(super) const GENERALIZED_TIME: u8 = 0x18;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 /// Added to the number of a field that holds a plain value.
@@ -39,7 +40,8 @@ impl<'a> Elements<'a> {
 
     /// Reads the tag and the content of the next element.
     pub(super) fn any(&mut self) -> Option<(u8, &'a [u8])> {
-        let tag = *self.0.first()?;
+        // Go rejects tags of more than one byte.
+        let tag = *self.0.first().filter(|tag| *tag & 0x1f != 0x1f)?;
         let (element, rest) = AnyRef::from_der_partial(self.0).ok()?;
         self.0 = rest;
         Some((tag, element.value()))
@@ -53,17 +55,30 @@ impl<'a> Elements<'a> {
     }
 
     /// Reads a date as the time since 1970. An earlier one, such as the year 1 of Go's unset times, counts as 1970.
+    ///
+    /// RFC 5280 requires seconds and UTC. Like Go, this also accepts a time zone offset, and a `UTCTime` without seconds.
     pub(super) fn time(&mut self) -> Option<Duration> {
-        let whole = self.whole()?;
-        let (tag, text) = Elements(whole).any()?;
-        let digits = text
-            .strip_suffix(b"Z")
-            .filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
-        match (tag, digits.len()) {
-            (UTC_TIME, 12) if matches!(digits[0], b'5' | b'6') => Some(Duration::ZERO),
-            (GENERALIZED_TIME, 14) if digits < &b"1970"[..] => Some(Duration::ZERO),
-            _ => Some(Time::from_der(whole).ok()?.to_unix_duration()),
-        }
+        let (tag, text) = self.any()?;
+        let (digits, zone) = text.split_at(text.iter().position(|byte| !byte.is_ascii_digit())?);
+        let (year, [month, day, hour, minute, second]) = match (tag, &digit_pairs(digits)?[..]) {
+            (UTC_TIME, &[year, month, day, hour, minute, ref second @ ..]) if second.len() < 2 => {
+                let century = if year < 50 { 2000 } else { 1900 };
+                let second = second.first().copied().unwrap_or(0);
+                (
+                    century + i16::from(year),
+                    [month, day, hour, minute, second],
+                )
+            }
+            (GENERALIZED_TIME, &[century, year, ref rest @ ..]) => (
+                i16::from(century) * 100 + i16::from(year),
+                rest.try_into().ok()?,
+            ),
+            _ => return None,
+        };
+        let local = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;
+        let seconds =
+            local.duration_since(date(1970, 1, 1).into()).as_secs() - offset_seconds(zone)?;
+        Some(Duration::from_secs(seconds.try_into().unwrap_or(0)))
     }
 
     /// Reads a string of bits that fill whole bytes.
@@ -133,6 +148,49 @@ impl<'a> Elements<'a> {
             read(&mut self)?;
         }
         Some(())
+    }
+}
+
+/// Encodes one element.
+pub(super) fn element(tag: u8, content: &[u8]) -> Option<Vec<u8>> {
+    let tag = Decode::from_der(&[tag]).ok()?;
+    Any::new(tag, content).ok()?.to_der().ok()
+}
+
+/// The object identifier at the start of an `AlgorithmIdentifier`'s content.
+pub(super) fn identifier_of(algorithm: &[u8]) -> Option<&[u8]> {
+    Elements(algorithm).identifier()
+}
+
+pub(super) fn without_leading_zeros(number: &[u8]) -> &[u8] {
+    &number[number.iter().take_while(|byte| **byte == 0).count()..]
+}
+
+/// Parses text as decimal numbers of two digits each.
+fn digit_pairs(text: &[u8]) -> Option<Vec<i8>> {
+    let number = |pair: &[u8]| match *pair {
+        [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => {
+            ((tens - b'0') * 10 + (ones - b'0')).try_into().ok()
+        }
+        _ => None,
+    };
+    text.chunks(2).map(number).collect()
+}
+
+/// Parses a time zone such as `Z` or `+0130`. Go accepts only `Z` for UTC.
+fn offset_seconds(zone: &[u8]) -> Option<i64> {
+    let (sign, digits) = match zone {
+        b"Z" => return Some(0),
+        [b'+', digits @ ..] => (1, digits),
+        [b'-', digits @ ..] => (-1, digits),
+        _ => return None,
+    };
+    match digit_pairs(digits)?[..] {
+        [0, 0] => None,
+        [hours @ 0..=24, minutes @ 0..=59] => {
+            Some(sign * (i64::from(hours) * 3600 + i64::from(minutes) * 60))
+        }
+        _ => None,
     }
 }
 

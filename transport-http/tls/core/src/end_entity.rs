@@ -4,9 +4,8 @@
 //! and no extension. The chain is always verified with the original.
 
 use rustls::{CertificateError, Error, pki_types::CertificateDer};
-use x509_cert::der::{Decode, Encode, asn1::Any};
 
-use super::elements::{Elements, NESTED_FIELD, SEQUENCE};
+use super::elements::{Elements, NESTED_FIELD, SEQUENCE, element};
 
 /// The field with the version, which version 1 lacks.
 const VERSION_3: &[u8] = &[NESTED_FIELD, 3, 2, 1, 2];
@@ -28,9 +27,4 @@ fn copied(certificate: &[u8]) -> Option<Vec<u8>> {
         fields.extend(signed.whole()?);
     }
     element(SEQUENCE, &[&element(SEQUENCE, &fields)?, parts.0].concat())
-}
-
-fn element(tag: u8, content: &[u8]) -> Option<Vec<u8>> {
-    let tag = Decode::from_der(&[tag]).ok()?;
-    Any::new(tag, content).ok()?.to_der().ok()
 }

@@ -27,7 +27,7 @@ pub(super) enum ParseError {
     Der(x509_cert::der::Error),
     #[error("{0}")]
     Pem(String),
-    #[error("there is no X509 CRL in it")]
+    #[error("the file contains no complete CRL in DER or PEM format")]
     NoCrl,
 }
 

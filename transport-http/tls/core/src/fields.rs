@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{UnixTime, alg_id};
 
 use super::{
     constraints::{Constraints, Names, URI},
-    elements::{BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET},
+    elements::{
+        BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET,
+        without_leading_zeros,
+    },
     error::ParseError::{self, Invalid},
     syntax,
 };
@@ -98,11 +101,18 @@ pub(super) struct AlgorithmBytes<'a> {
 }
 
 impl<'a> AlgorithmBytes<'a> {
-    fn read(mut parts: Elements<'a>) -> Option<AlgorithmBytes<'a>> {
+    pub(super) fn read(mut parts: Elements<'a>) -> Option<AlgorithmBytes<'a>> {
         let (algorithm, bytes) = (parts.read(SEQUENCE)?.0, parts.bytes()?);
         parts
             .is_empty()
             .then_some(AlgorithmBytes { algorithm, bytes })
+    }
+
+    /// Whether it is an RSA key that Go accepts only in a trusted CA, not in a certificate that the other side sends.
+    pub(super) fn is_oversized_rsa_key(&self) -> bool {
+        let modulus = || Elements(self.bytes).read(SEQUENCE)?.read(INTEGER);
+        *self.algorithm == *alg_id::RSA_ENCRYPTION
+            && modulus().is_some_and(|modulus| without_leading_zeros(modulus.0).len() > 8192 / 8)
     }
 }
 

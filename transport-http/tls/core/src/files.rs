@@ -1,36 +1,34 @@
 //! Reads the TLS files and builds the configurations for handshakes. Blocks.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::Read,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use rustls::{
     ClientConfig, ServerConfig,
     client::Resumption,
-    crypto::{CryptoProvider, ring::sign::any_supported_type},
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    crypto::CryptoProvider,
+    pki_types::CertificateDer,
     server::{NoServerSessionStorage, danger::ClientCertVerifier},
-    sign::{CertifiedKey, SigningKey, SingleCertAndKey},
+    sign::{CertifiedKey, SingleCertAndKey},
 };
 
 use super::{
     authorities::Authorities,
-    certificate::{CertificateNames, RevokedSerials, public_key},
+    certificate::{CertificateNames, public_key},
     error::TlsError,
+    fields::Fields,
     lifetime::Lifetime,
+    pem::{Block, PemFile},
+    private_key::{KeyError, PrivateKey},
+    read,
+    revocation::RevocationFile,
     settings::TlsSettings,
     verify::{CertificateRules, Verifier},
 };
 
-/// Longest certificate, key, authority or revocation file, in bytes. Real ones have at most some hundred KiB. Beyond
-/// it, the file is refused.
+/// Maximum size of a certificate, key or CA file. Real ones have at most a few hundred KiB. A larger file is rejected.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The contents of all files of the settings, by their paths.
+/// The contents of the certificate, key and CA files, by path.
 #[derive(PartialEq, Eq)]
 pub(super) struct FileContents(BTreeMap<PathBuf, Vec<u8>>);
 
@@ -42,10 +40,12 @@ impl FileContents {
             &settings.client_cert_file,
             &settings.client_key_file,
             &settings.trusted_ca_file,
-            &settings.crl_file,
         ];
         let given = paths.into_iter().flatten();
-        let files = given.map(|path| Ok((path.clone(), read(path)?)));
+        let files = given.map(|path| {
+            let (file, _) = read::open(path, FILE_BYTES_MAX)?;
+            Ok((path.clone(), read::contents(path, file, FILE_BYTES_MAX)?))
+        });
         Ok(FileContents(files.collect::<Result<_, TlsError>>()?))
     }
 
@@ -79,6 +79,33 @@ impl FileContents {
         }
     }
 
+    /// Fails if a file appears to be still being written. Its intact blocks alone might be missing a CA that is in use.
+    pub(super) fn check_complete(&self, previous: &FileContents) -> Result<(), TlsError> {
+        let is_truncated = |bytes: &Vec<u8>| PemFile::read(bytes).is_truncated;
+        for (path, bytes) in &self.0 {
+            // A file that has been in use with a damaged last block must not block rotation forever.
+            if is_truncated(bytes) && !previous.0.get(path).is_some_and(is_truncated) {
+                let path = path.display().to_string();
+                return Err(unusable(&path, "the last PEM block is incomplete"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs the files with damaged blocks, which etcd skips silently.
+    pub(super) fn warn_of_damage(&self) {
+        for (path, bytes) in &self.0 {
+            let blocks = PemFile::read(bytes).damaged;
+            if blocks > 0 {
+                tracing::warn!(
+                    path = %path.display(),
+                    blocks,
+                    "skipped damaged PEM blocks; check their base64, and that BEGIN and END are on lines of their own"
+                );
+            }
+        }
+    }
+
     /// The lifetime of each file with certificates, by etcd's flag for it.
     pub(super) fn lifetimes(&self, settings: &TlsSettings) -> Vec<(&'static str, Lifetime)> {
         let read = |path| {
@@ -90,7 +117,9 @@ impl FileContents {
             Lifetime::of_chain(&chain[0], &chain[1..])
         };
         let own = read(&settings.cert_file).unwrap_or_default();
-        let bundle = read(&settings.trusted_ca_file).unwrap_or_default();
+        let bundle = self.file(&settings.trusted_ca_file);
+        let bundle = bundle.and_then(|(path, bytes)| ca_certificates(&path, bytes).ok());
+        let bundle = bundle.unwrap_or_default();
         let all = [
             ("cert-file", of_chain(&settings.cert_file)),
             ("client-cert-file", of_chain(&settings.client_cert_file)),
@@ -107,21 +136,6 @@ impl FileContents {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    let path = path.display().to_string();
-    match read {
-        Err(source) => Err(TlsError::Read { path, source }),
-        Ok(_) if bytes.len() as u64 > FILE_BYTES_MAX => {
-            let limit = FILE_BYTES_MAX;
-            Err(TlsError::TooLarge { path, limit })
-        }
-        Ok(_) => Ok(bytes),
-    }
-}
-
 /// The configurations for handshakes.
 ///
 /// Invariant: each certificate belongs to its key, and all files could be read.
@@ -135,6 +149,7 @@ impl TlsConfigs {
     pub(super) fn build(
         settings: &TlsSettings,
         contents: &FileContents,
+        crl: Option<Arc<RevocationFile>>,
     ) -> Result<TlsConfigs, TlsError> {
         let provider = Arc::new(settings.provider()?);
         let own = certified(contents, &settings.cert_file, &settings.key_file)?;
@@ -144,7 +159,12 @@ impl TlsConfigs {
             &settings.client_key_file,
         )?;
         let authorities = authorities(settings, contents)?;
-        let verifier = Arc::new(Verifier::new(authorities, rules(settings, contents)?));
+        let rules = CertificateRules {
+            common_names: settings.allowed_cns.clone(),
+            hostnames: settings.allowed_hostnames.clone(),
+            crl,
+        };
+        let verifier = Arc::new(Verifier::new(authorities, rules));
         let server = match &own {
             Some(own) => Some(Arc::new(server(settings, &provider, own, &verifier)?)),
             None => None,
@@ -217,11 +237,16 @@ fn certified(
         return Ok(None);
     };
     let chain = certificates(&cert, chain)?;
-    let signing = signing_key(&key, secret)?;
-    let own = public_key(&chain[0]).map_err(|error| unusable(&cert, error))?;
-    if signing.public_key().is_some_and(|public| *public != *own) {
-        return Err(TlsError::Mismatch { cert, key });
-    }
+    let block = key_block(&key, secret)?;
+    let public = public_key(&chain[0]).map_err(|error| unusable(&cert, error))?;
+    let signing = PrivateKey::parse(&block.der)
+        .ok_or(KeyError::Unsupported)
+        .and_then(|private| private.signing_key(&public));
+    let signing = signing.map_err(|error| match error {
+        KeyError::Mismatch => TlsError::Mismatch { cert, key },
+        KeyError::Unsupported if is_encrypted(secret) => TlsError::EncryptedKey { path: key },
+        KeyError::Unsupported => TlsError::KeyKind { path: key },
+    })?;
     Ok(Some(Arc::new(CertifiedKey::new(chain, signing))))
 }
 
@@ -232,30 +257,49 @@ fn unusable(path: &str, reason: impl ToString) -> TlsError {
     }
 }
 
-/// Returns at least one certificate, or an error.
+/// The chain in a certificate file.
 fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-    let found = read.map_err(|error| unusable(path, error))?;
-    if found.is_empty() {
-        let path = path.to_owned();
-        return Err(TlsError::NoCertificate { path });
-    }
-    Ok(found)
+    certificates_in(path, bytes, |block| block.is_certificate())
 }
 
-fn signing_key(path: &str, bytes: &[u8]) -> Result<Arc<dyn SigningKey>, TlsError> {
-    let path = path.to_owned();
-    // Both PEM forms of an encrypted key contain this word.
-    if String::from_utf8_lossy(bytes).contains("ENCRYPTED") {
-        return Err(TlsError::EncryptedKey { path });
+/// The certificates in a CA file. Here etcd ignores labels, so it also reads `X509 CERTIFICATE`, for example.
+fn ca_certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    certificates_in(path, bytes, |block| {
+        block.is_certificate() || Fields::read(&block.der).is_ok()
+    })
+}
+
+/// Returns at least one certificate, or an error.
+fn certificates_in(
+    path: &str,
+    bytes: &[u8],
+    is_wanted: fn(&Block<'_>) -> bool,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let pem = PemFile::read(bytes);
+    let blocks = pem.blocks.into_iter().filter(is_wanted);
+    let found: Vec<_> = blocks.map(|block| block.der.into()).collect();
+    if !found.is_empty() {
+        Ok(found)
+    } else if pem.damaged > 0 {
+        let reason = "its PEM block is damaged; check the base64, and that BEGIN and END are on lines of their own";
+        Err(unusable(path, reason))
+    } else {
+        let path = path.to_owned();
+        Err(TlsError::NoCertificate { path })
     }
-    let Ok(key) = PrivateKeyDer::from_pem_slice(bytes) else {
-        return Err(TlsError::NoKey { path });
-    };
-    let signing = any_supported_type(&key).ok();
-    #[cfg(feature = "rare-keys")]
-    let signing = signing.or_else(|| super::signing::signing_key(&key));
-    signing.ok_or(TlsError::KeyKind { path })
+}
+
+fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
+    let mut blocks = PemFile::read(bytes).blocks.into_iter();
+    let path = path.to_owned();
+    blocks
+        .find(Block::is_private_key)
+        .ok_or(TlsError::NoKey { path })
+}
+
+/// Both PEM forms of an encrypted key contain this word.
+fn is_encrypted(key_file: &[u8]) -> bool {
+    String::from_utf8_lossy(key_file).contains("ENCRYPTED")
 }
 
 /// The authorities that may sign the certificates of others: those in the file, or by default those of the system.
@@ -269,7 +313,7 @@ fn authorities(
     }
     let mut authorities = Authorities::default();
     if let Some((path, bytes)) = contents.file(&settings.trusted_ca_file) {
-        for certificate in certificates(&path, bytes)? {
+        for certificate in ca_certificates(&path, bytes)? {
             let added = authorities.add(certificate);
             added.map_err(|reason| unusable(&path, reason))?;
         }
@@ -280,19 +324,4 @@ fn authorities(
         }
     }
     Ok(Some(authorities))
-}
-
-fn rules(settings: &TlsSettings, contents: &FileContents) -> Result<CertificateRules, TlsError> {
-    let revoked = match contents.file(&settings.crl_file) {
-        Some((path, bytes)) => {
-            let read = RevokedSerials::read(bytes).map_err(|error| error.to_string());
-            Some(read.map_err(|reason| TlsError::Crl { path, reason })?)
-        }
-        None => None,
-    };
-    Ok(CertificateRules {
-        common_names: settings.allowed_cns.clone(),
-        hostnames: settings.allowed_hostnames.clone(),
-        revoked,
-    })
 }

@@ -1,5 +1,5 @@
-//! The entry point to path validation without a handshake, for the fuzz targets and the comparison with Go. It may change
-//! in any version.
+//! Path validation without a handshake, for the fuzz targets and the comparison with Go, and the key parsers, for the
+//! server's JWT keys. It may change in any version.
 
 use std::time::Duration;
 
@@ -9,8 +9,11 @@ use rustls::{
     server::danger::ClientCertVerifier,
 };
 
+pub use super::private_key::{Curve, PrivateKey};
 use super::{
     authorities::Authorities,
+    certificate,
+    pem::PemFile,
     refusal::with_reason,
     verify::{CertificateRules, Verifier},
 };
@@ -40,4 +43,14 @@ pub fn verify(
         None => verifier.verify_client_cert(own, others, now).map(drop),
         Some(name) => (verifier.verify_server_cert(own, others, &name, &[], now)).map(drop),
     })
+}
+
+/// Decodes the first intact block of a PEM file, whatever its label.
+pub fn first_pem_block(file: &[u8]) -> Option<Vec<u8>> {
+    Some(PemFile::read(file).blocks.into_iter().next()?.der)
+}
+
+/// The SubjectPublicKeyInfo of a certificate, both in DER.
+pub fn public_key_of(certificate: &[u8]) -> Option<Vec<u8>> {
+    certificate::public_key(certificate).ok()
 }

@@ -7,7 +7,8 @@
 //! Users of the transport find these items in `transport_http::tls`, and do not need this crate. Its feature `tls-light`
 //! turns on none of the features here, and `tls` turns on all:
 //!
-//! - `rare-keys`: ECDSA on P-521 or with SHA-512, RSA of less than 2048 bits, and an own RSA key of more than 4096 bits.
+//! - `rare-keys`: ECDSA on P-521 or with SHA-512, RSA of less than 2048 or more than 8192 bits, and an own RSA key with
+//!   more than 4096 bits or more than two primes.
 //! - `reverse-dns`: asks DNS for the names of a client's address. A certificate with only wildcard names needs that.
 //! - `self-signed`: `TlsSettings::with_self_signed`.
 //!
@@ -25,6 +26,7 @@ mod certificate;
 mod chain;
 mod connection;
 mod constraints;
+mod crl;
 mod elements;
 mod end_entity;
 mod error;
@@ -34,14 +36,19 @@ mod files;
 pub mod internal;
 mod lifetime;
 mod origin;
+mod pem;
 mod policies;
+mod private_key;
+mod read;
 mod refusal;
 mod reload;
 // For the server only: its result is a type of a dependency.
 #[cfg(feature = "reverse-dns")]
 #[doc(hidden)]
 pub mod resolv_conf;
+mod revocation;
 mod settings;
+mod signature_id;
 #[cfg(feature = "rare-keys")]
 mod signing;
 mod syntax;

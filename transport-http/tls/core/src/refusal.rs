@@ -4,7 +4,7 @@ use std::{cell::RefCell, io};
 
 use jiff::Timestamp;
 use rustls::{
-    AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible,
+    AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible, PeerMisbehaved,
     pki_types::UnixTime,
 };
 use transport_http_net::{HandshakeCause, HandshakeError};
@@ -57,6 +57,11 @@ pub(super) fn of_certificate(error: ChainError) -> Error {
         ChainError::LargeExponent => (
             HandshakeCause::BadCertificate,
             "cannot verify signature: public exponent too large; make a new RSA key with the exponent 65537",
+        ),
+        ChainError::OversizedKey => (
+            HandshakeCause::BadCertificate,
+            "the chain contains an RSA key larger than 8192 bits; only a trusted CA may have one, and its certificate must \
+             not be sent",
         ),
         ChainError::Unsupported(kind) => (
             HandshakeCause::BadCertificate,
@@ -129,6 +134,10 @@ pub(super) async fn explained<T>(
 
 const UNVERIFIED: &str = "tls: failed to verify certificate: ";
 
+const INVALID_SNI: &str = "tls: the server name (SNI) that the client sent is not a valid host name, for example because it \
+    contains a port or a wildcard; configure the client or load balancer to send only the host name, or no SNI (HAProxy: \
+    `sni req.hdr(host),field(1,:)`)";
+
 fn of_handshake(error: io::Error, hint: &str) -> HandshakeError {
     let Some(tls) = error
         .get_ref()
@@ -148,6 +157,8 @@ fn of_handshake(error: io::Error, hint: &str) -> HandshakeError {
             // Versions before 1.2 do not have it.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
         ) => "tls: client offered only unsupported versions".into(),
+        // Go ignores the name. rustls 0.23 has no setting for that; 0.24 adds `ServerConfig::invalid_sni_policy`.
+        Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName) => INVALID_SNI.into(),
         Error::AlertReceived(alert) => format!("remote error: tls: {}", of_alert(*alert)),
         Error::InvalidCertificate(error) => format!("{UNVERIFIED}x509: {}", unverified(error)),
         _ => format!("tls: {tls}"),

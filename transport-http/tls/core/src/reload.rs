@@ -15,6 +15,7 @@ use super::{
     files::{FileContents, TlsConfigs},
     lifetime::Lifetime,
     origin::OriginChecker,
+    revocation::RevocationFile,
     settings::TlsSettings,
 };
 
@@ -26,7 +27,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A handshake first reads the files again, if the last check was more than a second ago. etcd does this for
 /// certificates; here authorities and the revocation list are reloaded too. Open connections are kept.
 ///
-/// Invariant: if the new files cannot be used, the old certificates stay in use, and the error is logged.
+/// Invariant: if a new certificate, key or CA file is unusable, the last good ones stay in use. While the revocation list
+/// is unusable or larger than 256 MiB, every handshake that needs it fails. Both errors are logged.
 ///
 /// ```no_run
 /// # use transport_core::metrics::SharedRecorder;
@@ -46,11 +48,20 @@ pub struct Tls(Arc<TlsState>);
 struct TlsState {
     settings: TlsSettings,
     reload_interval: Option<Duration>,
-    /// Whether the certificate for servers must have no common name.
-    is_nameless: bool,
+    mode: Mode,
+    crl: Option<Arc<RevocationFile>>,
     loaded: Mutex<LoadedFiles>,
     origins: OriginChecker,
     dial_failures: HandshakeFailures,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Standard,
+    /// See [`Tls::load_nameless`].
+    Nameless,
+    /// See [`Tls::load_for_server`].
+    Server,
 }
 
 struct LoadedFiles {
@@ -76,7 +87,7 @@ impl Tls {
         recorder: &SharedRecorder,
         reload_interval: Option<Duration>,
     ) -> Result<Tls, TlsError> {
-        Tls::new(settings, recorder, reload_interval, false)
+        Tls::new(settings, recorder, reload_interval, Mode::Standard)
     }
 
     /// Like [`load`](Tls::load), for a proxy: the certificate for servers must have no common name, also after a reload.
@@ -85,7 +96,17 @@ impl Tls {
         settings: TlsSettings,
         recorder: &SharedRecorder,
     ) -> Result<Tls, TlsError> {
-        Tls::new(settings, recorder, Some(RELOAD_INTERVAL), true)
+        Tls::new(settings, recorder, Some(RELOAD_INTERVAL), Mode::Nameless)
+    }
+
+    /// Like [`load`](Tls::load), but an unusable revocation list is only logged. As in etcd, the server then starts, and
+    /// rejects certificates until the file is fixed.
+    #[doc(hidden)]
+    pub fn load_for_server(
+        settings: TlsSettings,
+        recorder: &SharedRecorder,
+    ) -> Result<Tls, TlsError> {
+        Tls::new(settings, recorder, Some(RELOAD_INTERVAL), Mode::Server)
     }
 
     /// Takes a certificate chain, its key and the trusted authorities from memory, each in PEM form. The other side of
@@ -97,18 +118,18 @@ impl Tls {
         recorder: &SharedRecorder,
     ) -> Result<Tls, TlsError> {
         let (contents, settings) = FileContents::of_pem(cert, key, ca);
-        Tls::of(settings, contents, recorder, None, false)
+        Tls::of(settings, contents, recorder, None, Mode::Standard)
     }
 
     fn new(
         settings: TlsSettings,
         recorder: &SharedRecorder,
         reload_interval: Option<Duration>,
-        is_nameless: bool,
+        mode: Mode,
     ) -> Result<Tls, TlsError> {
         settings.check()?;
         let contents = FileContents::read(&settings)?;
-        Tls::of(settings, contents, recorder, reload_interval, is_nameless)
+        Tls::of(settings, contents, recorder, reload_interval, mode)
     }
 
     fn of(
@@ -116,16 +137,20 @@ impl Tls {
         contents: FileContents,
         recorder: &SharedRecorder,
         reload_interval: Option<Duration>,
-        is_nameless: bool,
+        mode: Mode,
     ) -> Result<Tls, TlsError> {
-        if is_nameless {
+        if mode == Mode::Nameless {
             contents.check_nameless(&settings)?;
         }
-        let configs = Arc::new(TlsConfigs::build(&settings, &contents)?);
+        let load = |path| RevocationFile::load(path, mode != Mode::Server).map(Arc::new);
+        let crl = settings.crl_file.as_deref().map(load).transpose()?;
+        let configs = Arc::new(TlsConfigs::build(&settings, &contents, crl.clone())?);
+        contents.warn_of_damage();
         Ok(Tls(Arc::new(TlsState {
             settings,
             reload_interval,
-            is_nameless,
+            mode,
+            crl,
             loaded: Mutex::new(LoadedFiles {
                 contents,
                 configs,
@@ -164,6 +189,9 @@ impl Tls {
 
     /// The configurations for a new handshake, after a check of the files if one is due.
     pub(super) async fn current(&self) -> Arc<TlsConfigs> {
+        if let Some((crl, interval)) = self.0.crl.as_ref().zip(self.0.reload_interval) {
+            crl.refresh(interval).await;
+        }
         if self.0.begin_check() {
             let state = Arc::clone(&self.0);
             // Fails only when the runtime ends, and the handshake with it.
@@ -220,10 +248,12 @@ impl TlsState {
         if contents == self.loaded.lock().contents {
             return Ok(None);
         }
-        if self.is_nameless {
+        if self.mode == Mode::Nameless {
             contents.check_nameless(&self.settings)?;
         }
-        let configs = TlsConfigs::build(&self.settings, &contents)?;
+        let configs = TlsConfigs::build(&self.settings, &contents, self.crl.clone())?;
+        contents.check_complete(&self.loaded.lock().contents)?;
+        contents.warn_of_damage();
         Ok(Some((contents, configs)))
     }
 }

@@ -29,9 +29,6 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
         RSA_PKCS1_2048_8192_SHA256,
         RSA_PKCS1_2048_8192_SHA384,
         RSA_PKCS1_2048_8192_SHA512,
-        RSA_PKCS1_2048_8192_SHA256_ABSENT_PARAMS,
-        RSA_PKCS1_2048_8192_SHA384_ABSENT_PARAMS,
-        RSA_PKCS1_2048_8192_SHA512_ABSENT_PARAMS,
     ],
     mapping: &[
         (
@@ -93,7 +90,7 @@ impl SignatureVerificationAlgorithm for RefusedP521 {
 /// Describes a key, or a signature that it has made, if only the feature can verify it.
 pub(super) fn unsupported(
     key: &AlgorithmBytes<'_>,
-    signature: Option<&AlgorithmBytes<'_>>,
+    signature: Option<AlgorithmIdentifier>,
 ) -> Option<&'static str> {
     let is_short = || {
         let modulus = Elements(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
@@ -104,7 +101,9 @@ pub(super) fn unsupported(
         Some("an ECDSA key on P-521")
     } else if *key.algorithm == *alg_id::RSA_ENCRYPTION && is_short() == Some(true) {
         Some("an RSA key of less than 2048 bits")
-    } else if *signature?.algorithm == *alg_id::ECDSA_SHA512 {
+    } else if key.is_oversized_rsa_key() {
+        Some("an RSA key of more than 8192 bits")
+    } else if signature? == alg_id::ECDSA_SHA512 {
         Some("an ECDSA signature with SHA-512")
     } else {
         None

@@ -53,7 +53,7 @@ pub struct TlsSettings {
     pub client_key_file: Option<PathBuf>,
     /// Authorities that sign the certificates of others. By default, those that the system trusts.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Revocation list in DER or PEM form.
+    /// Revocation list in DER or PEM form, of at most 256 MiB.
     pub crl_file: Option<PathBuf>,
     /// Whether clients must have a certificate. With `trusted_ca_file` they must in any case.
     pub client_cert_auth: bool,

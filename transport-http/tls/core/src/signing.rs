@@ -1,39 +1,76 @@
-//! Private keys that ring cannot use: ECDSA on P-521, and RSA of less than 2048 or more than 4096 bits.
+//! Private keys that ring cannot use: ECDSA on P-521, and RSA of less than 2048 or more than 4096 bits, or with unusual
+//! primes.
 
 use std::{fmt, sync::Arc};
 
 use p521::ecdsa::{Signature, signature::Signer as _};
 use rsa::{
-    pkcs1::DecodeRsaPrivateKey,
-    pkcs8::{DecodePrivateKey, EncodePublicKey},
+    BoxedUint,
+    pkcs8::EncodePublicKey,
     sha2::{Sha256, Sha384, Sha512},
     traits::PublicKeyParts,
 };
 use rustls::{
     Error, SignatureAlgorithm, SignatureScheme,
-    pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer},
+    pki_types::SubjectPublicKeyInfoDer,
     sign::{Signer, SigningKey},
 };
 
-/// Reads a key. Returns `None` if it is of another kind.
-pub(super) fn signing_key(der: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
-    let rsa = match der {
-        PrivateKeyDer::Pkcs1(key) => rsa::PrivateKey::from_pkcs1_der(key.secret_pkcs1_der()).ok(),
-        PrivateKeyDer::Pkcs8(key) => rsa::PrivateKey::from_pkcs8_der(key.secret_pkcs8_der()).ok(),
-        _ => None,
-    };
-    let (key, public) = if let Some(key) = rsa {
-        let public = key.to_public_key().to_public_key_der();
-        (Key::Rsa(Box::new(key)), public)
-    } else {
-        let key = p521::SecretKey::from_der(der.secret_der()).ok()?;
-        let public = key.public_key().to_public_key_der();
-        (Key::P521(Box::new(key.into())), public)
+use super::{
+    elements::{Elements, INTEGER, SEQUENCE, without_leading_zeros},
+    private_key::{Curve, PrivateKey},
+};
+
+/// Returns `None` if the key is invalid or of another type.
+pub(super) fn signing_key(key: &PrivateKey<'_>) -> Option<Arc<dyn SigningKey>> {
+    let (key, public) = match key {
+        PrivateKey::Rsa(pkcs1) => {
+            let key = rsa_key(pkcs1)?;
+            let public = key.to_public_key().to_public_key_der();
+            (Key::Rsa(Box::new(key)), public)
+        }
+        PrivateKey::Ecdsa(Curve::P521, scalar) => {
+            let key = p521::SecretKey::from_slice(scalar).ok()?;
+            let public = key.public_key().to_public_key_der();
+            (Key::P521(Box::new(key.into())), public)
+        }
+        _ => return None,
     };
     Some(Arc::new(OtherKey {
         key: Arc::new(key),
         public: public.ok()?.into_vec(),
     }))
+}
+
+/// Parses PKCS #1. Unlike the decoder in `rsa`, Go accepts more than two primes, primes of different lengths, and missing
+/// CRT values.
+fn rsa_key(pkcs1: &[u8]) -> Option<rsa::PrivateKey> {
+    let mut fields = Elements(pkcs1).read(SEQUENCE)?;
+    fields.integer(INTEGER).filter(|version| *version <= 1)?;
+    let modulus = without_leading_zeros(fields.big_integer(INTEGER)?);
+    let bits = u32::try_from(modulus.len() * 8).ok()?;
+    let n = BoxedUint::from_be_slice(modulus, bits).ok()?;
+    let e = BoxedUint::from(u64::try_from(fields.integer(INTEGER)?).ok()?);
+    let secret = |fields: &mut Elements<'_>| {
+        BoxedUint::from_be_slice(without_leading_zeros(fields.big_integer(INTEGER)?), bits).ok()
+    };
+    let d = secret(&mut fields)?;
+    let mut primes = vec![secret(&mut fields)?, secret(&mut fields)?];
+    // `rsa` computes the CRT values itself.
+    while fields.is_at(INTEGER) {
+        fields.any()?;
+    }
+    fields.optional(SEQUENCE)?.each(|others| {
+        primes.push(secret(&mut others.read(SEQUENCE)?)?);
+        Some(())
+    })?;
+    // Primes of different lengths need slower arithmetic, which large keys cannot afford. The choice must not depend on
+    // the secret.
+    if bits <= 4096 {
+        rsa::PrivateKey::from_components_with_wide_primes(n, e, d, primes).ok()
+    } else {
+        rsa::PrivateKey::from_components(n, e, d, primes).ok()
+    }
 }
 
 enum Key {

@@ -3,6 +3,8 @@
 //! The allowed names and the revocation list apply to both directions. etcd uses its revocation list for incoming
 //! connections only.
 
+use std::sync::Arc;
+
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -15,11 +17,12 @@ use transport_http_net::{HandshakeCause, HandshakeError, internal::Introduction}
 use super::{
     algorithms::ALGORITHMS,
     authorities::Authorities,
-    certificate::{CertificateNames, RevokedSerials, serial},
+    certificate::{CertificateNames, serial},
     chain::Purpose,
     end_entity::plain,
     lifetime,
     refusal::{of_certificate, of_rules, unreadable},
+    revocation::RevocationFile,
 };
 
 /// The rules for a certificate whose chain is valid.
@@ -27,7 +30,7 @@ use super::{
 pub(super) struct CertificateRules {
     pub(super) common_names: Vec<String>,
     pub(super) hostnames: Vec<String>,
-    pub(super) revoked: Option<RevokedSerials>,
+    pub(super) crl: Option<Arc<RevocationFile>>,
 }
 
 impl CertificateRules {
@@ -38,9 +41,10 @@ impl CertificateRules {
         others: &[CertificateDer<'_>],
     ) -> Result<(), HandshakeError> {
         self.check_names(own)?;
-        let Some(revoked) = &self.revoked else {
+        let Some(crl) = &self.crl else {
             return Ok(());
         };
+        let revoked = crl.list()?;
         for certificate in std::iter::once(own).chain(others) {
             let serial = serial(certificate).map_err(unreadable)?;
             if revoked.contains(&serial) {

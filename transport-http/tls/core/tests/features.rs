@@ -70,6 +70,7 @@ async fn an_unusual_signature_is_verified_or_names_the_feature() {
     for (kind, cause) in [
         ("p521-authority", "an ECDSA key on P-521"),
         ("rsa-1024-authority", "an RSA key of less than 2048 bits"),
+        ("rsa-16384-authority", "an RSA key of more than 8192 bits"),
         ("sha512", "an ECDSA signature with SHA-512"),
     ] {
         let [of_client, _] = errors("p256", kind).await;

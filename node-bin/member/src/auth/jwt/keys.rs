@@ -4,22 +4,18 @@
 //! certificate (etcd: server/auth/options.go). Invariant: a private and a public key that do not match are refused.
 
 use node_host::tls::first_pem;
-use p521::{
-    ecdsa::{
-        Signature as P521Signature, SigningKey as P521SigningKey, VerifyingKey as P521VerifyingKey,
-        signature::{Signer as _, Verifier as _},
-    },
-    pkcs8::PrivateKeyInfoRef,
+use p521::ecdsa::{
+    Signature as P521Signature, SigningKey as P521SigningKey, VerifyingKey as P521VerifyingKey,
+    signature::{Signer as _, Verifier as _},
 };
 use ring::{
     hmac,
     rand::SystemRandom,
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey},
 };
-use sec1::EcPrivateKey;
+use transport_http::tls::internal::{Curve, PrivateKey, public_key_of};
 use x509_cert::{
-    Certificate,
-    der::{Decode, asn1::ObjectIdentifier, referenced::OwnedToRef},
+    der::{Decode, asn1::ObjectIdentifier},
     spki::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef},
 };
 
@@ -32,6 +28,11 @@ pub(crate) enum KeyError {
     /// A file contains no key for the method.
     #[error("{0} contains no key for the method")]
     Unusable(&'static str),
+    /// ring rejects the RSA key.
+    #[error(
+        "priv-key is not a supported RSA key; use 2048, 3072 or 4096 bits, two primes and the exponent 65537"
+    )]
+    UnsupportedRsa,
     /// The public key does not belong to the private key.
     #[error("the public and the private key do not match")]
     Mismatch,
@@ -64,24 +65,9 @@ enum Algorithm {
     Ed25519,
 }
 
-#[derive(Clone, Copy)]
-struct Curve {
-    id: ObjectIdentifier,
-    scalar_bytes: usize,
-}
-
-const P256: Curve = Curve {
-    id: ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7"),
-    scalar_bytes: 32,
-};
-const P384: Curve = Curve {
-    id: ObjectIdentifier::new_unwrap("1.3.132.0.34"),
-    scalar_bytes: 48,
-};
-const P521: Curve = Curve {
-    id: ObjectIdentifier::new_unwrap("1.3.132.0.35"),
-    scalar_bytes: 66,
-};
+const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
+const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
+const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
 
@@ -100,8 +86,8 @@ static METHODS: [SigningMethod; 13] = [
     method("PS256", Algorithm::Rsa(&signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256)),
     method("PS384", Algorithm::Rsa(&signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384)),
     method("PS512", Algorithm::Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512)),
-    method("ES256", Algorithm::Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED, P256)),
-    method("ES384", Algorithm::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED, P384)),
+    method("ES256", Algorithm::Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED, Curve::P256)),
+    method("ES384", Algorithm::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED, Curve::P384)),
     method("ES512", Algorithm::P521),
     method("EdDSA", Algorithm::Ed25519),
 ];
@@ -152,11 +138,7 @@ impl Keys {
         let public = public
             .map(|file| public_key(method.kind, file).ok_or(KeyError::Unusable(PUBLIC)))
             .transpose()?;
-        let signer = private
-            .map(|file| {
-                signer(method.kind, file, public.as_deref()).ok_or(KeyError::Unusable(PRIVATE))
-            })
-            .transpose()?;
+        let signer = private.map(|file| signer(method.kind, file)).transpose()?;
         let of_signer = signer.as_ref().map(Signer::public);
         if let (Some(given), Some(own)) = (&public, &of_signer)
             && given != own
@@ -242,45 +224,43 @@ impl Signer {
     }
 }
 
-/// Parses a private key. An EC key may lack its public half, which `public` must then provide.
-fn signer(kind: Algorithm, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
-    let der = first_pem(file)?;
-    Some(match kind {
-        Algorithm::Hmac(_) => return None,
-        Algorithm::Rsa(encoding, _) => {
-            let pair = RsaKeyPair::from_pkcs8(&der).or_else(|_| RsaKeyPair::from_der(&der));
-            Signer::Rsa(Box::new(pair.ok()?), encoding)
+/// Parses a private key in any encoding that a TLS key may have.
+fn signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
+    let der = first_pem(file).unwrap_or_default();
+    let signer = match (kind, PrivateKey::parse(&der)) {
+        (Algorithm::Rsa(encoding, _), Some(PrivateKey::Rsa(pkcs1))) => {
+            let pair = RsaKeyPair::from_der(pkcs1).map_err(|_| KeyError::UnsupportedRsa)?;
+            Some(Signer::Rsa(Box::new(pair), encoding))
         }
-        Algorithm::Ecdsa(algorithm, _, curve) => {
-            let (scalar, own_public) = ec_private_key(&der, curve)?;
-            let pair = EcdsaKeyPair::from_private_key_and_public_key(
-                algorithm,
-                &scalar,
-                own_public.or(public)?,
-                &SystemRandom::new(),
-            );
-            Signer::Ecdsa(pair.ok()?)
+        (Algorithm::Ecdsa(algorithm, _, wanted), Some(PrivateKey::Ecdsa(curve, scalar)))
+            if curve == wanted =>
+        {
+            let pair = curve.public_key(&scalar).and_then(|public| {
+                let random = SystemRandom::new();
+                EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar, &public, &random)
+                    .ok()
+            });
+            pair.map(Signer::Ecdsa)
         }
-        Algorithm::P521 => {
-            let (scalar, _) = ec_private_key(&der, P521)?;
-            Signer::P521(P521SigningKey::from_slice(&scalar).ok()?)
+        (Algorithm::P521, Some(PrivateKey::Ecdsa(Curve::P521, scalar))) => {
+            P521SigningKey::from_slice(&scalar).ok().map(Signer::P521)
         }
-        Algorithm::Ed25519 => {
-            Signer::Ed25519(Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok()?)
+        (Algorithm::Ed25519, Some(PrivateKey::Ed25519(seed))) => {
+            Ed25519KeyPair::from_seed_unchecked(seed)
+                .ok()
+                .map(Signer::Ed25519)
         }
-    })
+        _ => None,
+    };
+    signer.ok_or(KeyError::Unusable(PRIVATE))
 }
 
 /// Parses a public key into the form that `ring` takes.
 fn public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
     let der = first_pem(file)?;
+    let der = public_key_of(&der).unwrap_or(der);
     if let Ok(info) = SubjectPublicKeyInfoRef::from_der(&der) {
         return key_of(kind, &info.algorithm, info.subject_public_key.as_bytes()?);
-    }
-    if let Ok(certificate) = Certificate::from_der(&der) {
-        let info = certificate.tbs_certificate().subject_public_key_info();
-        let algorithm = info.algorithm.owned_to_ref();
-        return key_of(kind, &algorithm, info.subject_public_key.as_bytes()?);
     }
     // The older format of an RSA key is already the one that `ring` takes.
     matches!(kind, Algorithm::Rsa(..)).then_some(der)
@@ -290,28 +270,12 @@ fn key_of(kind: Algorithm, algorithm: &AlgorithmIdentifierRef<'_>, key: &[u8]) -
     let fits = match kind {
         Algorithm::Hmac(_) => false,
         Algorithm::Rsa(..) => algorithm.oid == RSA,
-        Algorithm::Ecdsa(_, _, Curve { id, .. }) => algorithm.parameters_oid() == Ok(id),
-        Algorithm::P521 => algorithm.parameters_oid() == Ok(P521.id),
+        Algorithm::Ecdsa(_, _, Curve::P256) => algorithm.parameters_oid() == Ok(P256),
+        Algorithm::Ecdsa(_, _, Curve::P384) => algorithm.parameters_oid() == Ok(P384),
+        Algorithm::Ecdsa(_, _, Curve::P521) | Algorithm::P521 => {
+            algorithm.parameters_oid() == Ok(P521)
+        }
         Algorithm::Ed25519 => algorithm.oid == ED25519,
     };
     fits.then(|| key.to_vec())
-}
-
-/// Parses an EC key in the format of RFC 5915, alone or inside PKCS#8. Returns its scalar and its public half.
-fn ec_private_key(der: &[u8], curve: Curve) -> Option<(Vec<u8>, Option<&[u8]>)> {
-    let (id, der) = match PrivateKeyInfoRef::from_der(der) {
-        Ok(outer) => (
-            outer.algorithm.parameters_oid().ok(),
-            outer.private_key.as_bytes(),
-        ),
-        Err(_) => (None, der),
-    };
-    let key = EcPrivateKey::from_der(der).ok()?;
-    let own_id = key
-        .parameters
-        .and_then(|parameters| parameters.named_curve());
-    // Some programs omit leading zeroes.
-    let padding = curve.scalar_bytes.checked_sub(key.private_key.len())?;
-    let scalar = [&vec![0; padding], key.private_key].concat();
-    (own_id.or(id)? == curve.id).then_some((scalar, key.public_key))
 }

@@ -145,6 +145,30 @@ fn a_key_may_come_in_a_certificate() {
 }
 
 #[test]
+fn an_ec_key_needs_no_public_key_and_its_file_may_contain_other_text() {
+    use base64::engine::general_purpose::STANDARD;
+
+    let sec1 = node_host::tls::first_pem(&fs::read(file("ec256.pem")).unwrap()).unwrap();
+    // The version, the scalar and the curve.
+    let bare = STANDARD.encode([&[0x30, 49], &sec1[2..51]].concat());
+    let block = format!(
+        "-----BEGIN PRIVATE KEY-----\nComment: etcd\n\n{bare}\n-----END PRIVATE KEY-----\n"
+    );
+    let private = [b"Latin-1: \xe4\n", block.as_bytes()].concat();
+    let method = SigningMethod::find("ES256").unwrap();
+    let signature = Keys::new(method, Some(&private), None)
+        .unwrap()
+        .sign(b"claims")
+        .unwrap();
+    let public = fs::read(file("ec256.pub.pem")).unwrap();
+    assert!(
+        Keys::new(method, None, Some(&public))
+            .unwrap()
+            .verify(b"claims", &signature)
+    );
+}
+
+#[test]
 fn invalid_key_options_have_clear_errors() {
     let refused = |options: &[(&str, &str)]| tokens(options).err().unwrap();
     for (options, reason) in [

@@ -1,0 +1,182 @@
+//! Parses certificate revocation lists (CRLs, RFC 5280, section 5) of versions 1 and 2.
+//!
+//! As in etcd, only the serial numbers matter: a list applies to all CAs, and its signature and age are not checked.
+//!
+//! Invariant: a file that is damaged or truncated within a list is an error, never a shorter list.
+
+use std::ops::Range;
+
+use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
+
+use super::{
+    elements::{
+        BIT_STRING, Elements, GENERALIZED_TIME, INTEGER, NESTED_FIELD, SEQUENCE, UTC_TIME,
+        without_leading_zeros,
+    },
+    error::ParseError,
+};
+
+/// The serial numbers of revoked certificates, without leading zeros. A list may have millions, so they share one buffer.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct RevokedSerials {
+    bytes: Vec<u8>,
+    /// Positions in `bytes`, sorted by serial number.
+    serials: Vec<Range<u32>>,
+}
+
+impl RevokedSerials {
+    /// Parses one or more lists, in DER or in PEM.
+    pub(super) fn parse(file: &[u8]) -> Result<RevokedSerials, ParseError> {
+        let from_der = |der| {
+            let mut revoked = RevokedSerials::default();
+            revoked.add_lists(der).map(|()| revoked)
+        };
+        let mut revoked = from_der(file).map_or_else(|| RevokedSerials::from_pem(file), Ok)?;
+        let RevokedSerials { bytes, serials } = &mut revoked;
+        serials.sort_unstable_by(|a, b| serial_at(bytes, a).cmp(serial_at(bytes, b)));
+        Ok(revoked)
+    }
+
+    pub(super) fn contains(&self, serial: &[u8]) -> bool {
+        let compare = |at: &Range<u32>| serial_at(&self.bytes, at).cmp(serial);
+        self.serials.binary_search_by(compare).is_ok()
+    }
+
+    /// Unlike in a file of certificates, a damaged block must not be skipped: that would admit revoked clients.
+    fn from_pem(file: &[u8]) -> Result<RevokedSerials, ParseError> {
+        let text = String::from_utf8_lossy(file);
+        let expected = text.matches("-----BEGIN X509 CRL").count();
+        if expected == 0 {
+            return Err(ParseError::NoCrl);
+        }
+        let (mut revoked, mut found) = (RevokedSerials::default(), 0);
+        for list in CertificateRevocationListDer::pem_slice_iter(file) {
+            let list = list.map_err(|error| ParseError::Pem(error.to_string()))?;
+            revoked.add_lists(&list).ok_or(ParseError::Invalid("CRL"))?;
+            found += 1;
+        }
+        if found != expected {
+            return Err(ParseError::Invalid("BEGIN or END line of a CRL"));
+        }
+        Ok(revoked)
+    }
+
+    /// Reads consecutive lists. Like Go, it ignores other trailing bytes, such as a line feed.
+    fn add_lists(&mut self, der: &[u8]) -> Option<()> {
+        let mut lists = Elements(der);
+        self.add_list(lists.read(SEQUENCE)?)?;
+        while lists.is_at(SEQUENCE) {
+            self.add_list(lists.read(SEQUENCE)?)?;
+        }
+        Some(())
+    }
+
+    fn add_list(&mut self, mut list: Elements<'_>) -> Option<()> {
+        let mut fields = list.read(SEQUENCE)?;
+        let (_algorithm, _signature) = (list.read(SEQUENCE)?, list.read(BIT_STRING)?);
+        let _version = fields.optional(INTEGER)?;
+        let (_algorithm, _issuer) = (fields.read(SEQUENCE)?, fields.read(SEQUENCE)?);
+        skip_time(&mut fields)?;
+        // The time of the next update is optional.
+        skip_time(&mut fields);
+        fields.optional(SEQUENCE)?.each(|entries| {
+            let mut entry = entries.read(SEQUENCE)?;
+            let serial = entry.read(INTEGER)?.0;
+            skip_time(&mut entry)?;
+            // A negative number may be a positive one that is missing its zero byte. etcd uses the absolute value.
+            if *serial.first()? >= 0x80 {
+                self.add(&negated(serial))?;
+            }
+            self.add(serial)
+        })?;
+        let _extensions = fields.optional(NESTED_FIELD)?;
+        fields.is_empty().then_some(())
+    }
+
+    fn add(&mut self, serial: &[u8]) -> Option<()> {
+        let start = self.bytes.len().try_into().ok()?;
+        self.bytes.extend_from_slice(without_leading_zeros(serial));
+        self.serials.push(start..self.bytes.len().try_into().ok()?);
+        Some(())
+    }
+}
+
+fn serial_at<'a>(bytes: &'a [u8], at: &Range<u32>) -> &'a [u8] {
+    &bytes[at.start as usize..at.end as usize]
+}
+
+/// Skips the next element if it is a time.
+fn skip_time(fields: &mut Elements<'_>) -> Option<()> {
+    let is_time = fields.is_at(UTC_TIME) || fields.is_at(GENERALIZED_TIME);
+    is_time.then(|| fields.any())?.map(drop)
+}
+
+/// Negates a big-endian number in two's complement.
+fn negated(number: &[u8]) -> Vec<u8> {
+    let (mut negated, mut carry) = (number.to_vec(), true);
+    for byte in negated.iter_mut().rev() {
+        (*byte, carry) = (!*byte).overflowing_add(carry.into());
+    }
+    negated
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{
+        CertificateParams, CertificateRevocationList, CertificateRevocationListParams, Issuer,
+        KeyIdMethod, KeyPair, RevokedCertParams, date_time_ymd,
+    };
+
+    use super::*;
+
+    fn list(serials: &[u64]) -> CertificateRevocationList {
+        let entry = |serial: &u64| RevokedCertParams {
+            serial_number: (*serial).into(),
+            revocation_time: date_time_ymd(2020, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(2100, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+        params.signed_by(&issuer).unwrap()
+    }
+
+    #[test]
+    fn all_lists_in_a_file_apply() {
+        let (first, second) = (list(&[0x8001, 9, 3]), list(&[5]));
+        let der = [&first.der()[..], second.der(), list(&[]).der(), b"\n"].concat();
+        let pem = first.pem().unwrap() + &second.pem().unwrap();
+        for file in [&der, pem.as_bytes()] {
+            let revoked = RevokedSerials::parse(file).unwrap();
+            let found = (0..=u8::MAX).filter(|serial| revoked.contains(&[*serial]));
+            assert_eq!(found.collect::<Vec<_>>(), [3, 5, 9]);
+            assert!(revoked.contains(&[0x80, 1]));
+        }
+    }
+
+    #[test]
+    fn a_damaged_file_is_an_error() {
+        let list = list(&[1, 2]);
+        for cut in 0..list.der().len() {
+            assert!(RevokedSerials::parse(&list.der()[..cut]).is_err(), "{cut}");
+        }
+        let pem = list.pem().unwrap();
+        let key = KeyPair::generate().unwrap();
+        let certificate = CertificateParams::default().self_signed(&key).unwrap();
+        for file in [
+            [&pem, &pem[..pem.len() / 2]].concat(),
+            [pem.trim_end(), &pem].concat(),
+            certificate.pem(),
+        ] {
+            assert!(RevokedSerials::parse(file.as_bytes()).is_err(), "{file}");
+        }
+        assert!(RevokedSerials::parse(certificate.der()).is_err());
+    }
+}

@@ -1,0 +1,182 @@
+//! Parses private keys in PKCS #1, PKCS #8 and SEC 1, as Go's `crypto/tls` does.
+//!
+//! The encoding is detected from the content, and only the secret is taken from it. ring is stricter: for example, it
+//! requires the public key that RFC 5915 makes optional and that Java's `keytool` omits. So ring always gets a key that
+//! was encoded again here.
+
+use std::sync::Arc;
+
+use rustls::{
+    crypto::ring::sign::any_supported_type,
+    pki_types::{AlgorithmIdentifier, PrivateKeyDer, alg_id},
+    sign::SigningKey,
+};
+
+use super::{
+    elements::{
+        BIT_STRING, Elements, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, element, identifier_of,
+    },
+    fields::AlgorithmBytes,
+};
+
+/// The secret part of a key.
+pub enum PrivateKey<'a> {
+    /// An RSA key in PKCS #1.
+    Rsa(&'a [u8]),
+    /// A big-endian scalar, padded to the length of its curve.
+    Ecdsa(Curve, Vec<u8>),
+    /// The seed of an Ed25519 key.
+    Ed25519(&'a [u8; 32]),
+}
+
+/// A curve for ECDSA.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Curve {
+    /// Also called prime256v1 or secp256r1.
+    P256,
+    /// Also called secp384r1.
+    P384,
+    /// Also called secp521r1.
+    P521,
+}
+
+/// Why a key cannot sign for a certificate.
+pub(super) enum KeyError {
+    Unsupported,
+    Mismatch,
+}
+
+impl<'a> PrivateKey<'a> {
+    /// Parses a key in DER. Returns `None` if it is malformed or of an unknown type.
+    pub fn parse(der: &'a [u8]) -> Option<PrivateKey<'a>> {
+        let mut fields = Elements(der).read(SEQUENCE)?;
+        fields.integer(INTEGER)?;
+        if fields.is_at(INTEGER) {
+            return Some(PrivateKey::Rsa(der));
+        }
+        if fields.is_at(OCTET_STRING) {
+            return sec1(der, None);
+        }
+        // PKCS #8. Attributes and a public key may follow these two fields.
+        let (algorithm, key) = (fields.read(SEQUENCE)?.0, fields.read(OCTET_STRING)?.0);
+        let mut parameters = Elements(algorithm);
+        let id = parameters.identifier();
+        if id == identifier_of(&alg_id::RSA_ENCRYPTION) {
+            Some(PrivateKey::Rsa(key))
+        } else if id == identifier_of(&alg_id::ECDSA_P256) {
+            sec1(key, parameters.identifier())
+        } else if *algorithm == *alg_id::ED25519 {
+            let seed = Elements(key).read(OCTET_STRING)?.0;
+            Some(PrivateKey::Ed25519(seed.try_into().ok()?))
+        } else {
+            None
+        }
+    }
+
+    /// Prepares the key for handshakes, after checking that it belongs to a certificate's SubjectPublicKeyInfo.
+    pub(super) fn signing_key(&self, public: &[u8]) -> Result<Arc<dyn SigningKey>, KeyError> {
+        let key = match self {
+            PrivateKey::Rsa(pkcs1) => with_ring(PrivateKeyDer::Pkcs1((*pkcs1).into())),
+            PrivateKey::Ecdsa(Curve::P521, _) => None,
+            PrivateKey::Ecdsa(_, scalar) => {
+                // ring derives the public key from the scalar, and fails if it is not the certificate's.
+                let der = with_public_key(scalar, public).ok_or(KeyError::Mismatch)?;
+                Some(with_ring(PrivateKeyDer::Sec1(der.into())).ok_or(KeyError::Mismatch)?)
+            }
+            PrivateKey::Ed25519(seed) => {
+                ed25519_pkcs8(*seed).and_then(|der| with_ring(PrivateKeyDer::Pkcs8(der.into())))
+            }
+        };
+        #[cfg(feature = "rare-keys")]
+        let key = key.or_else(|| super::signing::signing_key(self));
+        let key = key.ok_or(KeyError::Unsupported)?;
+        if key.public_key().is_some_and(|own| *own == *public) {
+            Ok(key)
+        } else {
+            Err(KeyError::Mismatch)
+        }
+    }
+}
+
+impl Curve {
+    fn find(id: &[u8]) -> Option<Curve> {
+        [Curve::P256, Curve::P384, Curve::P521]
+            .into_iter()
+            .find(|curve| {
+                let algorithm = curve.algorithm();
+                let mut parts = Elements(&algorithm);
+                parts.identifier().and(parts.identifier()) == Some(id)
+            })
+    }
+
+    /// The algorithm identifier of public keys on this curve.
+    fn algorithm(self) -> AlgorithmIdentifier {
+        match self {
+            Curve::P256 => alg_id::ECDSA_P256,
+            Curve::P384 => alg_id::ECDSA_P384,
+            Curve::P521 => alg_id::ECDSA_P521,
+        }
+    }
+
+    fn scalar_bytes(self) -> usize {
+        match self {
+            Curve::P256 => 32,
+            Curve::P384 => 48,
+            Curve::P521 => 66,
+        }
+    }
+
+    /// Derives the public key of a scalar, as an uncompressed point. Returns `None` if the scalar is out of range.
+    #[cfg(feature = "rare-keys")]
+    pub fn public_key(self, scalar: &[u8]) -> Option<Vec<u8>> {
+        macro_rules! on {
+            ($curve:ident) => {{
+                let key = $curve::ecdsa::SigningKey::from_slice(scalar).ok()?;
+                key.verifying_key().to_sec1_point(false).as_bytes().to_vec()
+            }};
+        }
+        Some(match self {
+            Curve::P256 => on!(p256),
+            Curve::P384 => on!(p384),
+            Curve::P521 => on!(p521),
+        })
+    }
+}
+
+/// Parses an `ECPrivateKey` (RFC 5915). The curve of an enclosing PKCS #8 structure takes precedence over its own.
+fn sec1<'a>(der: &'a [u8], curve: Option<&'a [u8]>) -> Option<PrivateKey<'a>> {
+    let mut fields = Elements(der).read(SEQUENCE)?;
+    fields.integer(INTEGER).filter(|version| *version == 1)?;
+    let scalar = fields.read(OCTET_STRING)?.0;
+    let curve = Curve::find(curve.or_else(|| fields.read(NESTED_FIELD)?.identifier())?)?;
+    // Some encoders add a zero byte for the sign, and others strip leading zeros.
+    let (excess, scalar) = scalar.split_at(scalar.len().saturating_sub(curve.scalar_bytes()));
+    let padded = [&vec![0; curve.scalar_bytes() - scalar.len()], scalar].concat();
+    let fits = excess.iter().all(|byte| *byte == 0);
+    fits.then_some(PrivateKey::Ecdsa(curve, padded))
+}
+
+fn with_ring(der: PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    any_supported_type(&der).ok()
+}
+
+/// Encodes an `ECPrivateKey` with the point in a SubjectPublicKeyInfo.
+fn with_public_key(scalar: &[u8], public: &[u8]) -> Option<Vec<u8>> {
+    let point = AlgorithmBytes::read(Elements(public).read(SEQUENCE)?)?.bytes;
+    let point = element(BIT_STRING, &[&[0], point].concat())?;
+    let fields = [
+        element(INTEGER, &[1])?,
+        element(OCTET_STRING, scalar)?,
+        element(NESTED_FIELD + 1, &point)?,
+    ];
+    element(SEQUENCE, &fields.concat())
+}
+
+fn ed25519_pkcs8(seed: &[u8]) -> Option<Vec<u8>> {
+    let fields = [
+        element(INTEGER, &[0])?,
+        element(SEQUENCE, &alg_id::ED25519)?,
+        element(OCTET_STRING, &element(OCTET_STRING, seed)?)?,
+    ];
+    element(SEQUENCE, &fields.concat())
+}

@@ -1,0 +1,168 @@
+//! Keeps the revocation list in sync with its file.
+//!
+//! etcd parses the file for every connection. Here it is parsed on a blocking thread, and only after it has changed. It is
+//! reloaded independently of the other TLS files, so that a broken key never delays a revocation.
+//!
+//! Invariant: an outdated list is never a fallback. While the file is unusable, every certificate is rejected, and while
+//! it is being read, new handshakes wait.
+
+use std::{
+    fmt,
+    fs::{File, Metadata},
+    mem,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use parking_lot::Mutex;
+use transport_http_net::{HandshakeCause, HandshakeError};
+
+use super::{crl::RevokedSerials, error::TlsError, read};
+
+/// Maximum size of the file: about six million entries in DER. A larger file is unusable.
+const CRL_BYTES_MAX: u64 = 256 << 20;
+
+/// The coarsest resolution of file timestamps. Two writes within this time may leave the same metadata.
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
+
+/// A revocation list and the file that it comes from.
+pub(super) struct RevocationFile {
+    path: PathBuf,
+    /// The list, or the reason why the file is unusable.
+    list: Mutex<Result<Arc<RevokedSerials>, String>>,
+    /// Locked for the duration of a check.
+    watch: Arc<tokio::sync::Mutex<Watch>>,
+}
+
+/// Detects changes without reading the file.
+struct Watch {
+    /// When the last check finished.
+    checked: Instant,
+    /// The file's last known metadata, and when it was first seen.
+    seen: Option<(Stamp, Instant)>,
+    /// Whether the last read was late enough that any further write changes the metadata.
+    is_settled: bool,
+}
+
+#[derive(PartialEq, Eq)]
+struct Stamp {
+    bytes: u64,
+    modified: Option<SystemTime>,
+    /// The inode number and its change time, because tools such as `cp -p` preserve the modification time.
+    #[cfg(unix)]
+    inode: (u64, i64, i64),
+}
+
+impl RevocationFile {
+    /// Reads the file. If it is unusable, this fails only with `must_be_usable`. Blocks.
+    pub(super) fn load(path: &Path, must_be_usable: bool) -> Result<RevocationFile, TlsError> {
+        let mut watch = Watch {
+            checked: Instant::now(),
+            seen: None,
+            is_settled: false,
+        };
+        let list = match watch.open(path).and_then(|file| watch.read(path, file)) {
+            Ok(list) => Ok(Arc::new(list)),
+            Err(error) if must_be_usable => return Err(error),
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(error) = &list {
+            log_unusable(error);
+        }
+        Ok(RevocationFile {
+            path: path.to_owned(),
+            list: Mutex::new(list),
+            watch: Arc::new(watch.into()),
+        })
+    }
+
+    /// The current list, or the error with which to reject a certificate.
+    pub(super) fn list(&self) -> Result<Arc<RevokedSerials>, HandshakeError> {
+        self.list.lock().clone().map_err(|error| {
+            let message = format!("cannot check whether the certificate is revoked: {error}");
+            HandshakeError::new(HandshakeCause::BadCertificate, message)
+        })
+    }
+
+    /// Waits for a check in progress, and starts another if the last one is older than `interval`. The caller sets the
+    /// deadline. A cancelled call leaves its check running, so a hanging disk occupies only one thread.
+    pub(super) async fn refresh(self: &Arc<Self>, interval: Duration) {
+        let mut watch = Arc::clone(&self.watch).lock_owned().await;
+        if watch.checked.elapsed() < interval {
+            return;
+        }
+        let file = Arc::clone(self);
+        let check = move || {
+            file.reload(&mut watch);
+            watch.checked = Instant::now();
+        };
+        // Fails only when the runtime shuts down, which also cancels the handshake.
+        let _ = tokio::task::spawn_blocking(check).await;
+    }
+
+    fn reload(&self, watch: &mut Watch) {
+        let list = match watch.open(&self.path) {
+            Ok(_) if watch.is_settled => return,
+            file => file.and_then(|file| watch.read(&self.path, file)),
+        };
+        let list = list.map(Arc::new).map_err(|error| error.to_string());
+        let previous = mem::replace(&mut *self.list.lock(), list.clone());
+        match &list {
+            _ if list == previous => {}
+            Ok(_) => tracing::info!(path = %self.path.display(), "reloaded the revocation list"),
+            Err(error) => log_unusable(error),
+        }
+    }
+}
+
+fn log_unusable(error: &str) {
+    tracing::error!(
+        error,
+        "the revocation list is unusable; rejecting new connections until the file is fixed"
+    );
+}
+
+impl Watch {
+    /// Opens the file, and clears `is_settled` unless it is known to be unchanged.
+    fn open(&mut self, path: &Path) -> Result<File, TlsError> {
+        let was_settled = mem::take(&mut self.is_settled);
+        let (file, metadata) = read::open(path, CRL_BYTES_MAX)?;
+        let stamp = Stamp::of(&metadata);
+        match &self.seen {
+            Some((seen, _)) if *seen == stamp => self.is_settled = was_settled,
+            _ => self.seen = Some((stamp, Instant::now())),
+        }
+        Ok(file)
+    }
+
+    fn read(&mut self, path: &Path, file: File) -> Result<RevokedSerials, TlsError> {
+        let age = self.seen.as_ref().map(|(_, since)| since.elapsed());
+        let bytes = read::contents(path, file, CRL_BYTES_MAX)?;
+        // An I/O error may be temporary, so only a complete read counts.
+        self.is_settled = age.is_some_and(|age| age > TIMESTAMP_RESOLUTION);
+        RevokedSerials::parse(&bytes).map_err(|error| TlsError::Crl {
+            path: path.display().to_string(),
+            reason: error.to_string(),
+        })
+    }
+}
+
+impl Stamp {
+    fn of(metadata: &Metadata) -> Stamp {
+        #[cfg(unix)]
+        use std::os::unix::fs::MetadataExt;
+        Stamp {
+            bytes: metadata.len(),
+            modified: metadata.modified().ok(),
+            #[cfg(unix)]
+            inode: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
+}
+
+impl fmt::Debug for RevocationFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("RevocationFile").field(&self.path).finish()
+    }
+}
