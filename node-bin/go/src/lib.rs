@@ -13,4 +13,6 @@
 
 pub mod duration;
 pub mod http;
+#[doc(hidden)]
+pub mod list;
 pub mod url;

@@ -2,8 +2,9 @@
 //!
 //! Invariant: such a flag is logged or refused, unless it has its default.
 
-use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use node_config::{Config, Note, features::parse_bool, help};
+use node_go::list;
 use node_telemetry::log;
 
 use self::Unsupported::{Ignored, Refused};
@@ -122,9 +123,18 @@ pub(crate) fn ignore(name: &'static str, reason: &'static str) {
 impl FromArgMatches for MemberFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let given = |name| matches.get_one::<String>(name);
-        let shared = SHARED
-            .iter()
-            .filter_map(|&name| Some((name, given(name)?.clone())));
+        let shared = SHARED.iter().filter_map(|&name| {
+            let value = match name {
+                "cipher-suites" => {
+                    let lists: Vec<&String> = matches.get_many(name)?.collect();
+                    let mut suites = list::items(&lists);
+                    suites.retain(|suite| !suite.is_empty());
+                    suites.join(",")
+                }
+                _ => given(name)?.clone(),
+            };
+            Some((name, value))
+        });
         let missing = MISSING.iter().filter_map(|&(name, default, verdict)| {
             let value = given(name)?;
             let is_off = default == "false" && parse_bool(value) == Some(false);
@@ -149,7 +159,9 @@ impl Args for MemberFlags {
             let known = help::used_flags().find(|known| known.name == name);
             let shared = flag(name).help(known.map(|known| known.help));
             match name {
-                "cipher-suites" => shared.alias("listen-cipher-suites"),
+                "cipher-suites" => shared
+                    .alias("listen-cipher-suites")
+                    .action(ArgAction::Append),
                 _ => shared,
             }
         });

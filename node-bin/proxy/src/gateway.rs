@@ -14,14 +14,16 @@ use std::{
 
 use clap::Args;
 use node_api::client_port::tune;
-use node_go::duration;
+use node_go::{duration, list};
 use node_host::listen::listen_on;
 use parking_lot::Mutex;
 use tokio::{
     io::copy_bidirectional_with_sizes,
     net::TcpStream,
+    task::spawn_blocking,
     time::{sleep, timeout},
 };
+use transport_http_net::internal::lookup;
 
 use crate::{ProxyError, flags::ignore, ready};
 
@@ -38,7 +40,7 @@ pub struct Gateway {
     #[arg(long, default_value = "127.0.0.1:23790")]
     listen_addr: String,
     /// Addresses of the members, separated by commas
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(long, default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// Time for which a member that cannot be reached gets no connections
     #[arg(long, value_parser = duration::flag, default_value = "1m")]
@@ -57,7 +59,8 @@ impl Gateway {
             ignore("trusted-ca-file", reason);
         }
         let mut members = Vec::new();
-        for endpoint in &node_client::endpoint::split(&self.endpoints) {
+        let endpoints = node_client::endpoint::split(&list::items(&self.endpoints));
+        for endpoint in &endpoints {
             let address = address(endpoint)
                 .ok_or_else(|| ProxyError::Flag(format!("error parsing endpoint {endpoint:?}")))?;
             if address == self.listen_addr {
@@ -70,7 +73,7 @@ impl Gateway {
             });
         }
         let listener = listen_on(&self.listen_addr)?;
-        tracing::info!(endpoints = ?self.endpoints, "ready to proxy client requests");
+        tracing::info!(?endpoints, "ready to proxy client requests");
         ready();
         let members = Arc::new(Members {
             members,
@@ -143,7 +146,7 @@ impl Members {
             });
         for member in alive.into_iter().chain(failed) {
             let address = &member.address;
-            let connected = timeout(DIAL_DEADLINE, TcpStream::connect(address)).await;
+            let connected = timeout(DIAL_DEADLINE, dial(address.clone())).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     if member.failed.lock().take().is_some() {
@@ -159,6 +162,11 @@ impl Members {
         }
         Err(io::Error::other("no member can be reached"))
     }
+}
+
+async fn dial(address: String) -> io::Result<TcpStream> {
+    let addresses = spawn_blocking(move || lookup(&address)).await??;
+    TcpStream::connect(&*addresses).await
 }
 
 #[cfg(test)]

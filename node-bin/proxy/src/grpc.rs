@@ -31,6 +31,7 @@ use node_config::Audience;
 use node_go::{
     duration,
     http::{build_response, error, not_found},
+    list,
 };
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
 use node_member::in_flight::{InFlight, InFlightOptions};
@@ -76,7 +77,7 @@ pub struct GrpcProxy {
     #[arg(long, default_value = "")]
     metrics_addr: String,
     /// URLs of the members, separated by commas
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(long, default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// Interval of replacing the endpoints with the URLs of the cluster's members; 0 never does
     #[arg(long, value_parser = duration::flag, default_value = "0")]
@@ -193,7 +194,7 @@ impl GrpcProxy {
 
     fn proxy(&self, metrics: Metrics) -> Result<Proxy, ProxyError> {
         let recorder = metrics.recorder();
-        let mut config = Config::new(&self.endpoints.join(","));
+        let mut config = Config::new(&list::items(&self.endpoints).join(","));
         config.set_tls_flags(
             [&self.cacert, &self.cert, &self.key],
             self.insecure_skip_tls_verify,

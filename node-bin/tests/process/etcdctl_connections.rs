@@ -1,4 +1,4 @@
-//! `etcdctl` behind an HTTP proxy, during an outage, and with options that are 0.
+//! `etcdctl` behind an HTTP proxy, during an outage, with quoted endpoints, and with options that are 0.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -122,4 +122,24 @@ fn options_that_are_0_mean_what_they_mean_in_go() {
     drop(mirror);
     // Both keys were deleted in one revision.
     assert_eq!(copy.revision(), 5);
+}
+
+#[test]
+fn endpoints_may_be_quoted_in_the_flag_and_in_the_variable() {
+    let member = MemberProcess::fresh(&[]);
+    let endpoint = url(member.ports.client);
+    let quoted = format!("\"{endpoint}\",\"127.0.0.1:{}\"", member.ports.client);
+    let mut by_variable = program("etcdctl endpoint health");
+    by_variable.env_clear().env("ETCDCTL_ENDPOINTS", &quoted);
+    for mut tool in [etcdctl(&quoted, "endpoint health"), by_variable] {
+        let output = tool.output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.success(), "{text}");
+        assert_eq!(text.matches(" is healthy").count(), 2, "{text}");
+        assert!(!text.contains('"'), "{text}");
+    }
+    let unclosed = etcdctl(&format!("\"{endpoint}"), "get k").output().unwrap();
+    let error = String::from_utf8(unclosed.stderr).unwrap();
+    assert!(!unclosed.status.success(), "{error}");
+    assert!(error.contains(&format!("\"{endpoint}")), "{error}");
 }

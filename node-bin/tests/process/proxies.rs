@@ -277,3 +277,26 @@ fn a_proxy_logs_the_flags_without_effect() {
         "trusted-ca-file"
     );
 }
+
+#[test]
+fn both_proxies_accept_quoted_lists() {
+    let member = MemberProcess::fresh(&[]);
+    let endpoints = format!("--endpoints=\"127.0.0.1:{}\"", member.ports.client);
+    let mut gateway = proxy("gateway", &[], &[&endpoints]);
+    gateway.until("ready to proxy client requests");
+    gateway.put("key", "value").unwrap();
+
+    // Only the first occurrence has a suite that is left out, so its warning shows that repeated flags add up.
+    let suites = [
+        "--listen-cipher-suites=\"TLS_RSA_WITH_AES_128_CBC_SHA\"",
+        "--listen-cipher-suites=\"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\"",
+    ];
+    let mut proxy = proxy("grpc-proxy", &[], &[&endpoints, suites[0], suites[1]]);
+    let log = proxy.until("started gRPC proxy");
+    let left_out: Vec<_> = log
+        .iter()
+        .filter_map(|line| line["cipher-suite"].as_str())
+        .collect();
+    assert_eq!(left_out, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
+    proxy.put("key", "value").unwrap();
+}

@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, Args, Command};
 use http::HeaderValue;
 use kvstore::ApplyError;
 use node_client::{Client, Config, Error, User, endpoint};
-use node_go::duration;
+use node_go::{duration, list};
 use tokio::time::timeout;
 use transport_http::{
     SharedRecorder,
@@ -70,12 +70,7 @@ pub(crate) fn is_status(error: &Error, known: ApplyError) -> bool {
 #[derive(Args, Clone)]
 pub(crate) struct Connection {
     /// URLs of the members, separated by commas
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "127.0.0.1:2379",
-        env = "ETCDCTL_ENDPOINTS"
-    )]
+    #[arg(long, default_value = "127.0.0.1:2379", env = "ETCDCTL_ENDPOINTS")]
     endpoints: Vec<String>,
     /// CA file that verifies the member's certificate
     #[arg(long, env = "ETCDCTL_CACERT")]
@@ -144,7 +139,7 @@ pub(crate) fn all_options() -> Vec<Arg> {
 impl Connection {
     /// The given endpoints.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        endpoint::split(&self.endpoints)
+        endpoint::split(&list::items(&self.endpoints))
     }
 
     /// Puts other endpoints in the place of the given ones.
@@ -259,7 +254,7 @@ impl Connection {
     }
 
     fn config(&self) -> Config {
-        let mut config = Config::new(&self.endpoints.join(","));
+        let mut config = Config::new(&self.endpoints().join(","));
         config.set_tls_flags(
             [&self.cacert, &self.cert, &self.key],
             self.insecure_skip_tls_verify,

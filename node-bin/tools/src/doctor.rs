@@ -60,7 +60,7 @@ struct Options {
     #[arg(long, value_parser = sample, default_value = "10s")]
     sample: Duration,
     /// URLs with the members' metrics, separated by commas, if the client URLs have none
-    #[arg(long, value_name = "URLS", value_delimiter = ',', conflicts_with_all = ["backup", "writers"])]
+    #[arg(long, value_name = "URLS", conflicts_with_all = ["backup", "writers"])]
     metrics_urls: Vec<String>,
     /// Run only these checks
     #[arg(long, value_name = "ID", value_parser = CheckIds)]
@@ -186,7 +186,7 @@ impl Doctor {
         if self.options.writers {
             return writers::list(&self.connection).await;
         }
-        let given = human::list(&self.options.metrics_urls.join(","))
+        let given = human::list(&node_go::list::items(&self.options.metrics_urls).join(","))
             .map(|url| {
                 let url = url.strip_suffix("/metrics").unwrap_or(url);
                 // Unlike client URLs, they are usually plain.
