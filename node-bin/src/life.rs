@@ -23,7 +23,7 @@ use raft_node::{Damage, Trouble};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::start::{self, EmbedError, LaunchError, Running, STOP_MAX, StartError};
+use crate::start::{self, EmbedError, LaunchError, Running, STOP_MAX, StartError, failure_log};
 
 /// Why a process ends without an error.
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +102,7 @@ pub async fn live(
     let (mut signal, mut finding) = (pin!(signal), None);
     loop {
         let running = tokio::select! {
-            started = starts.next(finding) => started?,
+            started = starts.next(finding) => started.inspect_err(|failure| starts.log_failure(failure))?,
             name = &mut signal => {
                 tracing::info!(signal = name, "received signal during the start");
                 return Ok(End::Stopped);
@@ -174,6 +174,13 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 }
                 Err(error @ LaunchError::Backup(_)) => return Err(error.into_released().into()),
             };
+        }
+    }
+
+    /// Logs etcd's lines for a failed start. Only a final failure gets them, because some have the level `fatal`.
+    fn log_failure(&self, failure: &Failure) {
+        if let Failure::Start(EmbedError::Start(error)) = failure {
+            failure_log::exiting(&self.config, error);
         }
     }
 

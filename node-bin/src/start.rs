@@ -7,6 +7,7 @@
 mod backup;
 mod certificates;
 mod error;
+pub(crate) mod failure_log;
 mod running;
 mod settings;
 mod stop;
@@ -109,8 +110,10 @@ pub(crate) async fn launch(
     starting::configuring(&config, config.member_dir().exists());
     let raft_thread = RaftThread::start(&network).map_err(StartError::Threads)?;
     let listeners = raft_thread.bind(&config, network.accepted)?;
-    let security = PeerSecurity::load(&config, &recorder, network.connector)?;
-    let client_tls = tls::load(&config, Audience::Clients, &recorder)?;
+    let security = PeerSecurity::load(&config, &recorder, network.connector)
+        .inspect_err(|error| failure_log::tls(&config, Audience::Peers, error))?;
+    let client_tls = tls::load(&config, Audience::Clients, &recorder)
+        .inspect_err(|error| failure_log::tls(&config, Audience::Clients, error))?;
     let tokens = Arc::new(Tokens::new(&config.auth_token, config.auth_token_ttl)?);
 
     let exporter = config

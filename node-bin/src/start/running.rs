@@ -47,6 +47,8 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
     ended.send_if_modified(|first| {
         let is_first = first.is_none();
         if *first.get_or_insert(end) == Ended::Removed && is_first {
+            let error = "the member has been permanently removed from the cluster";
+            tracing::warn!(error, "server error");
             tracing::warn!("data-dir used by this member must be removed");
         }
         is_first

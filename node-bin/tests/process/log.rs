@@ -1,18 +1,20 @@
-//! A member whose log cannot be written.
+//! A member whose log cannot be written, and the lines that programs match on because etcd logs them.
 
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
+    net::TcpListener,
     os::{fd::OwnedFd, unix::net::UnixStream},
     path::Path,
     process::Command,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use testkit::process::Process;
 
 use crate::member::{
-    DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, program, try_get, wait,
+    DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, program, try_get, url, wait,
 };
 
 /// A process whose standard error is a full socket, as when journald hangs.
@@ -112,4 +114,116 @@ fn lines_that_a_full_disk_refuses_are_counted() {
     let member = MemberProcess::fresh(&flags);
     let dropped = || member.metric("node_bin_dropped_log_lines_total");
     eventually("counted", || dropped() > Some(0.0));
+}
+
+/// The level and message of each line above the level `info`.
+fn problems(log: &[Value]) -> Vec<String> {
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let lines = log.iter().filter(|line| line["level"] != "info");
+    lines
+        .map(|line| text(&line["level"]) + ": " + &text(&line["msg"]))
+        .collect()
+}
+
+// The expected lines are those of etcd 3.6.18 with the same flags.
+#[test]
+fn a_failed_start_logs_the_lines_of_etcd_before_its_own() {
+    const BOOTSTRAP: &str = "error: bootstrap failed";
+    const DISCOVERY: &str = "fatal: discovery failed";
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = url(taken.local_addr().unwrap().port());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let ports = Ports::free();
+    let with_absent_member = format!(
+        "--initial-cluster-state=existing --initial-cluster=m={},n={}",
+        url(ports.peer),
+        url(testkit::free_port())
+    );
+    for (flags, expected) in [
+        (
+            format!("--listen-peer-urls={taken}"),
+            &["error: creating peer listener failed", DISCOVERY][..],
+        ),
+        (format!("--listen-client-urls={taken}"), &[DISCOVERY]),
+        (
+            format!("--initial-cluster=other={taken}"),
+            &[BOOTSTRAP, DISCOVERY],
+        ),
+        (
+            with_absent_member,
+            &["warn: failed to get cluster response", BOOTSTRAP, DISCOVERY],
+        ),
+        (
+            "--auth-token=jwt,sign-method=RS256,priv-key=absent.pem".into(),
+            &["warn: failed to create token provider", DISCOVERY],
+        ),
+        (
+            format!("--data-dir={}", file.path().display()),
+            &["fatal: failed to list data directory"],
+        ),
+    ] {
+        let data = tempfile::tempdir().unwrap();
+        let mut command = command("m", data.path(), ports);
+        command.args(flags.split(' '));
+        let (log, code) = MemberProcess::spawn(command, ports).end();
+        let mut logged = problems(&log);
+        assert_eq!(logged.pop().unwrap(), "fatal: failed to start the member");
+        let last = &logged[logged.len().saturating_sub(expected.len())..];
+        assert_eq!(last, expected, "{flags}");
+        assert_eq!(code, Some(1), "{flags}");
+    }
+}
+
+#[test]
+fn questionable_settings_get_the_warnings_of_etcd() {
+    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let mut command = command("default", data.path(), ports);
+    command.args([
+        "--quota-backend-bytes=8589934593",
+        "--max-request-bytes=10485761",
+        "--feature-gates=LeaseCheckpoint=true",
+    ]);
+    command.arg(format!("--initial-cluster=default={}", url(ports.peer)));
+    let logged = problems(&MemberProcess::spawn(command, ports).until(SERVING));
+    for start in [
+        "warn: it isn't recommended to use default name, please set a value for --name. Note that",
+        "warn: the member has the default name",
+        "warn: quota exceeds the maximum value",
+        "warn: exceeded recommended request limit",
+        "warn: Detected that checkpointing is enabled without persistence.",
+    ] {
+        assert!(
+            logged.iter().any(|line| line.starts_with(start)),
+            "{start}: {logged:#?}"
+        );
+    }
+}
+
+#[test]
+fn members_with_different_peer_lists_log_an_error_with_both_cluster_ids() {
+    let data = tempfile::tempdir().unwrap();
+    let ports = [(); 3].map(|()| Ports::free());
+    let start = |at: usize, known: usize| {
+        let name = format!("n{at}");
+        let listed: Vec<_> = (0..known)
+            .map(|at| format!("n{at}={}", url(ports[at].peer)))
+            .collect();
+        let mut command = command(&name, &data.path().join(&name), ports[at]);
+        command.arg(format!("--initial-cluster={}", listed.join(",")));
+        MemberProcess::spawn(command, ports[at])
+    };
+    let mut members = [start(0, 2), start(1, 3)];
+    let [first, second] = members.each_mut().map(|member| {
+        let mut log = member.until("request sent was ignored due to cluster ID mismatch");
+        log.pop().unwrap()
+    });
+    assert_eq!(first["level"], "error");
+    assert_eq!(
+        first["remote-peer-cluster-id"],
+        second["local-member-cluster-id"]
+    );
+    assert_ne!(
+        first["remote-peer-cluster-id"],
+        first["local-member-cluster-id"]
+    );
 }

@@ -329,13 +329,8 @@ async fn check_versions(
     cluster: &RemoteCluster,
     id: MemberId,
 ) -> Result<(), JoinError> {
-    let check = |own| join::check_versions(peers, cluster, id, own, config.request_timeout());
-    match check(config.server_version).await {
-        Err(JoinError::Incompatible(Incompatible::TooHigh { .. })) => {
-            check(config.highest_version()).await
-        }
-        checked => checked,
-    }
+    let supported = config.server_version..=config.highest_version();
+    join::check_version_range(peers, cluster, id, supported, config.request_timeout()).await
 }
 
 fn joined(

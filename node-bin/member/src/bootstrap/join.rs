@@ -3,7 +3,7 @@
 //! Requests go through [`HttpGet`], so the rules can be tested without a network. Invariant: a malformed response is
 //! treated like no response.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -21,6 +21,9 @@ pub const MEMBERS_TIME: Duration = Duration::from_secs(10);
 
 /// Timeout for asking whether a running cluster already knows this member.
 pub const BOOTSTRAP_TIME: Duration = Duration::from_secs(1);
+
+/// The log message for a request to another member that gets no response.
+const UNREACHABLE: &str = "failed to reach the peer URL";
 
 /// Why joining a cluster failed. The texts begin like etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -84,11 +87,11 @@ pub async fn remote_cluster(
 ) -> Result<RemoteCluster, JoinError> {
     for url in urls {
         let address = format!("{url}/members");
-        match peers
-            .get(&address, within)
-            .await
-            .and_then(|response| members_of(&response))
-        {
+        let response = peers.get(&address, within).await;
+        let parsed = response.and_then(|response| {
+            members_of(&response).map_err(|malformed| malformed.log(&address))
+        });
+        match parsed {
             Ok(cluster) if cluster.members.is_empty() => return Err(JoinError::NoMembers),
             Ok(cluster) => return Ok(cluster),
             Err(error) => tracing::warn!(address, error, "failed to get cluster response"),
@@ -106,14 +109,39 @@ pub(crate) async fn described_by(
     members_of(&peers.get(&format!("{url}/members"), within).await.ok()?).ok()
 }
 
-fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, String> {
+/// What is wrong with a response to `/members`.
+#[derive(Debug)]
+enum Malformed {
+    Body(String),
+    ClusterId { header: String, error: String },
+}
+
+impl Malformed {
+    /// Logs etcd's warning for this case, and returns the error text.
+    fn log(self, address: &str) -> String {
+        match self {
+            Malformed::Body(error) => {
+                tracing::warn!(address, error, "failed to unmarshal cluster response");
+                error
+            }
+            Malformed::ClusterId { header, error } => {
+                tracing::warn!(address, header, error, "failed to parse cluster ID");
+                error
+            }
+        }
+    }
+}
+
+fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
+    let status = response.status().as_u16();
     let members = json::parse_members(response.body())
-        .map_err(|error| format!("status {}: {error}", response.status().as_u16()))?;
-    let id = response.headers().get(CLUSTER_ID);
-    let id = id.and_then(|id| id.to_str().ok()).unwrap_or_default();
-    let id = id
-        .parse()
-        .map_err(|error| format!("cluster id {id:?}: {error}"))?;
+        .map_err(|error| Malformed::Body(format!("status {status}: {error}")))?;
+    let header = response.headers().get(CLUSTER_ID);
+    let header = header.and_then(|id| id.to_str().ok()).unwrap_or_default();
+    let id = header.parse().map_err(|error| Malformed::ClusterId {
+        header: header.into(),
+        error: format!("cluster id {header:?}: {error}"),
+    })?;
     Ok(RemoteCluster { id, members })
 }
 
@@ -122,8 +150,7 @@ fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, String> {
 #[doc(alias = "isMemberBootstrapped")]
 pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
     for url in urls {
-        let response = peers.get(&format!("{url}/members"), BOOTSTRAP_TIME).await;
-        if let Ok(cluster) = response.and_then(|response| members_of(&response)) {
+        if let Some(cluster) = described_by(peers, url, BOOTSTRAP_TIME).await {
             return cluster
                 .members
                 .iter()
@@ -142,16 +169,43 @@ pub async fn versions(
 ) -> Option<Versions> {
     for url in peer_urls {
         let address = format!("{url}/version");
-        let response = peers.get(&address, within).await;
-        match response.and_then(|response| {
-            Versions::parse(response.body()).map_err(|error| error.to_string())
-        }) {
-            Ok(versions) => return Some(versions),
-            Err(error) => {
-                tracing::warn!(address, remote_member_id = %member, error, "failed to get version");
-            }
+        let (message, error) = match peers.get(&address, within).await {
+            Ok(response) => match Versions::parse(response.body()) {
+                Ok(versions) => return Some(versions),
+                Err(error) => ("failed to unmarshal response", error.to_string()),
+            },
+            Err(error) => (UNREACHABLE, error),
+        };
+        for message in [message, "failed to get version"] {
+            tracing::warn!(address, remote_member_id = %member, error, "{message}");
         }
     }
+    None
+}
+
+/// Asks one member whether a downgrade is in progress. Its URLs are tried in order.
+async fn downgrade_enabled(
+    peers: &impl HttpGet,
+    member: &Member,
+    within: Duration,
+) -> Option<bool> {
+    let (remote_member_id, mut last_error) = (member.id, None);
+    for url in &member.peer_urls {
+        let address = format!("{url}/downgrade/enabled");
+        let (message, error) = match peers.get(&address, within).await {
+            Ok(response) if response.status() == StatusCode::OK => {
+                return Some(response.body() == "true");
+            }
+            Ok(response) => (
+                "failed to convert response",
+                format!("status {}", response.status()),
+            ),
+            Err(error) => (UNREACHABLE, error),
+        };
+        tracing::warn!(address, %remote_member_id, error, "{message}");
+        last_error = Some(error);
+    }
+    tracing::warn!(%remote_member_id, error = last_error, "failed to get downgrade enabled status");
     None
 }
 
@@ -163,26 +217,76 @@ pub async fn check_versions(
     own_version: Version,
     within: Duration,
 ) -> Result<(), JoinError> {
+    check_version_range(peers, cluster, own, own_version..=own_version, within).await
+}
+
+/// As [`check_versions`], for a member that announces the first version of `supported`, but can run as the last one if
+/// the cluster is newer.
+pub(super) async fn check_version_range(
+    peers: &impl HttpGet,
+    cluster: &RemoteCluster,
+    own: MemberId,
+    supported: RangeInclusive<Version>,
+    within: Duration,
+) -> Result<(), JoinError> {
     let others = || cluster.members.iter().filter(|member| member.id != own);
-    let mut responses = Vec::new();
+    let mut reported = Vec::new();
     for member in others() {
-        responses.push(versions(peers, member.id, &member.peer_urls, within).await);
+        let Some(versions) = versions(peers, member.id, &member.peer_urls, within).await else {
+            continue;
+        };
+        if let Err(error) = versions.cluster.parse::<Version>() {
+            tracing::warn!(
+                remote_member_id = %member.id,
+                remote_member_cluster_version = versions.cluster,
+                %error,
+                "failed to parse cluster version of remote member"
+            );
+        }
+        reported.push((member.id, versions));
     }
     let mut downgrade = false;
-    'members: for member in others() {
-        for url in &member.peer_urls {
-            // Every member knows the state of a downgrade, so the first response decides.
-            let response = peers.get(&format!("{url}/downgrade/enabled"), within).await;
-            if let Some(response) = response
-                .ok()
-                .filter(|response| response.status() == StatusCode::OK)
-            {
-                downgrade = response.body() == "true";
-                break 'members;
-            }
+    for member in others() {
+        // Every member knows the state of a downgrade, so the first response decides.
+        if let Some(enabled) = downgrade_enabled(peers, member, within).await {
+            downgrade = enabled;
+            break;
         }
     }
-    cluster_version::may_join(own_version, responses, downgrade).map_err(JoinError::Incompatible)
+    let check = |version| {
+        let responses = reported.iter().map(|(_, versions)| Some(versions.clone()));
+        cluster_version::may_join(version, responses, downgrade)
+    };
+    let checked = match check(*supported.start()) {
+        Err(Incompatible::TooHigh { .. }) => check(*supported.end()),
+        checked => checked,
+    };
+    checked
+        .inspect_err(|error| log_incompatible(*error, &reported))
+        .map_err(JoinError::Incompatible)
+}
+
+/// Logs which member has reported a cluster version that this one does not support.
+fn log_incompatible(error: Incompatible, reported: &[(MemberId, Versions)]) {
+    let reporter = |found| {
+        let member = reported.iter().find(|(_, it)| it.cluster() == Some(found));
+        member.map(|(id, _)| id.to_string())
+    };
+    match error {
+        Incompatible::TooLow { found, min } => tracing::warn!(
+            remote_member_id = reporter(found),
+            remote_member_cluster_version = %found,
+            minimum_cluster_version_supported = %min,
+            "cluster version of remote member is not compatible; too low"
+        ),
+        Incompatible::TooHigh { found, max } => tracing::warn!(
+            remote_member_id = reporter(found),
+            remote_member_cluster_version = %found,
+            maximum_cluster_version_supported = %max,
+            "cluster version of remote member is not compatible; too high"
+        ),
+        Incompatible::Unknown => {}
+    }
 }
 
 #[cfg(test)]

@@ -28,7 +28,8 @@ pub fn check(
     entries: &[Entry],
 ) -> Result<(), V2DataError> {
     // etcd's names of the two places.
-    let place = if log_holds_client_keys(snapshot, &[])? {
+    let is_in_snapshot = log_holds_client_keys(snapshot, &[])?;
+    let place = if is_in_snapshot {
         "custom content in v2store"
     } else if log_holds_client_keys(None, entries)? {
         "v2 WAL"
@@ -36,7 +37,17 @@ pub fn check(
         return Ok(());
     };
     if !is_permitted {
-        return Err(V2DataError::Detected(place));
+        let error = V2DataError::Detected(place);
+        if is_in_snapshot {
+            tracing::error!(%error, "illegal v2store content");
+        }
+        return Err(error);
+    }
+    if is_in_snapshot {
+        tracing::warn!(
+            "WARNING: --v2-deprecation=write-only-skip-check is enabled; v2 content detected, but validation check is \
+             being bypassed"
+        );
     }
     tracing::warn!(
         "--v2-deprecation=write-only-skip-check is enabled; the keys and users of the v2 API will be lost"

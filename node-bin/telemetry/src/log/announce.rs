@@ -44,7 +44,7 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
     error.exit_code()
 }
 
-/// Logs one message about the configuration.
+/// Logs one message about the configuration. If etcd words it differently, both lines are logged, with etcd's first.
 #[doc(hidden)]
 pub fn note(note: &Note) {
     match note {
@@ -71,11 +71,18 @@ pub fn note(note: &Note) {
         Note::GateWithoutEffect(name) => {
             tracing::warn!(feature_gate = name, "feature gate has no effect");
         }
-        Note::LargeQuota { bytes, recommended } => tracing::warn!(
-            quota_size_bytes = bytes,
-            quota_maximum_size_bytes = recommended,
-            "the quota of the database exceeds the recommended maximum"
-        ),
+        Note::LargeQuota { bytes, recommended } => {
+            for message in [
+                "quota exceeds the maximum value",
+                "the quota of the database exceeds the recommended maximum",
+            ] {
+                tracing::warn!(
+                    quota_size_bytes = bytes,
+                    quota_maximum_size_bytes = recommended,
+                    "{message}"
+                );
+            }
+        }
         Note::SuiteIgnored(name) => {
             tracing::warn!(
                 cipher_suite = name,
@@ -86,6 +93,11 @@ pub fn note(note: &Note) {
             tracing::warn!(
                 "--{name} is deprecated in v3.6 and will be decommissioned in v3.7. Use '{instead}' instead."
             );
+            if *name == "experimental-warning-unary-request-duration" {
+                tracing::warn!(
+                    "--{name} is deprecated, and will be decommissioned in v3.7. Use --warning-unary-request-duration instead."
+                );
+            }
         }
         Note::Leaving(message) => tracing::warn!("{message}"),
         Note::BcryptCost(given) => tracing::warn!(
@@ -98,13 +110,26 @@ pub fn note(note: &Note) {
                 "Running http and grpc server on single port. This is not recommended for production."
             );
         }
-        Note::DefaultName(name) => tracing::warn!(
-            name,
-            "the member has the default name; set --name, because members with the same name are taken for one"
-        ),
-        Note::CheckpointWithoutPersist => tracing::warn!(
-            "lease checkpoints are not persisted; enable LeaseCheckpointPersist to keep them"
-        ),
+        Note::DefaultName(name) => {
+            tracing::warn!(
+                name,
+                "it isn't recommended to use default name, please set a value for --name. Note that etcd might run into \
+                 issue when multiple members have the same default name"
+            );
+            tracing::warn!(
+                name,
+                "the member has the default name; set --name, because members with the same name are taken for one"
+            );
+        }
+        Note::CheckpointWithoutPersist => {
+            tracing::warn!(
+                "Detected that checkpointing is enabled without persistence. Consider enabling feature gate \
+                 LeaseCheckpointPersist"
+            );
+            tracing::warn!(
+                "lease checkpoints are not persisted; enable LeaseCheckpointPersist to keep them"
+            );
+        }
         Note::AutoTlsIgnored(Audience::Peers) => {
             tracing::warn!("ignoring peer auto TLS since certs given");
         }

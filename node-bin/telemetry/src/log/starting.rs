@@ -13,6 +13,9 @@ use transport_core::{ClusterId, MemberId};
 
 use crate::secrets;
 
+/// etcd warns if `--max-request-bytes` exceeds this.
+const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
+
 /// Before the sockets are opened. `has_member` tells whether the data directory has the folder of a member.
 pub fn configuring(config: &Config, has_member: bool) {
     let data_dir = config.data_dir.display();
@@ -34,6 +37,13 @@ pub fn starting(config: &Config, is_initialized: bool) {
     }
     let settings = Value::Object(settings).to_string();
     tracing::info!(settings, "starting an etcd server");
+    if config.max_request_bytes > RECOMMENDED_REQUEST_BYTES {
+        tracing::warn!(
+            max_request_bytes = config.max_request_bytes,
+            recommended_request_bytes = RECOMMENDED_REQUEST_BYTES,
+            "exceeded recommended request limit"
+        );
+    }
 }
 
 /// The database is open. `restarted` tells whether the member has run before.

@@ -1,0 +1,120 @@
+//! The lines that etcd logs when it cannot start, for the programs and runbooks that match on them.
+//!
+//! etcd: server/etcdmain/etcd.go, embed/etcd.go and etcdserver/bootstrap.go.
+
+use std::{fs, io, path::Path};
+
+use node_config::{Audience, Config, cluster::ClusterError, discovery::Discovery, srv::SrvError};
+use node_member::bootstrap::boot::BootError;
+use raft_node::{DurableLogError, wal::WalError};
+use transport_http::tls::TlsError;
+
+use super::StartError;
+
+/// Logs that the certificates of a port cannot be loaded or generated. [`StartError`] does not name the port.
+pub(super) fn tls(config: &Config, audience: Audience, error: &TlsError) {
+    match audience {
+        Audience::Peers if config.peer_tls.auto => {
+            tracing::error!(fatal = true, %error, "failed to get peer self-signed certs");
+        }
+        Audience::Peers => tracing::error!(%error, "creating peer listener failed"),
+        Audience::Clients if config.client_tls.auto => {
+            tracing::error!(fatal = true, %error, "failed to get client self-signed certs");
+        }
+        Audience::Clients => {}
+    }
+}
+
+/// Logs what etcd would log before it exits for the same reason. Logs nothing if etcd would start, hang or panic.
+pub(crate) fn exiting(config: &Config, error: &StartError) {
+    // etcd checks this first, whereas here it surfaces as the error of a later step.
+    if let Err(error) = fs::read_dir(&config.data_dir)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        let dir = config.data_dir.display();
+        return tracing::error!(fatal = true, %dir, %error, "failed to list data directory");
+    }
+    match error {
+        StartError::Files(files) => tracing::error!(
+            fatal = true,
+            limit = files.limit,
+            recommended_limit = files.needed,
+            "file descriptor limit of etcd process is too low; please set higher"
+        ),
+        StartError::Listen(listen) => {
+            let mut peer_urls = config.listen_peer_urls.iter();
+            if peer_urls.any(|url| url.address() == listen.address) {
+                tracing::error!(%error, "creating peer listener failed");
+            }
+            discovery_failed(error);
+        }
+        StartError::Tokens(_) => {
+            tracing::warn!(%error, "failed to create token provider");
+            discovery_failed(error);
+        }
+        StartError::Tls(_) | StartError::Inconsistent(_) => discovery_failed(error),
+        StartError::Boot(cause) => boot(config, cause, error),
+        StartError::Log(DurableLogError::Wal(cause)) => wal(cause, error),
+        _ => {}
+    }
+}
+
+fn boot(config: &Config, cause: &BootError, error: &StartError) {
+    match cause {
+        BootError::Srv(SrvError::Lookup(_)) => {
+            tracing::warn!(%error, "failed to resolve during SRV discovery");
+            discovery_failed(error);
+        }
+        BootError::Srv(_) | BootError::Cluster(ClusterError::Url(_)) => discovery_failed(error),
+        BootError::Registry(_) => {
+            tracing::error!(%error, "bootstrap failed");
+            if let Some(Discovery::Service(service)) = &config.discovery {
+                tracing::warn!(
+                    discovery_token = service.token,
+                    discovery_endpoints = ?service.endpoints,
+                    %error,
+                    "failed to bootstrap; discovery token was already used"
+                );
+                tracing::warn!(
+                    "do not reuse discovery token; generate a new one to bootstrap a cluster"
+                );
+            }
+        }
+        BootError::Directory { path, source } if config.snap_dir() == Path::new(path) => {
+            tracing::error!(fatal = true, path, error = %source, "failed to create snapshot directory");
+        }
+        BootError::Cluster(_)
+        | BootError::Join(_)
+        | BootError::Bootstrapped(_)
+        | BootError::Directory { .. }
+        | BootError::V2Data(_) => bootstrap_failed(error),
+        BootError::Log(DurableLogError::Wal(cause)) => wal(cause, error),
+        _ => {}
+    }
+}
+
+fn wal(cause: &WalError, error: &StartError) {
+    match cause {
+        // etcd finds these while it scans the whole WAL for snapshot records, before it opens the WAL.
+        WalError::Corrupt { .. } | WalError::SegmentMissing { .. } | WalError::Io { .. } => {
+            bootstrap_failed(error)
+        }
+        WalError::SegmentNotFound { .. } => {
+            tracing::error!(fatal = true, %error, "failed to open WAL")
+        }
+        WalError::SnapshotNotFound { .. } | WalError::SnapshotMismatch { .. } => {
+            tracing::error!(fatal = true, %error, "failed to read WAL, cannot be repaired");
+        }
+        _ => {}
+    }
+}
+
+fn bootstrap_failed(error: &StartError) {
+    tracing::error!(%error, "bootstrap failed");
+    discovery_failed(error);
+}
+
+/// Despite its text, this is etcd's last line after most failed starts, whether or not discovery is configured.
+fn discovery_failed(error: &StartError) {
+    tracing::error!(fatal = true, %error, "discovery failed");
+}
