@@ -113,11 +113,7 @@ impl<B: ServerBackend> Call<'_, B> {
         self.admin().await?;
         let _share = self.caller.account().take(Kind::Whole, HELD_BYTES).await?;
         let (reader, offload) = (self.backend.reader(), self.backend.offload());
-        let commit = reader.begin_flush();
-        let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
-        let stored = self.until_stored(Duration::ZERO, is_done).await;
-        // Go's client would repeat the call for ever after `Unavailable`.
-        stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))?;
+        self.commit_database().await?;
         let imaging = reader.clone();
         let image = offload.disk().try_run(move || imaging.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
@@ -126,9 +122,19 @@ impl<B: ServerBackend> Call<'_, B> {
         send_database(offload, image, version, &responses).await
     }
 
-    /// Hashes the whole backend. The hash is not comparable between members.
+    /// Waits until the database file contains every write that was applied before this call.
+    async fn commit_database(&self) -> Result<()> {
+        let commit = self.backend.reader().begin_flush();
+        let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
+        let stored = self.until_stored(Duration::ZERO, is_done).await;
+        // etcd's client would retry the request forever after `Unavailable`.
+        stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))
+    }
+
+    /// Commits the backend and hashes all of it. The hash is not comparable between members.
     pub async fn hash(&self, _: HashRequest) -> Result<HashResponse> {
         self.admin().await?;
+        self.commit_database().await?;
         let reader = self.backend.reader();
         let hashing = self
             .backend

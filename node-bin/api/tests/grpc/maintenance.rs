@@ -159,6 +159,24 @@ async fn hashes_are_of_the_requested_revision() {
 }
 
 #[tokio::test]
+async fn the_hash_of_the_backend_covers_the_last_put() {
+    let (server, client) = Server::with_client().await;
+    let hash = async || {
+        let response = client.call_at("etcdserverpb.Maintenance/Hash", HashRequest {});
+        let response: HashResponse = response.await.unwrap();
+        response.hash
+    };
+    // A periodic commit may happen to include one of the puts.
+    for value in ["1", "2", "3"] {
+        client.put("key", value).await.unwrap();
+        let immediately = hash().await;
+        server.member.flush();
+        assert_eq!(immediately, hash().await);
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn leadership_moves_from_the_leader_to_a_voter() {
     let (server, client) = Server::with_client().await;
     let move_to = |target_id| client.call(MoveLeaderRequest { target_id });
