@@ -27,6 +27,9 @@ pub(super) const CACHE_BYTES: usize = 16 << 20;
 /// Bytes of rows per commit, and of the file per write.
 const STEP_BYTES: usize = 8 << 20;
 
+/// The name of the part of a state that holds the users' password hashes.
+pub(super) const PASSWORDS: &str = "passwords";
+
 /// A store whose changes go to a scratch file or to memory, never to the source.
 pub struct Rebuilt {
     pub(super) store: Store,
@@ -102,7 +105,7 @@ impl Rebuilt {
         Ok(differing.map(|((name, _), _)| *name))
     }
 
-    pub(super) fn beside_keys(&self) -> Result<[(&'static str, Vec<String>); 5], BackendError> {
+    pub(super) fn beside_keys(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
         /// Members raise a shorter TTL to a minimum that depends on their flags.
         const TTL_MIN_S: i64 = 100;
         let reader = self.store.reader();
@@ -118,10 +121,10 @@ impl Rebuilt {
         let user = |name: &[u8]| {
             format!(
                 "{:?}",
-                auth.user(name)
-                    .map(|user| (&user.name, &user.password, &user.roles))
+                auth.user(name).map(|user| (&user.name, &user.roles))
             )
         };
+        let password = |name: &[u8]| format!("{:?}", auth.user(name).map(|user| &user.password));
         let role = |name: &[u8]| {
             let permissions = auth
                 .role(name)
@@ -136,6 +139,7 @@ impl Rebuilt {
         Ok([
             ("whether auth is on", vec![auth.enabled().to_string()]),
             ("users", described(Bucket::AuthUsers, &user)?),
+            (PASSWORDS, described(Bucket::AuthUsers, &password)?),
             ("roles", described(Bucket::AuthRoles, &role)?),
             ("leases", leases.into_iter().collect()),
             ("alarms", vec![format!("{:?}", reader.alarms())]),

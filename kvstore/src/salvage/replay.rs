@@ -8,7 +8,7 @@ use transport_core::{MemberId, raftpb::Entry};
 use super::{
     Rebuilt,
     offline_disk::OfflineDisk,
-    rebuild::{CACHE_BYTES, settings},
+    rebuild::{CACHE_BYTES, PASSWORDS, settings},
 };
 use crate::{
     apply::{Decoded, EntryOutcome, check_rows, decode},
@@ -48,6 +48,14 @@ impl Fingerprint {
     pub fn difference(&self, other: &Fingerprint) -> Option<&'static str> {
         let differing = self.0.iter().zip(&other.0).find(|(own, its)| own != its);
         differing.map(|((name, _), _)| *name)
+    }
+
+    /// Drops the password hashes, which may differ between healthy members: in etcd 3.4, each member chose its own salt.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_passwords(mut self) -> Fingerprint {
+        self.0.retain(|(name, _)| *name != PASSWORDS);
+        self
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads the histories in a bucket. All calls block.
 
+mod compare;
 mod download;
 mod export;
 mod history;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use transport_http::net::Connector;
 
 pub use self::{
+    compare::{Agreement, Comparison},
     export::Exported,
     history::{History, Target},
     prune::Removal,

@@ -102,6 +102,17 @@ pub enum BackupError {
     Exists(PathBuf),
     #[error(transparent)]
     Save(#[from] OfflineError),
+    #[error(
+        "histories {earlier} and {later} disagree at entry {index}: {difference}. Either a member's data is corrupt, or \
+         the cluster was recreated with the same ID. Copy both histories to a safe place and compare their exports; then \
+         replace the corrupt member, if any, and remove one of the two histories from this URL"
+    )]
+    Mismatch {
+        earlier: String,
+        later: String,
+        index: u64,
+        difference: String,
+    },
 }
 
 impl BackupError {

@@ -13,7 +13,10 @@ mod sender;
 
 #[doc(hidden)]
 pub use self::{
-    archive::{Archive, Exported, History, Progress, Removal, Target, Verdict, Verified},
+    archive::{
+        Agreement, Archive, Comparison, Exported, History, Progress, Removal, Target, Verdict,
+        Verified,
+    },
     envelope::{Identities, unseal},
     error::BackupError,
     info::Info,

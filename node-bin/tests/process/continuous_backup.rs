@@ -265,12 +265,47 @@ fn the_commands_take_all_histories_and_a_time_and_print_json() {
     assert_eq!(bumps[0], bumps[1]);
     assert!(member.terminate().success());
 
-    assert_eq!(json("backup verify", "")[0][1]["status"], "whole");
+    let verified = json("backup verify", "").remove(0);
+    assert_eq!(verified[1]["status"], "whole");
+    assert_eq!(verified[1]["comparisons"][0]["result"], "same state");
+    assert_eq!(verified[1]["uncompared"], Value::Array(Vec::new()));
     let bases = backup.dir.path().join(format!("bucket/{history}/base"));
     let base = fs::read_dir(bases).unwrap().next().unwrap().unwrap();
     fs::write(base.path(), "damaged").unwrap();
     let error = backup.run("backup verify", "").unwrap_err();
     assert!(error.ends_with("1 of the histories failed\n"), "{error}");
+}
+
+#[test]
+fn histories_that_disagree_fail_verify_and_stop_prune() {
+    let backup = Backup::in_folder();
+    let run_with = |value| {
+        let mut member = backup.start_alone();
+        member.put("balance", value).unwrap();
+        wait_covered(&member);
+        assert!(member.terminate().success());
+    };
+    run_with("0");
+    // Two runs continue the same data directory with different writes.
+    let [data, copy] = ["data", "copy"].map(|name| backup.dir.path().join(name));
+    let copied = Command::new("cp").arg("-R").args([&data, &copy]).status();
+    assert!(copied.unwrap().success());
+    run_with("1000");
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&copy, &data).unwrap();
+    run_with("9000");
+
+    let histories = backup.histories();
+    let error = backup.run("backup verify", "").unwrap_err();
+    assert!(error.ends_with("1 of the histories failed\n"), "{error}");
+    for (verb, words) in [
+        ("backup verify", &histories[1][..]),
+        ("backup prune", "--keep 0 --yes"),
+    ] {
+        let error = backup.run(verb, words).unwrap_err();
+        assert!(error.contains("disagree at entry"), "{error}");
+    }
+    assert_eq!(backup.histories(), histories);
 }
 
 #[test]

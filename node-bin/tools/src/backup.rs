@@ -18,7 +18,9 @@ use std::{
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
-use node_backup::{Archive, BackupError, HistoryId, Identities, Progress, Verdict};
+use node_backup::{
+    Agreement, Archive, BackupError, Comparison, HistoryId, Identities, Progress, Verdict,
+};
 use transport_http::net::TcpConnector;
 
 use self::{entries::Listing, export::Export, report::Report};
@@ -42,14 +44,14 @@ pub(crate) enum Backup {
         #[command(flatten)]
         export: Export,
     },
-    /// Reads and replays whole histories, and compares the replay with each base
+    /// Reads and replays whole histories, and compares the replay with each base and with the other histories
     Verify {
         #[command(flatten)]
         source: Source,
         /// One history, from `backup list`; by default all
         history: Option<HistoryId>,
     },
-    /// Deletes objects that only old states need, after it has verified those that stay
+    /// Deletes objects that only old states need, after it has verified and compared the histories
     Prune {
         #[command(flatten)]
         source: Source,
@@ -214,19 +216,32 @@ fn verify(
 ) -> Result<(Report, Result<(), ToolError>), BackupError> {
     if let Some(id) = only {
         let verdict = Verdict::Whole(archive.verify(&archive.history(id)?)?);
-        return Ok((Report::joined([report::verified(id, &Ok(verdict))]), Ok(())));
+        let mut comparisons = archive.compare_histories(only)?;
+        let verdict = take_mismatch(&mut comparisons).map_or(Ok(verdict), Err)?;
+        let report = report::verified(id, &Ok(verdict), &comparisons);
+        return Ok((Report::joined([report]), Ok(())));
     }
     let all = archive.some_histories()?;
     archive.warn_of_gaps(&all, 0)?;
+    let mut comparisons = archive.compare_histories(None)?;
     let (mut reports, mut whole, mut failed) = (Vec::new(), 0, 0);
     for history in &all {
         let verdict = match archive.verify_among(history, &all) {
             Err(error) if !error.concerns_one_history() => return Err(error),
             verdict => verdict,
         };
+        // Each comparison is reported once, with the later of its two histories.
+        let mut own: Vec<_> = comparisons
+            .extract_if(.., |own| own.later == history.id)
+            .collect();
+        let verdict = verdict.and_then(|verdict| take_mismatch(&mut own).map_or(Ok(verdict), Err));
         whole += usize::from(matches!(verdict, Ok(Verdict::Whole(_))));
         failed += usize::from(verdict.is_err());
-        reports.push(report::verified(history.id, &verdict));
+        reports.push(report::verified(history.id, &verdict, &own));
+    }
+    // These histories were started after the listing above.
+    if let Some(error) = take_mismatch(&mut comparisons) {
+        return Err(error);
     }
     let outcome = match (whole, failed) {
         (0, 0) => Err(ToolError::NoBase),
@@ -234,4 +249,13 @@ fn verify(
         _ => Err(ToolError::Histories(failed)),
     };
     Ok((Report::joined(reports), outcome))
+}
+
+/// Removes the first mismatch, and returns its error.
+fn take_mismatch(comparisons: &mut Vec<Comparison>) -> Option<BackupError> {
+    let is_mismatch = |own: &mut Comparison| matches!(own.agreement, Agreement::Mismatch(_));
+    match comparisons.extract_if(.., is_mismatch).next()?.agreement {
+        Agreement::Mismatch(error) => Some(error),
+        _ => None,
+    }
 }

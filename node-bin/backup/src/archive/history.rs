@@ -87,11 +87,26 @@ impl History {
         base.into_iter().chain(segment).min().unwrap_or(u64::MAX)
     }
 
+    /// The index of its first base.
+    pub(super) fn first_base(&self) -> Option<u64> {
+        self.bases.first().map(|(base, _)| base.index)
+    }
+
+    /// The last entry that its segments reach from entry `index` without a gap; `index` if they do not continue it.
+    pub(super) fn logged_after(&self, index: u64) -> u64 {
+        let mut reached = index;
+        for (name, _) in &self.segments {
+            if name.first <= reached + 1 {
+                reached = reached.max(name.last);
+            }
+        }
+        reached
+    }
+
     /// The index of its first base, or that before its first entry if that is lower.
     pub(super) fn begin(&self) -> Option<u64> {
-        let base = self.bases.first().map(|(base, _)| base.index);
         let segment = self.segments.first().map(|(own, _)| own.first - 1);
-        base.into_iter().chain(segment).min()
+        self.first_base().into_iter().chain(segment).min()
     }
 
     /// The highest index of which the names show that it was applied before this time. If the clock was set back, the

@@ -12,14 +12,13 @@ use crate::{error::BackupError, name::Name};
 
 /// A history of the member, with the settings for its entries.
 #[derive(Clone, Copy)]
-struct Link<'a> {
-    history: &'a History,
-    rules: ApplyRules,
+pub(super) struct Link<'a> {
+    pub history: &'a History,
+    pub rules: ApplyRules,
 }
 
-/// Histories whose indexes meet, each with the index up to which it is replayed. The first has a base to begin with, and
-/// the last one ends at its first base.
-type Chain<'a> = Vec<(Link<'a>, u64)>;
+/// Histories whose indexes meet, each with the index up to which it is replayed. The first has a base to start from.
+pub(super) type Chain<'a> = Vec<(Link<'a>, u64)>;
 
 impl Archive {
     /// The state after entry `until`, or the last one up to `revision_max`. `None` if no indexes meet.
@@ -74,7 +73,7 @@ impl Archive {
         compare(&replayed, Name::Base(history.id, base.0), &mut state)
     }
 
-    fn replay_chain(
+    pub(super) fn replay_chain(
         &self,
         chain: &Chain<'_>,
         until: u64,
@@ -95,14 +94,17 @@ impl Archive {
 }
 
 /// Extends `own` to a base on both sides of entry `until`. Of the `others` that fit, it takes the first as an earlier
-/// history, and the last as a later one.
+/// history, and the last as a later one. The last history of the chain ends at its first base.
 fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Chain<'a>> {
-    let first_base = |history: &History| history.bases.first().map(|(base, _)| base.index);
-    let last_of = |link: Link<'_>| first_base(link.history).unwrap_or(link.history.end().index);
+    let last_of = |link: Link<'_>| {
+        link.history
+            .first_base()
+            .unwrap_or(link.history.end().index)
+    };
     let mut chain = vec![(own, last_of(own))];
     let own_begin = own.history.begin()?;
     // After a kill, a member starts behind the entries that it has sent. So its base may lie within an earlier history.
-    let has_base = |other: &History| first_base(other).is_some_and(|base| base <= own_begin);
+    let has_base = |other: &History| other.first_base().is_some_and(|base| base <= own_begin);
     loop {
         let begin = chain[0].0.history.begin()?;
         let at = others.iter().position(|Link { history: other, .. }| {
@@ -110,7 +112,10 @@ fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Cha
             is_earlier && other.end().index >= begin
         })?;
         let earlier = others.remove(at);
-        let base = first_base(earlier.history).filter(|base| *base <= own_begin);
+        let base = earlier
+            .history
+            .first_base()
+            .filter(|base| *base <= own_begin);
         chain.insert(0, (earlier, begin.max(base.unwrap_or(0))));
         if base.is_some() {
             break;
@@ -120,7 +125,9 @@ fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Cha
         && link.history.bases.is_empty()
     {
         let at = others.iter().rposition(|Link { history: other, .. }| {
-            let goes_on = first_base(other).map_or(other.end().index > end, |base| base >= until);
+            let goes_on = other
+                .first_base()
+                .map_or(other.end().index > end, |base| base >= until);
             goes_on && other.begin().is_some_and(|its| its <= end)
         })?;
         let later = others.remove(at);

@@ -1,14 +1,19 @@
 //! Deletes what no state after a cutoff needs.
 //!
 //! Invariant: an object goes only if a newer backup was verified and stays. All checks come before the first deletion.
+//! Invariant: nothing is deleted from a cluster whose histories contradict each other. The older one may be the only good
+//! copy.
 //! Invariant: a history goes as a whole only if its sender has provably left it. A sender never reads the bucket, so it
 //! would go on to report coverage. A clock proves nothing: it may be wrong.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use transport_core::MemberId;
 
-use super::{Archive, History, Progress, Verified, requests::IN_FLIGHT_MAX};
+use super::{
+    Agreement, Archive, Comparison, History, Progress, Verified, compare::Described,
+    requests::IN_FLIGHT_MAX,
+};
 use crate::{
     error::BackupError,
     info::Info,
@@ -80,7 +85,8 @@ impl Candidate {
 }
 
 impl Archive {
-    /// Finds what can go if all states since `cutoff_ms` must stay, and verifies what replaces it. Deletes nothing.
+    /// Finds what can go if all states since `cutoff_ms` must stay. Verifies it and what replaces it, and compares
+    /// the histories of its cluster. Deletes nothing.
     pub fn plan_removals(&self, cutoff_ms: u64) -> Result<Vec<Removal>, BackupError> {
         self.beside_prune(|_| self.plan_for(self.histories()?, cutoff_ms))
     }
@@ -109,11 +115,16 @@ impl Archive {
         }
         // A history is judged after all that could replace it.
         candidates.sort_by_key(|own| Reverse((own.end.revision, own.end.index, own.info.began_ms)));
-        let (mut staying, mut removals) = (Vec::new(), Vec::new());
+        let (mut staying, mut leaving, mut removals) = (Vec::new(), Vec::new(), Vec::new());
         for mut candidate in candidates {
             let is_old = candidate.end.time_ms.max(candidate.info.began_ms) < cutoff_ms;
             if is_old && self.is_replaced(&candidate, &mut staying)? {
+                // Its successor may have inherited a corruption that only its own older bases reveal.
+                if !candidate.history.bases.is_empty() {
+                    self.verified(&mut candidate)?;
+                }
                 removals.push(candidate.removal(true));
+                leaving.push(candidate);
                 continue;
             }
             let removal = candidate.removal(false);
@@ -123,7 +134,45 @@ impl Archive {
             }
             staying.push(candidate);
         }
+        staying.append(&mut leaving);
+        self.check_agreement(&staying, &removals)?;
         Ok(removals)
+    }
+
+    /// Fails if two histories disagree in a cluster that has removals. Warns about those that cannot be compared.
+    fn check_agreement(&self, all: &[Candidate], removals: &[Removal]) -> Result<(), BackupError> {
+        let is_pruned = |own: &&Candidate| {
+            removals
+                .iter()
+                .any(|removal| removal.history == own.history.id)
+        };
+        let clusters: BTreeSet<u64> = all
+            .iter()
+            .filter(is_pruned)
+            .map(|own| own.info.cluster_id)
+            .collect();
+        let affected = all
+            .iter()
+            .filter(|own| clusters.contains(&own.info.cluster_id));
+        let affected = affected.map(|Candidate { history, info, .. }| Described { history, info });
+        for Comparison {
+            earlier,
+            later,
+            agreement,
+        } in self.compare_among(affected.collect(), None)?
+        {
+            match agreement {
+                Agreement::SameState(_) => {}
+                Agreement::SameKeys(_) => self.warn(&format!(
+                    "only the keys of histories {earlier} and {later} were compared, because entries are missing between them"
+                )),
+                Agreement::Mismatch(error) => return Err(error),
+                Agreement::Unknown(reason) => self.warn(&format!(
+                    "histories {earlier} and {later} could not be compared: {reason}"
+                )),
+            }
+        }
+        Ok(())
     }
 
     /// Whether a verified history that stays reaches `old`, and shows that its sender has moved on or was removed.

@@ -1,5 +1,6 @@
 //! A real store and a sender write histories to a folder, and the tests read them back.
 
+mod comparisons;
 mod damage;
 mod fixture;
 mod prune;

@@ -1,6 +1,9 @@
 //! What `list`, `verify` and `prune` print.
 
-use node_backup::{Archive, BackupError, History, HistoryId, Progress, Removal, Verdict};
+use node_backup::{
+    Agreement, Archive, BackupError, Comparison, History, HistoryId, Name, Progress, Removal,
+    Verdict,
+};
 use serde_json::{Value, json};
 
 use super::times::shown;
@@ -67,16 +70,31 @@ pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
     })
 }
 
-pub(super) fn verified(id: HistoryId, verdict: &Result<Verdict, BackupError>) -> Report {
+/// `comparisons` are those of this history with others.
+pub(super) fn verified(
+    id: HistoryId,
+    verdict: &Result<Verdict, BackupError>,
+    comparisons: &[Comparison],
+) -> Report {
     let history = id.to_string();
-    let (text, json) = match verdict {
+    let (mut text, mut json) = match verdict {
         Ok(Verdict::Whole(whole)) => {
             let (end, bases, segments) = (whole.end, whole.bases, whole.segments);
             let (index, revision, time) = (end.index, end.revision, shown(end.time_ms));
             let mut text = format!(
                 "History {id} is whole up to entry {index}, revision {revision}, {time}. Bases: {bases}. Segments: {segments}.\n"
             );
-            let uncompared = Vec::from_iter(whole.uncompared.iter().map(ToString::to_string));
+            // An earlier history may have been replayed up to one of these bases.
+            let is_matched = |base: &Name| {
+                comparisons.iter().any(|own| match (&own.agreement, base) {
+                    (Agreement::SameState(entries), Name::Base(_, base)) => {
+                        entries.contains(&base.index) && own.later == id
+                    }
+                    _ => false,
+                })
+            };
+            let uncompared = whole.uncompared.iter().filter(|base| !is_matched(base));
+            let uncompared: Vec<_> = uncompared.map(ToString::to_string).collect();
             for base in &uncompared {
                 text +=
                     &format!("No replay leads to {base}, so it was checked but not compared.\n");
@@ -96,6 +114,46 @@ pub(super) fn verified(id: HistoryId, verdict: &Result<Verdict, BackupError>) ->
             json!({"history": history, "status": "failed", "error": error.to_string()}),
         ),
     };
+    let compared = Report::joined(comparisons.iter().map(|own| compared(id, own)));
+    text += &compared.text;
+    json["comparisons"] = compared.json;
+    Report { text, json }
+}
+
+fn compared(id: HistoryId, comparison: &Comparison) -> Report {
+    let other = if comparison.later == id {
+        comparison.earlier
+    } else {
+        comparison.later
+    };
+    let (text, mut json) = match &comparison.agreement {
+        Agreement::SameState(entries) => {
+            let shown: Vec<_> = entries
+                .iter()
+                .map(|index| format!("entry {index}"))
+                .collect();
+            (
+                format!("It matches history {other} at {}.\n", shown.join(" and ")),
+                json!({"result": "same state", "entries": entries}),
+            )
+        }
+        Agreement::SameKeys(revision) => (
+            format!(
+                "Its keys match history {other} at revision {revision}. Entries are missing between the two, so nothing \
+                 else was compared.\n"
+            ),
+            json!({"result": "same keys", "revision": revision}),
+        ),
+        Agreement::Mismatch(error) => (
+            format!("In addition, {error}.\n"),
+            json!({"result": "mismatch", "reason": error.to_string()}),
+        ),
+        Agreement::Unknown(reason) => (
+            format!("It could not be compared with history {other}: {reason}.\n"),
+            json!({"result": "not compared", "reason": reason}),
+        ),
+    };
+    json["history"] = other.to_string().into();
     Report { text, json }
 }
 

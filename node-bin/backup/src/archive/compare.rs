@@ -1,0 +1,278 @@
+//! Compares the histories of a cluster with each other.
+//!
+//! Verifying one history only shows that it is consistent with its own first base. If the member's data was corrupted
+//! before that base was taken, only another history can reveal it.
+//!
+//! The histories of a cluster are ordered by their first base, and each is compared with the earlier one that reaches
+//! furthest. That connects all histories that cover a given entry, with one comparison per history.
+//!
+//! - Overlapping histories are compared at the first and the last entry that they share.
+//! - Otherwise, the earlier one is replayed up to the later one's first base, with the segments of any history.
+//! - If some of those entries are missing, the keys are compared at the earlier history's last revision. That is only
+//!   possible if there was no compaction in between.
+//!
+//! Invariant: two histories are reported as matching only after their states were compared.
+
+use std::cmp::Reverse;
+
+use kvstore::{ApplyError, FatalError};
+
+use super::{
+    Archive, History,
+    join::{Chain, Link},
+};
+use crate::{error::BackupError, info::Info, name::HistoryId};
+
+/// The comparison of two histories of one cluster.
+#[derive(Debug)]
+pub struct Comparison {
+    /// The history whose first base comes first.
+    pub earlier: HistoryId,
+    /// The other history.
+    pub later: HistoryId,
+    /// The result.
+    pub agreement: Agreement,
+}
+
+/// Whether two histories hold the same data.
+#[derive(Debug)]
+pub enum Agreement {
+    /// They have the same state after each of these entries. The list is not empty.
+    SameState(Vec<u64>),
+    /// Entries are missing between them, but they have the same keys at this revision.
+    SameKeys(i64),
+    /// They contradict each other. The error is a [`BackupError::Mismatch`].
+    Mismatch(BackupError),
+    /// They could not be compared, for this reason.
+    Unknown(String),
+}
+
+/// A history with its description.
+#[derive(Clone, Copy)]
+pub(super) struct Described<'a> {
+    pub history: &'a History,
+    pub info: &'a Info,
+}
+
+impl<'a> Described<'a> {
+    fn link(self) -> Link<'a> {
+        let (history, rules) = (self.history, self.info.rules);
+        Link { history, rules }
+    }
+}
+
+/// Two histories that both have a base.
+#[derive(Clone, Copy)]
+struct Pair<'a> {
+    earlier: Described<'a>,
+    later: Described<'a>,
+    /// Index of the later history's first base.
+    start: u64,
+}
+
+impl Pair<'_> {
+    fn mismatch(self, index: u64, difference: String) -> Agreement {
+        Agreement::Mismatch(BackupError::Mismatch {
+            earlier: self.earlier.history.id.to_string(),
+            later: self.later.history.id.to_string(),
+            index,
+            difference,
+        })
+    }
+
+    /// Interprets the error of a replay. Fails if it is not the histories' fault.
+    fn failed(self, error: BackupError) -> Result<Agreement, BackupError> {
+        match error {
+            // Its advice is about exports.
+            BackupError::Stopped { source, .. } => self.failed(*source),
+            BackupError::Diverged { index, difference } => {
+                Ok(self.mismatch(index, format!("the replay gives {difference}")))
+            }
+            error if error.concerns_one_history() => Ok(Agreement::Unknown(error.to_string())),
+            error => Err(error),
+        }
+    }
+}
+
+impl Archive {
+    /// Compares the histories of each cluster, or `only` one with its neighbours. Skips histories without a readable
+    /// `info`, which fail their own verification.
+    pub fn compare_histories(
+        &self,
+        only: Option<HistoryId>,
+    ) -> Result<Vec<Comparison>, BackupError> {
+        self.beside_prune(|_| {
+            let mut readable = Vec::new();
+            for history in self.histories()? {
+                match self.info(&history) {
+                    Ok(info) => readable.push((history, info)),
+                    Err(error) if error.concerns_one_history() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            let all = readable
+                .iter()
+                .map(|(history, info)| Described { history, info });
+            self.compare_among(all.collect(), only)
+        })
+    }
+
+    pub(super) fn compare_among(
+        &self,
+        mut all: Vec<Described<'_>>,
+        only: Option<HistoryId>,
+    ) -> Result<Vec<Comparison>, BackupError> {
+        all.sort_by_key(|own| {
+            (
+                own.info.cluster_id,
+                own.history.first_base(),
+                own.info.began_ms,
+            )
+        });
+        let mut comparisons = Vec::new();
+        for cluster in all.chunk_by(|a, b| a.info.cluster_id == b.info.cluster_id) {
+            // The histories so far with their last index, the one that reaches furthest first.
+            let mut partners: Vec<(Described<'_>, u64)> = Vec::new();
+            for &later in cluster {
+                let Some(start) = later.history.first_base() else {
+                    continue;
+                };
+                // If the best partner is unreadable, another overlapping history takes its place.
+                let overlapping = partners.partition_point(|(_, end)| *end >= start);
+                for &(earlier, _) in partners.iter().take(overlapping.max(1)) {
+                    let ids = [earlier.history.id, later.history.id];
+                    if only.is_some_and(|id| !ids.contains(&id)) {
+                        continue;
+                    }
+                    let pair = Pair {
+                        earlier,
+                        later,
+                        start,
+                    };
+                    let agreement = self.compare_pair(pair, cluster)?;
+                    let is_conclusive = !matches!(agreement, Agreement::Unknown(_));
+                    comparisons.push(Comparison {
+                        earlier: ids[0],
+                        later: ids[1],
+                        agreement,
+                    });
+                    if is_conclusive {
+                        break;
+                    }
+                }
+                partners.insert(0, (later, later.history.end().index));
+                partners.sort_by_key(|(_, end)| Reverse(*end));
+            }
+        }
+        Ok(comparisons)
+    }
+
+    fn compare_pair(
+        &self,
+        pair: Pair<'_>,
+        cluster: &[Described<'_>],
+    ) -> Result<Agreement, BackupError> {
+        let [earlier_end, later_end] =
+            [pair.earlier, pair.later].map(|own| own.history.end().index);
+        let mut indexes = vec![pair.start, earlier_end.clamp(pair.start, later_end)];
+        indexes.dedup();
+        let (mut matched, mut unknown) = (Vec::new(), None);
+        for index in indexes {
+            let agreement = match route(pair.earlier, index, cluster) {
+                Ok(chain) => self.compare_states(pair, &chain, index),
+                Err(missing) => self.compare_keys(pair, missing),
+            };
+            match agreement.or_else(|error| pair.failed(error))? {
+                Agreement::SameState(_) => matched.push(index),
+                Agreement::Unknown(reason) => unknown = Some(reason),
+                conclusive => return Ok(conclusive),
+            }
+        }
+        Ok(match unknown {
+            Some(reason) if matched.is_empty() => Agreement::Unknown(reason),
+            _ => Agreement::SameState(matched),
+        })
+    }
+
+    /// Compares the states after entry `index`. `chain` leads there from a base of the earlier history.
+    fn compare_states(
+        &self,
+        pair: Pair<'_>,
+        chain: &Chain<'_>,
+        index: u64,
+    ) -> Result<Agreement, BackupError> {
+        // Only one state is open at a time, because its key index is in memory.
+        let fingerprint = |chain: &Chain<'_>| {
+            let fingerprint = self
+                .replay_chain(chain, index, i64::MAX)?
+                .store
+                .fingerprint()?;
+            if pair.earlier.info.member_id == pair.later.info.member_id {
+                Ok::<_, BackupError>(fingerprint)
+            } else {
+                Ok(fingerprint.without_passwords())
+            }
+        };
+        let (earlier, later) = (
+            fingerprint(chain)?,
+            fingerprint(&vec![(pair.later.link(), index)])?,
+        );
+        Ok(match earlier.difference(&later) {
+            Some(part) => pair.mismatch(index, format!("the states differ ({part})")),
+            None => Agreement::SameState(vec![index]),
+        })
+    }
+
+    /// Compares the keys across a gap that starts with entry `missing`, as etcd's corruption check does: with HashKV at
+    /// the same revision and the same compaction.
+    fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<Agreement, BackupError> {
+        let end = pair.earlier.history.end();
+        let hash_at = |own: Described<'_>, index| {
+            let state = self.replay_chain(&vec![(own.link(), index)], index, i64::MAX)?;
+            match state.store.reader().hash_kv(end.revision) {
+                Ok((hash, _)) => Ok(Some(hash)),
+                Err(ApplyError::Compacted) => Ok(None),
+                Err(error) => Err(BackupError::from(FatalError::Read(error.to_string()))),
+            }
+        };
+        let (base, _) = pair.later.history.bases[0];
+        if base.revision < end.revision {
+            let difference = format!(
+                "the revision goes back from {} to {}",
+                end.revision, base.revision
+            );
+            return Ok(pair.mismatch(base.index, difference));
+        }
+        let hashes = hash_at(pair.earlier, end.index)?.zip(hash_at(pair.later, base.index)?);
+        Ok(
+            match hashes.filter(|(a, b)| a.compact_revision == b.compact_revision) {
+                Some((a, b)) if a.hash == b.hash => Agreement::SameKeys(end.revision),
+                Some(_) => pair.mismatch(
+                    end.index,
+                    format!("the keys differ at revision {}", end.revision),
+                ),
+                None => Agreement::Unknown(format!(
+                    "no history has entry {missing}, and the keys were compacted in between"
+                )),
+            },
+        )
+    }
+}
+
+/// The histories whose segments lead from a base of `from` to entry `index`, or else the first entry that none has.
+fn route<'a>(from: Described<'a>, index: u64, cluster: &[Described<'a>]) -> Result<Chain<'a>, u64> {
+    let mut reached = from.history.end().index.min(index);
+    let mut chain = vec![(from.link(), reached)];
+    while reached < index {
+        let onward = cluster
+            .iter()
+            .map(|own| (own.link(), own.history.logged_after(reached)));
+        let furthest = onward
+            .filter(|(_, end)| *end > reached)
+            .max_by_key(|(_, end)| *end);
+        let (link, end) = furthest.ok_or(reached + 1)?;
+        reached = end.min(index);
+        chain.push((link, reached));
+    }
+    Ok(chain)
+}
