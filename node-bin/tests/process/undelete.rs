@@ -118,6 +118,26 @@ fn absent_keys_come_back_from_the_history_and_from_a_file() {
 }
 
 #[test]
+fn overwriting_does_not_take_the_leader_key_from_a_new_leader() {
+    let member = MemberProcess::fresh(&[]);
+    for lease in [1, 2] {
+        member.call(request::grant_lease(lease, 900)).unwrap();
+    }
+    member.call(request::leased_put("leader", OLD, 1)).unwrap();
+    let revision = deleted(&member, ["config"]);
+    member
+        .call(request::leased_put("leader", "new", 2))
+        .unwrap();
+    member.put("config", "new").unwrap();
+    let done = undelete(
+        &member,
+        &format!("--prefix= --rev {revision} --overwrite --yes"),
+    );
+    assert_eq!(done, json!({"overwrite": 1, "held": 1}));
+    assert_eq!(state(&member), ["config=old", "leader=new"]);
+}
+
+#[test]
 fn keys_come_in_the_order_of_their_creation_within_any_limits() {
     let member = MemberProcess::fresh(&["--max-txn-ops=3", "--max-request-bytes=2000"]);
     // The put fits, but no transaction that names its key twice.

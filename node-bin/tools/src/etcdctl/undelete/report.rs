@@ -13,13 +13,14 @@ use crate::{
 
 /// Each verdict with its name, and its line in the summary.
 #[rustfmt::skip]
-const VERDICTS: [(Verdict, &str, &str); 8] = [
+const VERDICTS: [(Verdict, &str, &str); 9] = [
     (Verdict::Create, "create", "created"),
     (Verdict::Overwrite, "overwrite", "set back"),
     (Verdict::Unchanged, "unchanged", "unchanged"),
     (Verdict::Changed, "changed", "kept with a newer value; --overwrite sets back what changed before the command"),
     (Verdict::LeaseEnded, "lease_ended", "left out: the lease has ended"),
     (Verdict::Lock, "lock", "left out: a lock or a candidacy must not come back"),
+    (Verdict::Held, "held", "kept: another lease holds the key now"),
     (Verdict::TooLarge, "too_large", "refused: too large"),
     (Verdict::Denied, "denied", "refused: permission denied"),
 ];

@@ -17,6 +17,8 @@ pub(super) enum Verdict {
     LeaseEnded,
     /// It is the key of a lock or a candidate. Its owner has given up its place, and another may hold it.
     Lock,
+    /// It is attached to another lease now, whose owner relies on its value, as the leader of an election does.
+    Held,
     /// The member or the client refuses even a transaction with only this key.
     TooLarge,
     /// The user may not attach it to its lease.
@@ -43,6 +45,8 @@ impl Rules {
             Some(present) if present.value == old.value => Verdict::Unchanged,
             Some(present) if Some(present.mod_revision) > self.overwrites_up_to => Verdict::Changed,
             _ if is_lock(old) => Verdict::Lock,
+            // A key exists only as long as its lease does.
+            Some(present) if present.lease != 0 && present.lease != old.lease => Verdict::Held,
             Some(_) => Verdict::Overwrite,
             None => Verdict::Create,
         }
@@ -88,6 +92,29 @@ mod tests {
                 [None, Some(10)].map(verdict),
                 [without, with],
                 "{present:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_key_that_another_lease_holds_is_never_overwritten() {
+        let rules = Rules {
+            overwrites_up_to: Some(10),
+        };
+        for (old_lease, lease, expected) in [
+            (1, 2, Held),
+            (0, 2, Held),
+            (1, 1, Overwrite),
+            (1, 0, Overwrite),
+        ] {
+            let (old, present) = (
+                record("k", "old", old_lease, 2),
+                record("k", "new", lease, 5),
+            );
+            assert_eq!(
+                rules.verdict(&old, Some(&present)),
+                expected,
+                "{old_lease}, {lease}"
             );
         }
     }
