@@ -1,11 +1,12 @@
-//! Runs this program again with a network, mounts and process ids of its own.
+//! Runs this program again with a network, mounts, process ids and a host name of its own.
 //!
 //! The program is process 1 there. When it ends, the kernel kills all members and tracers, also stopped ones, and
 //! frees their disks. So nothing is left after a failure or Ctrl-C. The data is in memory, so the real disk adds no
 //! noise.
 
 use std::{
-    env, io,
+    env, fs, io,
+    os::unix::fs::{chroot, symlink},
     path::{Path, PathBuf},
     process::{self, Command, Stdio},
     thread,
@@ -15,7 +16,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::{process::Process, workspace};
 
-const UNSHARE: &str = "unshare --net --pid --mount-proc --fork --kill-child --map-root-user";
+const UNSHARE: &str = "unshare --net --uts --pid --mount-proc --fork --kill-child --map-root-user";
 /// Set for the program inside.
 const INSIDE: &str = "COMPARE_FAULTS_INSIDE";
 
@@ -26,7 +27,7 @@ pub fn check() -> Result<()> {
     )));
     tried
         .map(drop)
-        .context("faults need Linux, `unshare`, `ip`, and root or user namespaces")
+        .context("the sandbox needs Linux, `unshare`, `ip`, and root or user namespaces")
 }
 
 /// This program in a new sandbox, without arguments.
@@ -65,6 +66,45 @@ pub fn set_up() -> Result<()> {
     });
     workspace::run(&mut workspace::command("ip link set lo up"))?;
     mount(&workspace::folder("clusters")?, "50%")
+}
+
+/// Makes an empty file system in memory the root directory, so that programs can use paths such as `/var/lib/etcd`
+/// without touching the machine's. Call it after [`set_up`].
+///
+/// The machine's programs and libraries stay visible read-only, except `/usr/local`. Each of `programs` is a file and the
+/// path at which it appears.
+pub fn enter_empty_root(programs: &[(&Path, &str)]) -> Result<()> {
+    let root = workspace::folder("clusters/root")?;
+    mount(&root, "50%")?;
+    let inside = |path: &str| root.join(path.trim_start_matches('/'));
+    let bind = |options: &str, source: &Path, path: &str| {
+        let mut mount = workspace::command(&format!("mount {options}"));
+        workspace::run(mount.arg(source).arg(inside(path)))
+    };
+    for path in [
+        "/usr", "/bin", "/sbin", "/lib", "/lib64", "/sys", "/dev", "/proc",
+    ] {
+        if let Ok(target) = fs::read_link(path) {
+            symlink(target, inside(path))?;
+        } else if Path::new(path).is_dir() {
+            workspace::create_dir(&inside(path))?;
+            let is_writable = ["/dev", "/proc"].contains(&path);
+            let options = if is_writable {
+                "--rbind"
+            } else {
+                "--rbind -o ro"
+            };
+            bind(options, Path::new(path), path)?;
+        }
+    }
+    mount(&inside("/usr/local"), "1m")?;
+    for (source, path) in programs {
+        workspace::create_dir(inside(path).parent().unwrap_or(&root))?;
+        workspace::create(&inside(path))?;
+        bind("--bind -o ro", source, path)?;
+    }
+    chroot(&root).context("cannot change the root directory")?;
+    Ok(env::set_current_dir("/")?)
 }
 
 /// A file system of a fixed size. Dropping it frees its memory.

@@ -3,19 +3,19 @@
 //! Both must start or both refuse, and the settings in the log line `starting an etcd server` must be equal. Each start
 //! has a folder, ports on loopback and a data directory of its own, and ends as soon as its outcome is known. Differences
 //! that are meant are listed in `known`. `misplaced` compares whom they let in.
+//!
+//! `deployments` runs real command lines and the manual with their real paths, and compares what took effect.
 
 mod cases;
+mod deployments;
 mod known;
 mod misplaced;
 mod start;
 
 use std::{
-    fs,
+    fs, panic,
     path::Path,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicUsize, Ordering},
     thread,
     time::Instant,
 };
@@ -27,7 +27,7 @@ use self::{
     known::Known,
     start::{StartResult, Started},
 };
-use crate::{cluster::free_ports, go_etcd::GoEtcd};
+use crate::{cluster::free_ports, go_etcd::GoEtcd, sandbox};
 
 /// Cases that run at the same time.
 const AT_ONCE: usize = 4;
@@ -36,6 +36,10 @@ const PROGRESS: usize = 50;
 
 /// Runs the cases whose names contain `part`, and lists every difference.
 pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
+    if sandbox::is_inside() {
+        return deployments::run_trial(&go.etcd);
+    }
+    deployments::compare(ours, part)?;
     misplaced::compare(ours, &go.etcd, part)?;
     let mut cases = cases::all();
     cases.retain(|case| case.name.contains(part));
@@ -45,37 +49,26 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
         go.version
     );
     let folder = crate::tempdir()?;
-    let (next, begun) = (AtomicUsize::new(0), Instant::now());
-    let (differences, used) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
-    let work = || {
-        loop {
-            let at = next.fetch_add(1, Ordering::Relaxed);
-            let Some(case) = cases.get(at) else { return };
-            let dir = folder.path().join(at.to_string());
-            match run(case, &dir, &go.etcd, ours) {
-                Ok(known) => lock(&used).extend(known),
-                Err(difference) => {
-                    println!("{difference:#}\n");
-                    lock(&differences).push(at);
-                }
-            }
-            if (at + 1).is_multiple_of(PROGRESS) {
-                println!("{} of {}, {:?}", at + 1, cases.len(), begun.elapsed());
-            }
-            // A failure does no harm: the parent directory is deleted at the end.
-            let _ = fs::remove_dir_all(&dir);
+    let (next, begun) = (AtomicUsize::new(1), Instant::now());
+    let outcomes = in_parallel(&cases, AT_ONCE, |case| {
+        let number = next.fetch_add(1, Ordering::Relaxed);
+        let dir = folder.path().join(number.to_string());
+        let outcome = run(case, &dir, &go.etcd, ours);
+        if let Err(difference) = &outcome {
+            println!("{difference:#}\n");
         }
-    };
-    thread::scope(|threads| {
-        for _ in 0..AT_ONCE {
-            threads.spawn(work);
+        if number.is_multiple_of(PROGRESS) {
+            println!("{number} of {}, {:?}", cases.len(), begun.elapsed());
         }
+        // A failure does no harm: the parent directory is deleted at the end.
+        let _ = fs::remove_dir_all(&dir);
+        outcome
     });
-    let different = lock(&differences).len();
+    let different = outcomes.iter().filter(|outcome| outcome.is_err()).count();
     if different > 0 {
         bail!("{different} configurations have another effect");
     }
-    let used = lock(&used);
+    let used: Vec<_> = outcomes.into_iter().flatten().flatten().collect();
     let gone = known::ALL.iter().find(|known| !used.contains(known));
     match gone.filter(|_| part.is_empty()) {
         Some(known) => bail!("this difference is gone: {known}"),
@@ -126,6 +119,30 @@ fn differences(theirs: &Started, own: &Started) -> Vec<(String, String, String)>
     fields.filter(|(_, theirs, own)| theirs != own).collect()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// Applies `work` to all items on this many threads. The results are in the order of the items.
+fn in_parallel<T: Sync, R: Send>(
+    items: &[T],
+    threads: usize,
+    work: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
+    let next = AtomicUsize::new(0);
+    let worker = || {
+        let mut results = Vec::new();
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(index) else {
+                return results;
+            };
+            results.push((index, work(item)));
+        }
+    };
+    let mut results = Vec::new();
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
+        for worker in workers {
+            results.extend(worker.join().unwrap_or_else(|it| panic::resume_unwind(it)));
+        }
+    });
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
 }

@@ -134,7 +134,8 @@ fn logs(dir: &Path) -> String {
     text
 }
 
-fn settings(log: &str) -> Map<String, Value> {
+/// The fields of the log line `starting an etcd server`, except those that describe the program.
+pub fn settings(log: &str) -> Map<String, Value> {
     let lines = log
         .lines()
         .rev()
@@ -150,7 +151,7 @@ fn settings(log: &str) -> Map<String, Value> {
 }
 
 /// The error in the log, or the first line of other output.
-fn why(log: &str) -> String {
+pub fn why(log: &str) -> String {
     let mut errors = log.lines().rev().filter_map(|line| {
         let line: Value = serde_json::from_str(line).ok()?;
         let is_error = ["fatal", "panic", "error"].contains(&line["level"].as_str()?);

@@ -1,0 +1,157 @@
+//! Runs the server the way real deployments and the manual do, with their paths, ports and host names.
+//!
+//! Each [`Invocation`] runs once with etcd, and with node-bin once per argument, with that argument moved to the front.
+//! The [`Effects`] must be equal. Each [`Recipe`] runs commands from the manual and checks their results.
+//!
+//! Every trial is a copy of this program in its own sandbox, which has an empty root directory and no route to the outside.
+
+mod catalog;
+mod clients;
+mod effects;
+mod host;
+mod invocation;
+mod manual;
+mod recipes;
+
+use std::{
+    collections::BTreeSet,
+    env,
+    io::{Read, Seek},
+    path::Path,
+    process::{self, Stdio},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::json;
+
+use self::{effects::Effects, invocation::Invocation, manual::Manual, recipes::Recipe};
+use super::in_parallel;
+use crate::{process::Process, sandbox, workspace};
+
+/// Number of concurrent trials. They mostly wait for elections.
+const CONCURRENCY: usize = 6;
+/// Timeout of one trial.
+const DEADLINE: Duration = Duration::from_secs(300);
+/// The variable that tells the process in a sandbox which trial to run.
+const TRIAL: &str = "COMPARE_SETTINGS_TRIAL";
+
+/// Runs the invocations and recipes whose names contain `part`, and prints every failure.
+pub fn compare(server: &Path, part: &str) -> Result<()> {
+    let manual = Manual::read()?;
+    let mut invocations = invocations(&manual)?;
+    invocations.retain(|invocation| invocation.name.contains(part));
+    let mut recipes = Recipe::all()?;
+    recipes.retain(|recipe| recipe.name.contains(part));
+    let is_empty = invocations.is_empty() && recipes.is_empty();
+    if is_empty || workspace::or_skip(host::check())?.is_none() {
+        return Ok(());
+    }
+    println!(
+        "== {} real invocations, and {} recipes from the manual",
+        invocations.len(),
+        recipes.len()
+    );
+    let started = Instant::now();
+    let expected = in_parallel(&invocations, CONCURRENCY, |invocation| {
+        let effects = effects_of(invocation, None, server);
+        report(effects.with_context(|| format!("{}, with etcd", invocation.name)))
+    });
+    let expected: Option<Vec<_>> = expected.into_iter().collect();
+    let expected = expected.context("an invocation does not work with etcd itself")?;
+    let mut starts = Vec::new();
+    for (invocation, expected) in invocations.iter().zip(&expected) {
+        let fronts = 0..invocation.arguments().len().max(1);
+        starts.extend(fronts.map(|front| (invocation, expected, front)));
+    }
+    let mut outcomes = in_parallel(&starts, CONCURRENCY, |&(invocation, expected, front)| {
+        let actual = effects_of(invocation, Some(front), server);
+        let outcome = actual.and_then(|actual| same_effects(expected, &actual));
+        report(outcome.with_context(|| invocation.describe(front)))
+    });
+    outcomes.extend(in_parallel(&recipes, CONCURRENCY, |recipe| {
+        let outcome = spawn_trial(&json!({"name": recipe.name, "server": server}));
+        report(outcome.map(drop).with_context(|| recipe.name.clone()))
+    }));
+    let failed = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+    ensure!(failed == 0, "{failed} of {} trials failed", outcomes.len());
+    println!(
+        "{} starts have the same effects as with etcd, and {} recipes work, after {:?}",
+        starts.len(),
+        recipes.len(),
+        started.elapsed()
+    );
+    Ok(())
+}
+
+/// Runs the trial of this sandbox, prints its result as JSON, and exits.
+pub fn run_trial(upstream: &Path) -> Result<()> {
+    let trial = workspace::parsed(&env::var(TRIAL).context(TRIAL)?)?;
+    let (manual, recipes) = (Manual::read()?, Recipe::all()?);
+    let invocations = invocations(&manual)?;
+    let server = trial["server"].as_str().context("no server is named")?;
+    host::enter(Path::new(server), upstream)?;
+    if let Some(invocation) = invocations.iter().find(|it| trial["name"] == it.name) {
+        let front = trial["front"].as_u64().map(|front| front as usize);
+        println!("{}", json!(effects::observe(invocation, front)?));
+    } else {
+        let recipe = recipes.iter().find(|it| trial["name"] == it.name);
+        recipe.context("no such trial")?.run(&manual)?;
+    }
+    process::exit(0)
+}
+
+fn invocations(manual: &Manual) -> Result<Vec<Invocation>> {
+    let mut all = catalog::all();
+    all.extend(manual.invocations()?);
+    Ok(all)
+}
+
+/// The effects of node-bin with the argument `front` first, or without `front` those of etcd.
+fn effects_of(invocation: &Invocation, front: Option<usize>, server: &Path) -> Result<Effects> {
+    let printed = spawn_trial(&json!({"name": invocation.name, "front": front, "server": server}))?;
+    serde_json::from_str(&printed).with_context(|| format!("the trial printed {printed:?}"))
+}
+
+/// Runs a trial in a new sandbox, and returns its standard output.
+fn spawn_trial(trial: &serde_json::Value) -> Result<String> {
+    let mut outputs = [tempfile::tempfile()?, tempfile::tempfile()?];
+    let mut command = sandbox::command()?;
+    command
+        .args(["compare", "settings"])
+        .env(TRIAL, trial.to_string())
+        // The trial names its server, so the sandbox must not run cargo to build one.
+        .envs([("SERVER_PROFILE", "dev"), ("XTASK_BUILT", "1")])
+        // The sandbox exits when this pipe closes.
+        .stdin(Stdio::piped())
+        .stdout(outputs[0].try_clone()?)
+        .stderr(outputs[1].try_clone()?);
+    let status = Process::start(&mut command)?.wait(DEADLINE)?;
+    let output = &mut outputs[usize::from(!status.success())];
+    let mut text = String::new();
+    output.rewind()?;
+    output.read_to_string(&mut text)?;
+    ensure!(status.success(), "{status}: {}", text.trim_end());
+    Ok(text)
+}
+
+fn same_effects(expected: &Effects, actual: &Effects) -> Result<()> {
+    let mut differences = String::new();
+    let subjects: BTreeSet<_> = expected.keys().chain(actual.keys()).collect();
+    for subject in subjects {
+        let [expected, actual] =
+            [expected, actual].map(|it| it.get(subject).map_or("absent", String::as_str));
+        if expected != actual && !effects::may_differ(subject) {
+            differences += &format!("\n  {subject}: {expected} with etcd, {actual} with node-bin");
+        }
+    }
+    if !differences.is_empty() {
+        bail!("the effects differ:{differences}");
+    }
+    Ok(())
+}
+
+/// Prints a failure immediately, while the other trials continue.
+fn report<T>(outcome: Result<T>) -> Option<T> {
+    outcome.inspect_err(|error| println!("{error:#}\n")).ok()
+}

@@ -1,0 +1,223 @@
+//! Starts one member and observes what took effect: files, listening sockets, admitted clients and logged settings.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::{IpAddr, SocketAddr},
+    os::unix::{fs::MetadataExt, net::UnixDatagram, process::CommandExt},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use transport_http::net::PeerUrl;
+
+use super::{
+    super::start,
+    clients::{self, Listener},
+    host::{self, SCRATCH, SERVER, UPSTREAM},
+    invocation::{Invocation, Launcher},
+};
+use crate::{
+    process::{Process, eventually},
+    workspace,
+};
+
+/// Timeout of a start.
+const DEADLINE: Duration = Duration::from_secs(90);
+/// Directories that belong to the system or to the test.
+const NOT_OBSERVED: [&str; 5] = ["/dev", "/proc", "/sys", "/usr", SCRATCH];
+
+/// Observations by their subject, such as `file /var/lib/etcd/member` or `socket 127.0.0.1:2379`.
+pub type Effects = BTreeMap<String, String>;
+
+/// Whether a difference in this subject is intended.
+pub fn may_differ(subject: &str) -> bool {
+    // etcd always logs false.
+    subject == "setting initial-corrupt-check"
+        // The next WAL segment is preallocated in the background.
+        || subject.ends_with(".tmp")
+        // "The data directory" in the manual explains this additional file.
+        || subject.ends_with("/member/wal.inside")
+}
+
+/// Runs node-bin with the argument `front` first, or without `front` etcd with the original command line.
+pub fn observe(invocation: &Invocation, front: Option<usize>) -> Result<Effects> {
+    let identities = host::install(invocation)?;
+    let mut command = host::command(if front.is_some() { SERVER } else { UPSTREAM });
+    if front.is_some() && invocation.launcher == Launcher::Docker {
+        command.arg0("etcd").arg(invocation.program());
+    } else {
+        command.arg0(invocation.program());
+    }
+    command
+        .args(invocation.words(front.unwrap_or(0)))
+        .envs(invocation.variables())
+        .current_dir(invocation.working_directory.unwrap_or("/"));
+    let notify_path = format!("{SCRATCH}/notify");
+    let systemd = UnixDatagram::bind(&notify_path)?;
+    if invocation.launcher == Launcher::Systemd {
+        command.env("NOTIFY_SOCKET", notify_path);
+    }
+    let installed = files()?;
+    let mut others = start_other_members(invocation)?;
+    let mut member = Member::start(&mut command, "member")?;
+    let log = member.wait_until_ready()?;
+    for other in &mut others {
+        other.wait_until_ready()?;
+    }
+
+    let mut effects = Effects::new();
+    if invocation.launcher == Launcher::Systemd {
+        wait_for_notification(&systemd)?;
+    }
+    for (name, value) in start::settings(&log) {
+        effects.insert(format!("setting {name}"), value.to_string());
+    }
+    let listeners = listeners(member.process.child.id(), invocation)?;
+    effects.extend(clients::probe(&listeners, &identities)?);
+    for (path, mode) in files()? {
+        if installed.get(&path) != Some(&mode) {
+            effects.insert(format!("file {}", path.display()), format!("mode {mode:o}"));
+        }
+    }
+    Ok(effects)
+}
+
+/// Waits for `READY=1`. Status messages may come first.
+fn wait_for_notification(systemd: &UnixDatagram) -> Result<()> {
+    systemd.set_read_timeout(Some(DEADLINE))?;
+    let mut buffer = [0; 4096];
+    loop {
+        let length = systemd
+            .recv(&mut buffer)
+            .context("systemd gets no READY=1")?;
+        let message = String::from_utf8_lossy(&buffer[..length]);
+        if message.lines().any(|line| line == "READY=1") {
+            return Ok(());
+        }
+    }
+}
+
+struct Member {
+    process: Process,
+    log: PathBuf,
+}
+
+impl Member {
+    fn start(command: &mut Command, name: &str) -> Result<Member> {
+        let log = PathBuf::from(format!("{SCRATCH}/{name}.log"));
+        workspace::log_to(command.stdin(Stdio::null()), &log)?;
+        let process = Process::start(command)?;
+        Ok(Member { process, log })
+    }
+
+    /// Returns the log.
+    fn wait_until_ready(&mut self) -> Result<String> {
+        let (is_running, log) = eventually(DEADLINE, || {
+            let is_running = self.process.is_running();
+            let log = workspace::read(&self.log)?;
+            let is_ready = log.contains("ready to serve client requests")
+                && log.contains("now serving peer/client/metrics");
+            let last = log.lines().last().unwrap_or_default();
+            ensure!(is_ready || !is_running, "the member is not ready: {last}");
+            Ok((is_running, log))
+        })?;
+        ensure!(is_running, "the member exits: {}", start::why(&log));
+        Ok(log)
+    }
+}
+
+/// Starts etcd for the rest of the initial cluster, with the same peer certificates.
+fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
+    let settings = invocation.settings();
+    let cluster = settings.get("initial-cluster").map_or("", String::as_str);
+    let members = cluster.split(',').filter_map(|it| it.split_once('='));
+    let shared = settings
+        .iter()
+        .filter(|(flag, _)| flag.starts_with("peer-") || flag.starts_with("initial-cluster"));
+    let shared: Vec<_> = shared
+        .map(|(flag, value)| format!("--{flag}={value}"))
+        .collect();
+    members
+        .filter(|(name, _)| settings.get("name").is_some_and(|own| own != name))
+        .map(|(name, url)| {
+            let client_url = format!("http://{}:2379", PeerUrl::parse(url)?.host());
+            let mut command = host::command(UPSTREAM);
+            command
+                .args(["--name", name])
+                .args(["--listen-peer-urls", url])
+                .args(["--initial-advertise-peer-urls", url])
+                .args(["--listen-client-urls", &client_url])
+                .args(["--advertise-client-urls", &client_url])
+                .args(&shared)
+                .current_dir(SCRATCH);
+            Member::start(&mut command, name)
+        })
+        .collect()
+}
+
+/// The type and permissions of every file on this machine.
+fn files() -> Result<BTreeMap<PathBuf, u32>> {
+    let (mut files, mut directories) = (BTreeMap::new(), vec![PathBuf::from("/")]);
+    while let Some(directory) = directories.pop() {
+        // A running member may delete a temporary file at any time.
+        for entry in fs::read_dir(&directory)?.flatten() {
+            let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else {
+                continue;
+            };
+            if metadata.is_dir() && !NOT_OBSERVED.iter().any(|it| path == Path::new(it)) {
+                directories.push(path.clone());
+            }
+            files.insert(path, metadata.mode());
+        }
+    }
+    Ok(files)
+}
+
+/// The sockets on which a process listens, according to the kernel. See proc_net(5) for the tables.
+fn listeners(pid: u32, invocation: &Invocation) -> Result<Vec<Listener>> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let open: BTreeSet<_> = descriptors
+        .filter_map(|entry| fs::read_link(entry.path()).ok())
+        .collect();
+    let is_own = |inode: &str| open.contains(Path::new(&format!("socket:[{inode}]")));
+    let mut listeners = Vec::new();
+    for table in ["tcp", "tcp6", "unix"] {
+        for row in workspace::read(&Path::new("/proc/net").join(table))?.lines() {
+            match row.split_whitespace().collect::<Vec<_>>()[..] {
+                // The state 0A is TCP_LISTEN.
+                [_, local, _, "0A", _, _, _, _, _, inode, ..] if is_own(inode) => {
+                    let address = socket_address(local).with_context(|| row.to_owned())?;
+                    listeners.push(Listener::Tcp(address));
+                }
+                // This flag is __SO_ACCEPTCON.
+                [_, _, _, "00010000", _, _, inode, path] if is_own(inode) => {
+                    let directory = Path::new(invocation.working_directory.unwrap_or("/"));
+                    listeners.push(Listener::Unix(directory.join(path)));
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(listeners)
+}
+
+/// Parses `ADDRESS:PORT` in hexadecimal. The address is printed as 32-bit words in native byte order.
+fn socket_address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let mut bytes = Vec::new();
+    for start in (0..words.len()).step_by(8) {
+        let word = u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(bytes) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(v6) => IpAddr::from(<[u8; 16]>::try_from(v6).ok()?),
+    };
+    Some(SocketAddr::new(
+        address,
+        u16::from_str_radix(port, 16).ok()?,
+    ))
+}

@@ -1,0 +1,39 @@
+# backup.md. Revisions, indexes and the history in the page are examples, so they are replaced like placeholders.
+url=file:///mnt/backup/etcd
+mkdir -p /mnt/backup/etcd
+cp "$SCRATCH/age-1.key" key.txt
+start n1 manual 'etcd … --backup-url' … --data-dir=/var/lib/etcd age1… "$(<"$SCRATCH/age-1.pub")" age1… "$(<"$SCRATCH/age-2.pub")"
+ready n1
+has_member /var/lib/etcd
+logged n1 'stored a backup base'
+
+etcdctl put /config/a 1
+before=$(revision)
+etcdctl del --prefix /config/
+prints "--rev $before" manual 'etcdctl undelete --prefix /config/'
+manual 'etcdctl undelete --prefix /config/ --rev' 9390 "$before"
+prints '^1$' etcdctl get /config/a
+
+etcdctl del --prefix /config/
+retry prints 'delete prefix "/config/"' manual 'etcdutl backup log' URL $url
+read -r _ _ history _ index _ <<<"$(manual 'etcdutl backup log' URL $url)"
+prints "$history" manual 'etcdutl backup list URL' URL $url
+manual 'etcdutl backup export URL' URL $url 200449683e337f99 "$history" 9402 "$index"
+manual 'etcdctl undelete --prefix /config/ --from'
+prints '^1$' etcdctl get /config/a
+
+# Kubernetes marks a namespace as terminating, deletes its objects, and then deletes the namespace.
+etcdctl put /registry/namespaces/shop Active
+etcdctl put /registry/pods/shop/web pod
+etcdctl put /registry/namespaces/shop Terminating
+etcdctl del /registry/pods/shop/web
+before=$(revision)
+etcdctl del /registry/namespaces/shop
+manual 'etcdctl snapshot save now.db'
+prints "--rev $before" manual 'etcdctl undelete --prefix /registry/namespaces/shop'
+manual 'rev=112' 112 "$before"
+manual 'while etcdctl get'
+manual 'kinds='
+manual 'etcdctl undelete --prefix /registry/namespaces/shop $kinds' '$rev' '$rev --yes'
+prints '^Active$' etcdctl get /registry/namespaces/shop
+prints '^pod$' etcdctl get /registry/pods/shop/web

@@ -1,0 +1,14 @@
+# operations.md: "From Go's etcd, and back". monitoring.md and installation.md: checks of a cluster.
+cluster "$UPSTREAM"
+etcdctl put greeting hello
+stop n1
+start n1 manual 'node-bin --name n1' … \
+  '--listen-peer-urls=http://10.0.0.1:2380 --listen-client-urls=http://10.0.0.1:2379,http://127.0.0.1:2379 --advertise-client-urls=http://10.0.0.1:2379'
+ready n1
+retry prints '^hello$' etcdctl get greeting
+retry manual 'etcdctl endpoint health --cluster'
+prints '^3 members, all reachable' manual 'etcdctl doctor --endpoints'
+stop n1
+member "$UPSTREAM" 1 --name=n1
+ready n1
+retry prints '^hello$' etcdctl get greeting
