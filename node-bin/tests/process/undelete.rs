@@ -213,6 +213,39 @@ fn an_error_names_the_way_out() {
 }
 
 #[test]
+fn nothing_is_written_if_the_keys_would_exceed_the_quota() {
+    let member = MemberProcess::fresh(&["--quota-backend-bytes=8000000"]);
+    for number in 0..50 {
+        member
+            .put(&format!("{number:02}"), &"v".repeat(100_000))
+            .unwrap();
+    }
+    let revision = deleted(&member, ["last"]);
+    // The size of the database counts only committed writes, and this commits.
+    member.etcdctl("defrag");
+    let all = format!("--prefix= --rev {revision}");
+    let listed = member.etcdctl(&format!("undelete {all}"));
+    assert!(
+        listed.contains("--yes would fail, because the keys need about 5."),
+        "{listed}"
+    );
+    assert_fails(
+        &run(&member, &format!("{all} --yes")),
+        "exceed the space quota",
+    );
+    assert_eq!(member.revision(), revision + 1);
+
+    let some = format!("--prefix=0 --rev {revision}");
+    let listed = member.etcdctl(&format!("undelete {some}"));
+    assert!(listed.contains("would take about 1.1 MB"), "{listed}");
+    assert_eq!(
+        undelete(&member, &format!("{some} --yes")),
+        json!({"create": 10})
+    );
+    member.put("another client", "v").unwrap();
+}
+
+#[test]
 fn a_file_must_be_whole_and_its_leases_must_be_the_clusters() {
     let [member, other] = [(); 2].map(|()| MemberProcess::fresh(&[]));
     let dir = tempfile::tempdir().unwrap();

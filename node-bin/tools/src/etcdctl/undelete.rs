@@ -9,6 +9,7 @@
 //!   idempotent.
 //! - Keys are written in the order of their creation.
 //! - Values are copied from the history before the first write, so a compaction cannot stop the writes halfway.
+//! - Nothing is written if the keys would not fit into the quota that the member reports; see [`space`].
 //! - Memory holds the keys, and the values of one batch.
 
 mod batches;
@@ -18,6 +19,7 @@ mod refusal;
 mod report;
 mod search;
 mod source;
+mod space;
 mod spool;
 mod verdict;
 
@@ -97,26 +99,44 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
     let rules = Rules {
         overwrites_up_to: cx.given.is(Switch::Overwrite).then_some(begun),
     };
-    let batches = Batches {
+    let batches = |is_dry_run, unit| Batches {
         cluster: &cx.cluster,
         source: &source,
         rules,
         is_dry_run,
         retry_timeout: cx.connection.limit().unwrap_or(LONG),
-        bar: progress::counter("keys", keys.len() as u64),
+        bar: progress::counter(unit, keys.len() as u64),
     };
-    let mut verdicts = Vec::with_capacity(keys.len());
+    let (mut verdicts, mut bytes, mut shortage) = (Vec::with_capacity(keys.len()), 0, None);
+    let work = async {
+        // Every run starts with a dry run, which adds up the size.
+        let planned = if is_dry_run {
+            &mut verdicts
+        } else {
+            &mut Vec::new()
+        };
+        bytes = batches(true, "keys checked").run(&keys, planned).await?;
+        shortage = space::shortage(&cx.cluster, bytes).await;
+        if !is_dry_run && shortage.is_none() {
+            batches(false, "keys").run(&keys, &mut verdicts).await?;
+        }
+        Ok::<_, Failure>(())
+    };
     // A handler stays for good, and the long list of a dry run must end at a signal.
     let interrupted = (!is_dry_run).then(|| interruption(&[])).transpose()?;
     let ended = tokio::select! {
-        ended = batches.run(&keys, &mut verdicts) => ended,
+        ended = work => ended,
         Some(()) = OptionFuture::from(interrupted) => Err(Failure::new(1, "interrupted")),
     };
-    drop(batches);
+    if !is_dry_run && let Some(shortage) = &shortage {
+        return Err(Failure::new(1, format!("{shortage}\nNothing was written.")));
+    }
     let report = Report {
         keys: &keys,
         verdicts: &verdicts,
         revision: source.revision(),
+        bytes,
+        shortage: shortage.as_deref(),
         is_dry_run,
     };
     // Nothing is printed earlier, so a closed output cannot stop the writes halfway.

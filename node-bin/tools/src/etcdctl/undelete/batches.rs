@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     refusal::{explained, is_too_large, may_pass},
     source::{KEYS_MAX, RecordError, Source, read},
+    space::stored_bytes,
     verdict::{Rules, Verdict},
 };
 use crate::{
@@ -55,21 +56,27 @@ pub(super) struct Batches<'a> {
 
 /// The result of one attempt at a batch.
 enum Attempt {
-    /// The verdicts of its first keys, at least one.
-    Done(Vec<Verdict>),
+    /// The verdicts of its first keys, at least one, and the space that their writes take.
+    Done(Vec<Verdict>, u64),
     /// Nothing is written. If the batch has only one key, this is its verdict.
     Refused(Verdict),
 }
 
 impl Batches<'_> {
     /// Appends the verdict of each key once it is carried out. So the caller has them after an interruption too.
-    pub(super) async fn run(&self, keys: &[ListedKey], verdicts: &mut Vec<Verdict>) -> Outcome {
-        let mut size = KEYS_MAX;
+    /// Returns the estimated space that the writes take in the database.
+    pub(super) async fn run(
+        &self,
+        keys: &[ListedKey],
+        verdicts: &mut Vec<Verdict>,
+    ) -> Outcome<u64> {
+        let (mut size, mut total_bytes) = (KEYS_MAX, 0);
         while verdicts.len() < keys.len() {
             let rest = &keys[verdicts.len()..];
             let batch = &rest[..size.min(rest.len())];
             match self.attempt_with_retries(verdicts.len(), batch).await? {
-                Attempt::Done(done) => {
+                Attempt::Done(done, bytes) => {
+                    total_bytes += bytes;
                     size = KEYS_MAX.min(done.len() + done.len() / 4 + 1);
                     verdicts.extend(done);
                 }
@@ -78,7 +85,7 @@ impl Batches<'_> {
             }
             self.bar.set_position(verdicts.len() as u64);
         }
-        Ok(())
+        Ok(total_bytes)
     }
 
     /// A write without an answer may be applied, also later. Its guards make a second attempt safe.
@@ -119,20 +126,21 @@ impl Batches<'_> {
         let leases = written.map(|(old, _)| old.lease).filter(|id| *id != 0);
         let leases: BTreeSet<i64> = leases.collect();
         let ended = self.ended(&leases).await?;
-        let mut txn = TxnRequest::default();
+        let (mut txn, mut bytes) = (TxnRequest::default(), 0);
         for ((old, present), verdict) in pairs().zip(&mut verdicts) {
             if verdict.writes() && ended.contains(&old.lease) {
                 *verdict = Verdict::LeaseEnded;
             } else if verdict.writes() {
                 txn.compare.push(guard(old, present));
                 txn.success.push(put(old));
+                bytes += stored_bytes(old);
             }
         }
         if self.is_dry_run || txn.success.is_empty() {
-            return Ok(Attempt::Done(verdicts));
+            return Ok(Attempt::Done(verdicts, bytes));
         }
         Ok(match self.cluster.call(txn).await {
-            Ok(response) if response.succeeded => Attempt::Done(verdicts),
+            Ok(response) if response.succeeded => Attempt::Done(verdicts, bytes),
             Ok(_) => Attempt::Refused(Verdict::Changed),
             Err(error) if is_status(&error, ApplyError::LeaseNotFound) => {
                 Attempt::Refused(Verdict::LeaseEnded)

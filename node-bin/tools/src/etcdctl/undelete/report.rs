@@ -8,6 +8,7 @@ use kvstore::offline::ListedKey;
 use super::verdict::Verdict;
 use crate::{
     etcdctl::{Outcome, print},
+    output,
     quotes::quoted,
 };
 
@@ -30,6 +31,10 @@ pub(super) struct Report<'a> {
     /// One verdict for each key, in order. A run that stops early has fewer verdicts than keys.
     pub verdicts: &'a [Verdict],
     pub revision: i64,
+    /// The estimated space that all writes take in the database.
+    pub bytes: u64,
+    /// Why the writes would not fit into the quota.
+    pub shortage: Option<&'a str>,
     pub is_dry_run: bool,
 }
 
@@ -52,7 +57,13 @@ impl Report<'_> {
         }
         if self.count(Verdict::Unchanged) == self.keys.len() {
             text += "No key is missing. A deletion needs the revision or a file from before it.\n";
+        } else if let Some(shortage) = self.shortage {
+            text += &format!("Nothing was written. --yes would fail, because {shortage}.\n");
         } else if self.is_dry_run {
+            if self.bytes > 0 {
+                let size = output::bytes(self.bytes);
+                text += &format!("The writes would take about {size} in the database.\n");
+            }
             text += match self.verdicts.iter().any(|verdict| verdict.writes()) {
                 true => "Nothing was written. Add --yes to write.\n",
                 false => "There is nothing to write.\n",
@@ -66,10 +77,12 @@ impl Report<'_> {
         let counts =
             VERDICTS.map(|(verdict, name, _)| format!(r#""{name}":{}"#, self.count(verdict)));
         print(format!(
-            r#"{{"revision":{},"dry_run":{},"total":{},"counts":{{{}}},"keys":["#,
+            r#"{{"revision":{},"dry_run":{},"total":{},"bytes":{},"exceeds_quota":{},"counts":{{{}}},"keys":["#,
             self.revision,
             self.is_dry_run,
             self.keys.len(),
+            self.bytes,
+            self.shortage.is_some(),
             counts.join(",")
         ))?;
         for (at, (key, name)) in self.listed().enumerate() {

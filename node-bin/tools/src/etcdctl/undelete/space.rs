@@ -1,0 +1,96 @@
+//! Estimates whether the restored keys fit into the space quota.
+//!
+//! A deleted key occupies space until it is compacted, so restoring it needs that space a second time. A write that
+//! exceeds the quota raises the `NOSPACE` alarm, which stops the writes of all clients.
+
+use std::io::{self, Write};
+
+use kvstore::{
+    pb::{
+        etcdserverpb::{StatusRequest, StatusResponse},
+        mvccpb::KeyValue,
+    },
+    quota::DEFAULT_QUOTA_BYTES,
+};
+use node_client::Client;
+
+use crate::output;
+
+const PAGE_BYTES: u64 = 4096;
+/// etcd fills the leaves of its `key` bucket to 90 %.
+const FILLED_BYTES: u64 = PAGE_BYTES * 9 / 10;
+/// Bytes of a row in addition to its key and value: its entry in the leaf, its revision, and the other fields.
+const ROW_OVERHEAD_BYTES: u64 = 64;
+/// The estimate is raised by one part in this many, for branch pages and for pages that are not reusable yet.
+const MARGIN_DIVISOR: u64 = 16;
+/// A member adds the size of a request to the size of its file, even if the file has free pages. This covers one batch.
+const REQUEST_BYTES_MAX: u64 = 3 << 19;
+
+/// The space that a record takes in the database, if its neighbours have the same size. A bbolt leaf has at least two
+/// rows and takes whole pages, which can double the size of a value.
+pub(super) fn stored_bytes(record: &KeyValue) -> u64 {
+    let row = ROW_OVERHEAD_BYTES + (record.key.len() + record.value.len()) as u64;
+    let rows = (FILLED_BYTES / row).max(2);
+    let bytes = (rows * row).next_multiple_of(PAGE_BYTES) / rows;
+    bytes + bytes / MARGIN_DIVISOR
+}
+
+/// Explains why `bytes` more do not fit into the member's quota, or returns `None` if they do. If the quota is unknown,
+/// it only prints a warning.
+pub(super) async fn shortage(cluster: &Client, bytes: u64) -> Option<String> {
+    if bytes == 0 {
+        return None;
+    }
+    let warning = match cluster.call(StatusRequest {}).await {
+        // A negative quota is unlimited.
+        Ok(status) if status.db_size_quota != 0 => {
+            return shortage_below(u64::try_from(status.db_size_quota).ok()?, &status, bytes);
+        }
+        Ok(status) => {
+            let shortage = shortage_below(DEFAULT_QUOTA_BYTES, &status, bytes)?;
+            format!("this member does not report its quota. If it has the default, {shortage}")
+        }
+        Err(error) => format!("cannot check whether the keys fit into the space quota: {error}"),
+    };
+    // The work must continue without a terminal.
+    let _ = writeln!(io::stderr(), "Warning: {warning}");
+    None
+}
+
+fn shortage_below(quota: u64, status: &StatusResponse, bytes: u64) -> Option<String> {
+    let [size, in_use] = [status.db_size, status.db_size_in_use].map(i64::unsigned_abs);
+    let peak = (in_use + bytes).max(size + bytes.min(REQUEST_BYTES_MAX));
+    (peak >= quota).then(|| {
+        let [bytes, size, in_use, quota] = [bytes, size, in_use, quota].map(output::bytes);
+        format!(
+            "the keys need about {bytes}, which would exceed the space quota of {quota} and stop the writes of all \
+             clients: the database has {size}, of which {in_use} are in use. Restore fewer prefixes, raise \
+             --quota-backend-bytes, or free space: save a snapshot, compact and defragment, and then use --from FILE \
+             --rev REVISION"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_pages_count_as_room_unless_the_file_is_at_the_quota() {
+        const MB: u64 = 1_000_000;
+        for (size, in_use, bytes, fits) in [
+            (50, 50, 49, true),
+            (50, 50, 50, false),
+            (90, 10, 80, true),
+            (99, 10, 80, false),
+        ] {
+            let status = StatusResponse {
+                db_size: size * MB as i64,
+                db_size_in_use: in_use * MB as i64,
+                ..StatusResponse::default()
+            };
+            let shortage = shortage_below(100 * MB, &status, bytes * MB);
+            assert_eq!(shortage.is_none(), fits, "{size}, {in_use}, {bytes}");
+        }
+    }
+}
