@@ -4,6 +4,7 @@ mod credentials;
 mod failure;
 mod folder;
 mod http;
+mod listing;
 mod runtime;
 mod s3;
 mod settings;

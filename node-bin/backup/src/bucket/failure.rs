@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `NotFound` | that the object does not exist |
 //! | `NotADirectory` | any other 404: the bucket is missing, or a proxy does not find the service |
-//! | `PermissionDenied` | 401 or 403 |
+//! | `PermissionDenied` | 401 or 403, or that a token is expired or invalid |
 //! | `AlreadyExists` | that the condition of a write has failed |
 //! | `ResourceBusy` | that it has refused the request for its rate |
 //! | `Unsupported` | that it does not take a header |
@@ -73,6 +73,15 @@ fn kind_of(status: u16, code: &str) -> ErrorKind {
         (404, "NoSuchKey") => ErrorKind::NotFound,
         (404, _) => ErrorKind::NotADirectory,
         (401 | 403, _) => ErrorKind::PermissionDenied,
+        // S3 and STS report these with status 400.
+        (
+            400,
+            "ExpiredToken"
+            | "ExpiredTokenException"
+            | "TokenRefreshRequired"
+            | "InvalidToken"
+            | "InvalidIdentityToken",
+        ) => ErrorKind::PermissionDenied,
         (304 | 412, _) => ErrorKind::AlreadyExists,
         (429, _) | (503, "SlowDown") => ErrorKind::ResourceBusy,
         (501, _) | (400, "InvalidArgument" | "InvalidRequest" | "NotImplemented") => {
@@ -92,7 +101,7 @@ fn cause<T: StdError + 'static>(error: &Error) -> Option<&T> {
 }
 
 /// The text of an element of XML, or an empty one.
-fn element<'a>(xml: &'a str, tag: &str) -> &'a str {
+pub(super) fn element<'a>(xml: &'a str, tag: &str) -> &'a str {
     let rest = xml.split_once(&format!("<{tag}>")).unwrap_or_default().1;
     rest.split_once('<').unwrap_or_default().0
 }

@@ -24,6 +24,8 @@ use transport_http::{
     tls::{Tls, TlsConnector, TlsSettings},
 };
 
+use super::listing::{is_listing, without_invalid_names};
+
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// A request fails if the other side sends or acknowledges nothing for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -184,10 +186,14 @@ async fn exchange(
     }
     let upload = Duration::from_secs(bytes / UPLOAD_RATE_MIN);
     let response = within(silence_max + upload, connection.send_request(request)).await??;
-    let (head, body) = response.into_parts();
+    let (mut head, body) = response.into_parts();
     let (mut body, mut content) = (Limited::new(body, RESPONSE_BYTES_MAX), Vec::new());
     while let Some(frame) = within(silence_max, body.frame()).await? {
         content.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    if head.status.is_success() && uri.query().is_some_and(is_listing) {
+        content = without_invalid_names(&String::from_utf8_lossy(&content)).into();
+        head.headers.remove(header::CONTENT_LENGTH);
     }
     let body = Full::from(content).map_err(|never| match never {});
     Ok(Response::from_parts(head, HttpResponseBody::new(body)))

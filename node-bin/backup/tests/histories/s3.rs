@@ -171,7 +171,28 @@ async fn an_error_that_passes_takes_no_header_away() {
     member.put("key");
     member.covered().await;
     assert_eq!(last_headers(&service), [true, true]);
-    assert_eq!(member.failures("bucket"), 4.0);
+    assert_eq!(member.failures("bucket"), 3.0);
+    assert_eq!(member.failures("denied"), 1.0, "the expired token");
+}
+
+#[tokio::test]
+async fn foreign_objects_with_unusual_names_are_skipped() {
+    let service = Arc::<StandIn>::default();
+    for name in [
+        "",
+        "/dump.db",
+        "./dump.db",
+        "a/../b",
+        "a\tb",
+        "a&#13;b",
+        "00000000000000ab/info/",
+    ] {
+        service
+            .objects
+            .lock()
+            .insert(format!("etcd/{name}"), "foreign".into());
+    }
+    round_trip(small(), &service, KEYS).await;
 }
 
 #[tokio::test]

@@ -1,0 +1,74 @@
+//! Removes objects with unusual names from an S3 listing before `object_store` parses it.
+//!
+//! S3 allows any name, but `object_store` rejects a whole page, including its continuation token, if one name has an empty
+//! segment, a segment `.` or `..`, or a control character. No object of a backup has such a name.
+
+use object_store::path::Path;
+
+use super::failure::element;
+
+const START: &str = "<Contents>";
+const END: &str = "</Contents>";
+
+/// Whether a request with this query is a ListObjectsV2.
+pub(super) fn is_listing(query: &str) -> bool {
+    query.split('&').any(|pair| pair == "list-type=2")
+}
+
+/// The page without the objects whose names are not valid paths. A `<` in a name is escaped, so no name looks like a tag.
+pub(super) fn without_invalid_names(page: &str) -> String {
+    let (mut kept, mut rest) = (String::with_capacity(page.len()), page);
+    while let Some((before, after)) = rest.split_once(START)
+        && let Some((object, after)) = after.split_once(END)
+    {
+        kept += before;
+        if is_valid(element(object, "Key")) {
+            kept.extend([START, object, END]);
+        }
+        rest = after;
+    }
+    kept + rest
+}
+
+/// `name` is still escaped for XML.
+fn is_valid(name: &str) -> bool {
+    let has_escaped_control = name.split("&#").skip(1).any(|reference| {
+        let number = reference.split(';').next().unwrap_or_default();
+        let code = match number.strip_prefix('x') {
+            Some(hex) => u8::from_str_radix(hex, 16),
+            None => number.parse(),
+        };
+        code.is_ok_and(|code| code.is_ascii_control())
+    });
+    // Parsing would drop a trailing slash, and so turn a directory marker into the name of an object.
+    !has_escaped_control && !name.ends_with('/') && Path::parse(name).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_names_and_the_continuation_token_are_kept() {
+        let page = |names: &[&str]| {
+            let objects = names
+                .iter()
+                .map(|name| format!("{START}<Key>{name}</Key>{END}"));
+            let objects: String = objects.collect();
+            format!("<R>{objects}<NextContinuationToken>a//b</NextContinuationToken></R>")
+        };
+        let mixed = page(&[
+            "a//b",
+            "it&#39;s/a",
+            "a/../b",
+            "a&#xD;",
+            "a&amp;#1;",
+            "a&#1;",
+            "a/",
+        ]);
+        assert_eq!(
+            without_invalid_names(&mixed),
+            page(&["it&#39;s/a", "a&amp;#1;"])
+        );
+    }
+}
