@@ -3,8 +3,15 @@
 //! `statvfs` reports all free blocks and those available to ordinary users. The difference is usable only by the real
 //! root user on ext2, ext3 and ext4. Root in a user namespace cannot use it, and on btrfs it is space that no one can
 //! allocate. Invariant: blocks beyond `f_bavail` count only if the kernel is known to grant them.
+//!
+//! btrfs also updates these numbers only when it commits a transaction, by default every 30 s, and `fsync` does not
+//! force that. A busy member can fill the disk in less time, so a commit is forced whenever the delay could matter.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
 
 use rustix::{fs::statvfs, io::retry_on_intr, process::geteuid};
 
@@ -20,32 +27,96 @@ pub struct Space {
     pub free: u64,
 }
 
-/// Measures the file system of a directory. Blocks.
-///
-/// # Errors
-/// Those of `statvfs`.
-pub fn space(dir: &Path, uses_root_blocks: bool) -> io::Result<Space> {
-    let sizes = retry_on_intr(|| statvfs(dir))?;
-    let mut blocks = sizes.f_bavail;
-    if uses_root_blocks {
-        let for_metadata = (sizes.f_blocks / 50).min(EXT4_METADATA_BLOCKS_MAX);
-        blocks = blocks.max(sizes.f_bfree.saturating_sub(for_metadata));
-    }
-    Ok(Space {
-        total: sizes.f_blocks.saturating_mul(sizes.f_frsize),
-        free: blocks.saturating_mul(sizes.f_frsize),
-    })
+/// The file system that holds a directory. All methods block.
+#[derive(Debug)]
+pub struct Volume {
+    dir: PathBuf,
+    uses_root_blocks: bool,
+    /// On btrfs, the value of [`bytes_written`] at the last forced commit.
+    committed_at: Option<u64>,
 }
 
-/// Whether this process may use the blocks that the directory's file system reserves for root. Blocks.
-pub fn uses_root_blocks(dir: &Path) -> bool {
-    let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-    geteuid().is_root()
-        && is_initial_namespace(&read("/proc/self/uid_map"))
-        && rustix::fs::stat(dir).is_ok_and(|dir| {
+impl Volume {
+    /// Finds out what kind of file system this is, and what this process may use of it.
+    pub fn of(dir: PathBuf) -> Volume {
+        let is_real_root = is_initial_namespace(&read("/proc/self/uid_map")) && geteuid().is_root();
+        let reserves_for_root = |dir: rustix::fs::Stat| {
             let (major, minor) = (rustix::fs::major(dir.st_dev), rustix::fs::minor(dir.st_dev));
             reserves_for_root(&read("/proc/self/mountinfo"), &format!("{major}:{minor}"))
+        };
+        Volume {
+            uses_root_blocks: is_real_root && rustix::fs::stat(&dir).is_ok_and(reserves_for_root),
+            committed_at: is_btrfs(&dir).then_some(0),
+            dir,
+        }
+    }
+
+    /// Measures the space. The result may be out of date only while more than `margin` bytes are free.
+    ///
+    /// # Errors
+    /// Those of `statvfs`.
+    pub fn space(&mut self, margin: u64) -> io::Result<Space> {
+        let space = self.reported()?;
+        let Some(committed_at) = self.committed_at else {
+            return Ok(space);
+        };
+        let written = bytes_written();
+        // Half, because the file system needs more space than the bytes that were written.
+        if written.saturating_sub(committed_at) < space.free.saturating_sub(margin) / 2 {
+            return Ok(space);
+        }
+        self.committed_at = Some(written);
+        // If this fails, the numbers stay as old as they were. The member's own syncs report a broken disk.
+        let _ = File::open(&self.dir).and_then(commit);
+        self.reported()
+    }
+
+    fn reported(&self) -> io::Result<Space> {
+        let sizes = retry_on_intr(|| statvfs(&self.dir))?;
+        let mut blocks = sizes.f_bavail;
+        if self.uses_root_blocks {
+            let for_metadata = (sizes.f_blocks / 50).min(EXT4_METADATA_BLOCKS_MAX);
+            blocks = blocks.max(sizes.f_bfree.saturating_sub(for_metadata));
+        }
+        Ok(Space {
+            total: sizes.f_blocks.saturating_mul(sizes.f_frsize),
+            free: blocks.saturating_mul(sizes.f_frsize),
         })
+    }
+}
+
+/// The text of a file in `/proc`, or nothing.
+fn read(path: &str) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+/// An upper bound of what this process has written to files since it started. It includes sockets and pipes.
+fn bytes_written() -> u64 {
+    let counters = read("/proc/self/io");
+    let mut lines = counters.lines();
+    let written = lines.find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
+    written.unwrap_or(0)
+}
+
+#[cfg(target_os = "linux")]
+fn is_btrfs(dir: &Path) -> bool {
+    const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
+    rustix::fs::statfs(dir).is_ok_and(|found| found.f_type as u32 == BTRFS_SUPER_MAGIC)
+}
+
+#[cfg(target_os = "linux")]
+fn commit(dir: File) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(dir)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_btrfs(_dir: &Path) -> bool {
+    false
+}
+
+#[cfg(not(target_os = "linux"))]
+fn commit(_dir: File) -> io::Result<()> {
+    Ok(())
 }
 
 /// The initial user namespace maps every user ID to itself.

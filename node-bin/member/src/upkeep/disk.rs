@@ -6,10 +6,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use node_host::disk::{self, Space};
+use node_host::disk::{Space, Volume};
 use raft_node::Trouble;
 use tokio::{
-    task::spawn_blocking,
+    task::{JoinHandle, spawn_blocking},
     time::{Instant, sleep, timeout},
 };
 
@@ -50,15 +50,13 @@ impl FreeSpace {
 pub(super) async fn watch(member: Arc<RunningMember>) {
     let (mut room, mut measured, mut checked) = (FreeSpace::Ample, None, None);
     let mut reclaimed: Option<Instant> = None;
-    let dir = member.config.snap_dir();
-    let uses_root_blocks = spawn_blocking(move || disk::uses_root_blocks(&dir)).await;
-    let uses_root_blocks = uses_root_blocks.unwrap_or(false);
+    let mut gauge = Gauge::default();
     loop {
         let applied = member.node.status().applied;
         let is_due =
             |(index, at): (u64, Instant)| index != applied || at.elapsed() >= IDLE_INTERVAL;
         if room == FreeSpace::Full || measured.is_none_or(is_due) {
-            room = FreeSpace::of(measure(&member, uses_root_blocks).await);
+            room = gauge.measure(&member).await.map_or(room, FreeSpace::of);
             measured = Some((applied, Instant::now()));
         }
         let is_full = room == FreeSpace::Full || member.reader.disk_is_full();
@@ -85,15 +83,33 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
     }
 }
 
-/// Measures on a blocking thread, because a network file system may hang. Without a result, only a failed write shows that
-/// the disk is full.
-async fn measure(member: &RunningMember, uses_root_blocks: bool) -> Space {
-    let dir = member.config.snap_dir();
-    let measured = spawn_blocking(move || disk::space(&dir, uses_root_blocks)).await;
-    let mut space = measured.ok().and_then(Result::ok).unwrap_or_default();
-    // The database commits later, and would take that from the reserve.
-    space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
-    space
+/// Measures the free space on a blocking thread, because the file system may hang. One measurement runs at a time.
+#[derive(Default)]
+struct Gauge {
+    volume: Option<Volume>,
+    running: Option<JoinHandle<(Volume, Space)>>,
+}
+
+impl Gauge {
+    /// Returns `None` while the measurement is taking long, so that a stalled disk is still reported. If the file system
+    /// gives no numbers, only a failed write shows that it is full.
+    async fn measure(&mut self, member: &RunningMember) -> Option<Space> {
+        let running = self.running.get_or_insert_with(|| {
+            let (volume, dir) = (self.volume.take(), member.config.snap_dir());
+            spawn_blocking(move || {
+                let mut volume = volume.unwrap_or_else(|| Volume::of(dir));
+                let space = volume.space(2 * RESERVE_BYTES_MAX).unwrap_or_default();
+                (volume, space)
+            })
+        });
+        let finished = timeout(IDLE_INTERVAL, running).await.ok()?;
+        self.running = None;
+        let (volume, mut space) = finished.ok()?;
+        self.volume = Some(volume);
+        // The database commits later, and would take that from the reserve.
+        space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
+        Some(space)
+    }
 }
 
 #[cfg(test)]
