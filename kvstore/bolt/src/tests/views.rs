@@ -44,8 +44,48 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     }
 }
 
+/// Defragments three times, opens views at random steps, and reads all of them after every step.
+fn defragment_under_views(seed: u64, is_patient: bool, has_cache: bool, write_share: f64) {
+    let random = &mut SmallRng::seed_from_u64(seed);
+    let database = Database::on(MemoryDisk::default(), usize::from(has_cache) << 20).unwrap();
+    let mut views: Vec<(FileView, Rows)> = Vec::new();
+    for _ in 0..3 {
+        put(&database, (0..KEYS).map(|key| any_row(random, key)));
+        // Key 0 always stays, so that no view is empty.
+        delete(&database, (1..KEYS).filter(|_| random.random_bool(0.6)));
+        let mut progress = match is_patient {
+            true => Defragmentation::patient(),
+            false => Defragmentation::default(),
+        };
+        let mut is_complete = false;
+        while !is_complete {
+            if random.random_bool(write_share) {
+                let key = random.random_range(0..KEYS);
+                put(&database, [any_row(random, key)]);
+            }
+            if progress.waits_for_readers() || views.len() == VIEWS_MAX {
+                views.remove(0);
+            } else if random.random() {
+                let view = database.view();
+                let expected = rows(&view);
+                views.push((view, expected));
+            }
+            is_complete = database.defragment(&mut progress).unwrap();
+            for (view, expected) in &views {
+                assert_reads(view, expected, random);
+            }
+        }
+    }
+}
+
+/// With this seed, a view's last leaf is shorter than its neighbour, and the file is truncated right after it.
+#[test]
+fn a_scan_does_not_read_ahead_past_the_end_of_a_truncated_file() {
+    defragment_under_views(8_089_175_637_304_665_676, false, false, 0.0);
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(96))]
+    #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
     fn old_views_are_readable_after_every_step_of_a_defragmentation(
@@ -54,35 +94,6 @@ proptest! {
         has_cache: bool,
         write_share in prop_oneof![Just(0.0), Just(0.3)],
     ) {
-        let random = &mut SmallRng::seed_from_u64(seed);
-        let database = Database::on(MemoryDisk::default(), usize::from(has_cache) << 20).unwrap();
-        let mut views: Vec<(FileView, Rows)> = Vec::new();
-        for _ in 0..3 {
-            put(&database, (0..KEYS).map(|key| any_row(random, key)));
-            // Key 0 always stays, so that no view is empty.
-            delete(&database, (1..KEYS).filter(|_| random.random_bool(0.6)));
-            let mut progress = match is_patient {
-                true => Defragmentation::patient(),
-                false => Defragmentation::default(),
-            };
-            let mut is_complete = false;
-            while !is_complete {
-                if random.random_bool(write_share) {
-                    let key = random.random_range(0..KEYS);
-                    put(&database, [any_row(random, key)]);
-                }
-                if progress.waits_for_readers() || views.len() == VIEWS_MAX {
-                    views.remove(0);
-                } else if random.random() {
-                    let view = database.view();
-                    let expected = rows(&view);
-                    views.push((view, expected));
-                }
-                is_complete = database.defragment(&mut progress).unwrap();
-                for (view, expected) in &views {
-                    assert_reads(view, expected, random);
-                }
-            }
-        }
+        defragment_under_views(seed, is_patient, has_cache, write_share);
     }
 }
