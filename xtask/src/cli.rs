@@ -153,7 +153,7 @@ pub enum Workflow {
         #[arg(long)]
         short: bool,
     },
-    /// Run etcd's own tests against our server; by default `common` and `e2e`.
+    /// Run etcd's or Kubernetes' own tests against our server; by default etcd's `common` and `e2e`.
     #[command(after_help = cost(NAMESPACES, "15 minutes"))]
     Suites(Suites),
     /// Prove alerts, `doctor` and the console with Prometheus, faults and Chromium; by default `alerts`.

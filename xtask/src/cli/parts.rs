@@ -200,7 +200,7 @@ pub struct Suites {
     /// Run only the tests whose names contain this text.
     #[arg(global = true)]
     pub test: Option<String>,
-    /// Take the tests of this release, such as 3.7.3; by default 3.6.14.
+    /// Take the tests of this release, such as 3.7.3; by default 3.6.14. Not with `kubernetes`.
     #[arg(long, value_name = "VERSION", global = true)]
     pub release: Option<String>,
     /// Run half of the tests, without the two that take minutes; not with `robustness`.
@@ -209,7 +209,7 @@ pub struct Suites {
     /// Test Go's server.
     #[arg(long, global = true)]
     pub go: bool,
-    /// Use our etcdctl and etcdutl; not with `robustness`.
+    /// Use our etcdctl and etcdutl; not with `robustness` or `kubernetes`.
     #[arg(long, global = true)]
     pub tools: bool,
 }
@@ -226,6 +226,9 @@ pub enum Suite {
     /// The suite `e2e` with a gRPC proxy before each member.
     #[command(after_help = cost(NAMESPACES, "4 minutes"))]
     Proxy,
+    /// The storage tests of Kubernetes' API server (`k8s.io/apiserver`), unmodified.
+    #[command(after_help = cost(NAMESPACES, "3 minutes"))]
+    Kubernetes,
     /// End, delay, cut off, replace and downgrade members under load, some of them Go's.
     #[command(after_help = cost(NAMESPACES, "10 minutes for each round"))]
     Robustness {

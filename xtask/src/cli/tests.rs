@@ -16,7 +16,7 @@ const LINES: &str = "
     compare clients --seeds 0..9 --jobs 1; clients --short; clients faults; clients faults k3s --sample 1
     interop; interop members --short; interop dns
     suites; suites TestKV --go; suites common --sample 1; suites e2e TestCtl --tools; suites proxy
-    suites robustness Issue --rounds 5 --release 3.7.3
+    suites robustness Issue --rounds 5 --release 3.7.3; suites kubernetes; suites kubernetes TestWatch --go
     monitoring; monitoring alerts Leader; monitoring doctor '' --server file; monitoring console; monitoring lint
     monitoring layouts '' --server file --sample 1; monitoring idle; monitoring screenshot
     bench --json file; bench all; bench all watch; bench tls --case put --server a --against b --json file

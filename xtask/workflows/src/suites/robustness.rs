@@ -15,8 +15,9 @@ use anyhow::{Context, Result, bail};
 use xtask::conclusion::Conclusion;
 
 use super::{
+    binary::reason,
     gofail,
-    release::{FAILED, Release, reason},
+    release::{FAILED, Release},
     replay,
 };
 use crate::{go_etcd::GoEtcd, workspace};
@@ -92,7 +93,7 @@ pub fn robustness(
     tests.link("etcd", &copy)?;
     tests.link("etcd-last-release", &gofail::server(before)?)?;
     tests.link("etcdctl", &GoEtcd::obtain(release)?.etcdctl)?;
-    let program = tests.build("robustness")?;
+    let binary = tests.build("robustness")?;
     // The data of failed scenarios would fill the disk, run after run.
     let _ = fs::remove_dir_all(tests.dir.join(FAILED));
 
@@ -106,7 +107,7 @@ pub fn robustness(
                 _ => format!("^{test}$"),
             };
             let log = format!("round-{round}-{test}");
-            match tests.run(&program, &log, &pattern, DEADLINE) {
+            match binary.run(&log, &pattern, DEADLINE) {
                 Ok(output) => {
                     let mut scenarios = scenarios(&output, test);
                     for scenario in &mut scenarios {
