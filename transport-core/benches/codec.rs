@@ -1,6 +1,6 @@
-//! Time per message of both framings, for encoding and decoding: `cargo bench -p transport-core`.
+//! Benchmarks encoding and decoding time per message for both stream framings: `cargo bench -p transport-core`.
 //!
-//! Prints the fastest of several rounds, because slower rounds were disturbed by other processes.
+//! Reports the fastest of several rounds, because the slower ones include interference from other processes.
 
 use std::{
     hint::black_box,
@@ -16,7 +16,7 @@ use transport_core::{
 };
 
 const ROUNDS: usize = 40;
-/// Most bytes that a round encodes into one buffer, as a stream writer does.
+/// Maximum number of bytes that one round encodes into a single buffer, mimicking a stream writer's batching.
 const BATCH_BYTES: usize = 256 << 10;
 
 fn append(index: u64, entries: u64, bytes: usize) -> Message {
@@ -58,7 +58,7 @@ fn best(mut round: impl FnMut() -> Duration) -> Duration {
     (0..ROUNDS).map(|_| round()).min().unwrap_or_default()
 }
 
-/// Consecutive appends that fill a batch.
+/// Builds enough consecutive appends to fill one batch.
 fn appends(entries: u64, bytes: usize) -> Vec<Message> {
     let count = (BATCH_BYTES / (entries as usize * (bytes + 20) + 20)).max(1) as u64;
     (0..count)
@@ -66,7 +66,7 @@ fn appends(entries: u64, bytes: usize) -> Vec<Message> {
         .collect()
 }
 
-/// A macro, because the two codecs share no trait.
+/// Benchmarks one codec. This is a macro because the two codecs have no trait in common.
 macro_rules! stream {
     ($name:expr, $messages:ident, $encoder:expr, $decoder:expr) => {
         let mut body = BytesMut::with_capacity(2 * BATCH_BYTES);
@@ -110,8 +110,8 @@ fn lane(name: &str, messages: &[Message]) {
     report(name, "lane", time, messages.len());
 }
 
-/// Time to encode the appends of a leader for all followers: with entries encoded for each follower, and with shared
-/// entries.
+/// Measures how long a leader takes to encode its appends for all followers, first by encoding the entries separately
+/// for each follower and then by sharing the encoded entries.
 fn fan_out(name: &str, messages: &[Message], followers: usize) {
     let mut outputs: Vec<Output> = (0..followers).map(|_| Output::new()).collect();
     let alone = best(|| {

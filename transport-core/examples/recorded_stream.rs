@@ -1,5 +1,5 @@
-//! Decodes the recorded stream of a Go etcd: checks the head of the answer as a dialling member does, and decodes the
-//! body in pieces, as they would arrive from a socket.
+//! Decodes a stream recorded from an etcd member. The example validates the response head as a dialing member would,
+//! then decodes the body in small chunks, as if it were arriving from a socket.
 //!
 //! ```sh
 //! cargo run -p transport-core --example recorded_stream
@@ -7,8 +7,9 @@
 //! cargo run -p transport-core --example recorded_stream -- msgapp FILE ID_OF_THE_RECEIVER ID_OF_THE_SENDER
 //! ```
 //!
-//! A recording contains the bytes that one member sent over one connection, as `nc` or `tcpflow` write them. `join`
-//! shows how to use this crate. The rest parses HTTP, which a client library would do.
+//! A recording contains the bytes that one member sent over one connection, as captured by `nc` or `tcpflow`. The
+//! `join` function shows how to use this crate. The rest is HTTP parsing that a client library would normally do for
+//! you.
 
 use std::{env, error::Error, fs};
 
@@ -23,13 +24,13 @@ use transport_core::{
 
 /// The version of the local member.
 const OUR_VERSION: Version = Version::new(3, 6, 0);
-/// Size of the pieces, as a socket might return them. Frames can start and end anywhere in a piece.
+/// Size of the simulated socket reads. Frame boundaries do not have to line up with them.
 const PIECE_BYTES: usize = 100;
 
 /// Returns the messages of a recorded stream, in order.
 ///
-/// `to` is the member that requested the stream, and `from` is the sender. Compact frames of the append stream do not
-/// contain them.
+/// `to` is the member that requested the stream, and `from` is the sender. The decoder needs both because the append
+/// stream's compact frames omit them.
 pub(crate) fn join(
     recording: &[u8],
     kind: StreamKind,
@@ -41,7 +42,7 @@ pub(crate) fn join(
         DialVerdict::Accepted => {}
         refused => return Err(format!("this is no stream to read from: {refused:?}").into()),
     }
-    // Each connection needs a new decoder, because decoders remember the last entry.
+    // Decoders track the last entry they saw, so each connection needs a new one.
     let mut decoder = match kind {
         StreamKind::Message => Decoder::Message(MessageDecoder::new()),
         StreamKind::MsgAppV2 => Decoder::MsgApp(MsgAppDecoder::new(to, from)),
@@ -50,7 +51,7 @@ pub(crate) fn join(
     let body = unchunk(rest);
     for start in (0..body.len()).step_by(PIECE_BYTES) {
         decoder.feed(body.slice(start..body.len().min(start + PIECE_BYTES)));
-        // A piece may contain any number of messages, or none.
+        // One chunk can yield any number of messages, including none.
         while let Some(message) = decoder.next()? {
             messages.push(message);
         }
@@ -80,7 +81,7 @@ impl Decoder {
     }
 }
 
-/// Returns the status, the headers and the bytes after them.
+/// Parses the response head, returning the status, the headers and the remaining bytes.
 fn read_head(recording: &[u8]) -> Result<(StatusCode, HeaderMap, &[u8]), Box<dyn Error>> {
     let end = recording
         .windows(4)
@@ -100,7 +101,7 @@ fn read_head(recording: &[u8]) -> Result<(StatusCode, HeaderMap, &[u8]), Box<dyn
     Ok((status, headers, &recording[end + 4..]))
 }
 
-/// Removes the chunk framing of a body. The recording may end anywhere.
+/// Decodes a body in chunked transfer encoding. The recording may be truncated at any point.
 fn unchunk(mut rest: &[u8]) -> Bytes {
     let mut body = Vec::new();
     while let Some(end) = rest.windows(2).position(|two| two == b"\r\n") {

@@ -1,12 +1,13 @@
-//! Places in the code where a test ends the member, delays it, or makes a step fail (etcd: gofail).
+//! Failpoints: named locations in the code where a test can crash the member, delay it, or inject an error (etcd:
+//! gofail).
 //!
-//! Only builds with the feature `failpoints` have them; otherwise [`failpoint!`](crate::failpoint!) expands to nothing.
-//! The program decides with [`install`] what happens at each point.
+//! Failpoints exist only in builds with the `failpoints` feature; otherwise [`failpoint!`](crate::failpoint!) expands
+//! to nothing. The binary calls [`install`] to control what happens at each failpoint.
 
 #[cfg(feature = "failpoints")]
 pub use self::installed::{Failpoints, install, reached};
 
-/// Marks a place with the name that etcd gives it.
+/// Declares a failpoint. Use the name of the corresponding failpoint in etcd.
 ///
 /// ```
 /// use transport_core::failpoint;
@@ -37,14 +38,14 @@ macro_rules! failpoint {
     };
 }
 
-/// Expands to nothing, because the feature `failpoints` is off.
+/// Expands to nothing, because the `failpoints` feature is disabled.
 #[cfg(not(feature = "failpoints"))]
 #[macro_export]
 macro_rules! failpoint {
     ($($point:tt)*) => {};
 }
 
-/// Whether the installed failpoints say that a point may delay the thread that reaches it.
+/// Returns whether the installed handler may block a thread that reaches a failpoint.
 #[deprecated(note = "no thread of the server depends on this any more")]
 #[inline]
 pub fn may_wait() -> bool {
@@ -60,17 +61,17 @@ mod installed {
 
     static INSTALLED: OnceLock<&'static dyn Failpoints> = OnceLock::new();
 
-    /// Decides what happens at the points.
+    /// A handler that decides what happens at each failpoint.
     pub trait Failpoints: Sync {
-        /// A thread has reached a point. It may wait here, or end the process. Returns the text of the error if the
-        /// step must fail.
+        /// Called when a thread reaches the failpoint `name`. The handler may block the thread or terminate the
+        /// process. To make the operation fail, it returns the error message.
         fn reached(&self, name: &'static str) -> Option<String>;
 
-        /// Whether [`Self::reached`] may wait.
+        /// Returns whether [`Self::reached`] may block.
         fn may_wait(&self) -> bool;
     }
 
-    /// Lets `failpoints` decide what happens at all points of the process. Only the first call has an effect.
+    /// Installs `failpoints` as the handler for the whole process. Only the first call has an effect.
     pub fn install(failpoints: &'static dyn Failpoints) {
         INSTALLED.get_or_init(|| failpoints);
     }

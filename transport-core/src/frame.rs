@@ -1,10 +1,10 @@
-//! The framings of messages on a connection: two for streams, and two for snapshots.
+//! Message framing: two wire formats for streams and two for snapshots.
 //!
-//! Feed a decoder the pieces of an HTTP body, and it returns whole messages. Entry data are slices of these pieces,
-//! except for an entry that spans two pieces.
+//! A decoder takes the chunks of an HTTP body and returns complete messages. Entry data is sliced from those chunks
+//! without copying, unless the entry spans a chunk boundary.
 //!
-//! Invariant: a decoder reserves no memory for bytes that have not arrived. After an error it returns no more messages,
-//! and its connection must be closed.
+//! Invariant: a decoder never allocates memory for bytes that have not arrived yet. After an error it returns no
+//! further messages, and the connection must be closed.
 
 pub mod block;
 mod input;
@@ -20,38 +20,38 @@ use crate::raftpb::{
     message_len,
 };
 
-/// Longest frame of a stream, in bytes. Beyond it, the stream ends with [`FrameError::TooLong`].
+/// Maximum size of a stream frame, in bytes. A larger frame fails the stream with [`FrameError::TooLong`].
 ///
 /// etcd: rafthttp/message.go, `readBytesLimit`. etcd has no limit for `msgappv2` frames.
 pub const FRAME_BYTES_MAX: u64 = 512 << 20;
 
-/// Why a stream cannot be decoded further.
+/// An error that prevents any further decoding of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// A length exceeds the limit of the framing. Peers see the text, which is etcd's.
+    /// A length exceeds the framing's limit. The error message is sent to peers, so it matches etcd's.
     #[error("rafthttp: error limit exceeded")]
     TooLong {
-        /// The announced length, in bytes.
+        /// The declared length, in bytes.
         length: u64,
         /// The limit, in bytes.
         limit: u64,
     },
-    /// The type of a `msgappv2` frame is unknown.
+    /// A `msgappv2` frame has an unknown type.
     #[error("unknown frame type {0}")]
     UnknownTag(u8),
-    /// The content of a frame is malformed.
+    /// The frame's content is malformed.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The body ended inside a frame.
+    /// The body ended in the middle of a frame.
     #[error("unexpected EOF")]
     Truncated,
-    /// The block that should begin at this byte of a database has another offset, or a wrong length or checksum.
+    /// The block expected at this database offset has the wrong offset, length or checksum.
     #[error("the block at byte {0} is damaged or out of place")]
     Block(u64),
 }
 
-/// Why a message cannot be encoded for a stream. Nothing was written.
+/// An error from encoding a message for a stream. Nothing has been written to the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeError {
@@ -61,7 +61,7 @@ pub enum EncodeError {
     /// The message has more than [`ENTRIES_MAX`] entries.
     #[error("{0} entries are more than a message may have")]
     TooManyEntries(usize),
-    /// The `msgappv2` framing is for appends and link heartbeats only.
+    /// The message is neither an append nor a link heartbeat, the only types that the `msgappv2` framing carries.
     #[error("message type {0} does not belong on the append stream")]
     NotAppend(i32),
 }
@@ -75,7 +75,7 @@ fn checked_len(length: u64, limit: u64) -> Result<usize, FrameError> {
     }
 }
 
-/// Checks that peers accept a frame of this size.
+/// Checks that a frame of this size is within the limits that peers enforce.
 #[inline]
 fn check_frame(bytes: usize, entries: usize) -> Result<(), EncodeError> {
     if bytes as u64 > FRAME_BYTES_MAX {
@@ -87,7 +87,7 @@ fn check_frame(bytes: usize, entries: usize) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Appends a complete message after its `head`, which depends on the message's length. Returns the length.
+/// Writes the prefix that `head` builds from the message's length, followed by the full message. Returns that length.
 fn put_whole<E: MessageEntries + ?Sized, H: AsRef<[u8]>>(
     message: &Message,
     entries: &E,

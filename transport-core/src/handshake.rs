@@ -1,10 +1,10 @@
-//! The rules by which members accept each other's requests.
+//! The peer handshake: how members validate each other's requests and interpret the responses.
 //!
-//! The receiver of a request calls [`check_stream`] or [`check_post`]. A refused request yields a [`Verdict`] with the
-//! status, headers and body of the answer. The sender passes the answer to [`DialVerdict::read`] or
-//! [`PostVerdict::read`].
+//! The receiver of a request calls [`check_stream`] or [`check_post`]. If the request is rejected, the resulting
+//! [`Verdict`] provides the status, headers and body of the response. The sender interprets the response with
+//! [`DialVerdict::read`] or [`PostVerdict::read`].
 //!
-//! Invariant: no input causes a panic, and no answer is 403, because it would stop a Go member.
+//! Invariant: no input causes a panic, and no response has status 403, which would make an etcd member shut down.
 //!
 //! etcd: rafthttp/http.go, rafthttp/util.go, rafthttp/stream.go.
 
@@ -23,11 +23,11 @@ pub use request::{Membership, StreamKind, StreamRequest, check_post, check_strea
 pub use verdict::{Endpoint, Verdict};
 pub use version::{MIN_CLUSTER_VERSION, Version, VersionError};
 
-/// Path of posted messages.
+/// Path to which individual messages are posted.
 pub const RAFT_PATH: &str = "/raft";
-/// Parent of the stream paths `/raft/stream/msgapp/<id>` and `/raft/stream/message/<id>`.
+/// Common prefix of the stream paths `/raft/stream/msgapp/<id>` and `/raft/stream/message/<id>`.
 pub const STREAM_PATH: &str = "/raft/stream";
-/// Path of posted snapshots.
+/// Path to which snapshots are posted.
 pub const SNAPSHOT_PATH: &str = "/raft/snapshot";
-/// Path of probes.
+/// Path of the health probe endpoint.
 pub const PROBING_PATH: &str = "/raft/probing";

@@ -1,32 +1,35 @@
-//! The part of HTTP/1.1 that a stream needs: one request, and one endless response.
+//! The subset of HTTP/1.1 that a stream needs: a single request and a single long-lived response.
 //!
-//! It is for users without an HTTP library. `transport-http` uses it only to write the responses of streams.
+//! This module is meant for applications without an HTTP library. `transport-http` uses it only to write stream
+//! responses.
 //!
-//! Invariant: malformed input is an error and never a panic, and no memory is reserved for bytes that have not arrived.
+//! Invariant: malformed input returns an error instead of panicking, and no memory is allocated for bytes that have not
+//! arrived yet.
 
 pub mod body;
 pub mod head;
 
-/// Longest head of an answer, and most bytes of chunk extensions and trailers. Beyond it, the connection is closed.
+/// Maximum size of a response head, and also of a body's chunk extensions and trailers combined. If it is exceeded, the
+/// connection is closed.
 pub const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// Most headers of an answer. Beyond it, the connection is closed.
+/// Maximum number of headers in a response. If it is exceeded, the connection is closed.
 pub const HEADERS_MAX: usize = 100;
 
-/// Why an answer is not valid HTTP/1.1.
+/// An error from parsing an HTTP/1.1 response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HttpError {
-    /// The head is malformed.
+    /// The status line or the headers are malformed.
     #[error("malformed HTTP response: {0}")]
     Head(httparse::Error),
     /// The head is longer than [`HEAD_BYTES_MAX`].
     #[error("HTTP response head of more than {HEAD_BYTES_MAX} bytes")]
     HeadTooLong,
-    /// The status is not valid.
+    /// The status code is invalid.
     #[error("malformed HTTP status {0}")]
     Status(u16),
-    /// The headers contain no valid length of the body.
+    /// The headers do not specify a valid body length.
     #[error("malformed HTTP body length")]
     Length,
     /// A chunk is malformed.
@@ -35,10 +38,10 @@ pub enum HttpError {
     /// Chunk extensions and trailers exceed [`HEAD_BYTES_MAX`].
     #[error("chunk lines of more than {HEAD_BYTES_MAX} bytes")]
     ChunkLines,
-    /// The connection ended before the body did.
+    /// The connection closed before the end of the body.
     #[error("unexpected EOF")]
     Truncated,
-    /// An HTTP library has refused the answer with this text.
+    /// An HTTP library rejected the response with this error message.
     #[error("malformed HTTP response: {0}")]
     Malformed(String),
 }

@@ -1,6 +1,6 @@
-//! Member and cluster ids: deriving, parsing and printing.
+//! Member and cluster IDs: derivation, parsing and formatting.
 //!
-//! Peers compare printed ids as text. The only valid form is lower-case hexadecimal without leading zeros (etcd:
+//! Peers compare IDs as strings, so the only valid form is lowercase hexadecimal without leading zeros (etcd:
 //! client/pkg/types/id.go).
 
 use std::{fmt, num::ParseIntError, str::FromStr};
@@ -28,9 +28,10 @@ macro_rules! id {
         impl FromStr for $name {
             type Err = ParseIntError;
 
-            /// Parses hexadecimal digits in upper or lower case. Leading zeros are allowed, a sign or prefix is not.
+            /// Parses uppercase or lowercase hexadecimal digits. Leading zeros are allowed, but a sign or prefix is
+            /// not.
             fn from_str(text: &str) -> Result<Self, ParseIntError> {
-                // Rust accepts a plus sign, and Go does not.
+                // Rust's parser accepts a plus sign, but etcd's does not.
                 let digits = if text.starts_with('+') { "+" } else { text };
                 u64::from_str_radix(digits, 16).map($name)
             }
@@ -51,7 +52,7 @@ macro_rules! id {
 }
 
 id! {
-    /// Identifies a member within its cluster. The id of a real member is never 0.
+    /// Identifies a member within its cluster. A real member's ID is never 0.
     MemberId
 }
 id! {
@@ -60,9 +61,9 @@ id! {
 }
 
 impl MemberId {
-    /// Computes the id of a member as etcd does: SHA-1 over its sorted peer URLs and the cluster token.
+    /// Computes a member ID the way etcd does, as a SHA-1 hash of the sorted peer URLs and the cluster token.
     ///
-    /// For a member that is added to a running cluster, the token is empty, and `added_at` is the Unix time in seconds.
+    /// For a member added to a running cluster, the token is empty and `added_at` is the Unix time in seconds.
     ///
     /// etcd: server/etcdserver/api/membership/member.go, `computeMemberID`.
     pub fn derive<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u64>) -> MemberId {
@@ -81,7 +82,7 @@ impl MemberId {
 }
 
 impl ClusterId {
-    /// Computes the id of a cluster as etcd does: SHA-1 over the sorted ids of its first members.
+    /// Computes a cluster ID the way etcd does, as a SHA-1 hash of the sorted IDs of the initial members.
     ///
     /// etcd: server/etcdserver/api/membership/cluster.go, `genID`.
     pub fn derive(members: &[MemberId]) -> ClusterId {

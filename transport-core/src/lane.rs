@@ -1,4 +1,5 @@
-//! Bounded priority queues for messages: their limit is in bytes, and heartbeats overtake all other messages.
+//! Priority queues for Raft messages, called lanes. A lane is bounded in bytes and lets heartbeats overtake all other
+//! messages.
 
 mod budget;
 mod drop_reason;
@@ -10,17 +11,18 @@ pub use drop_reason::DropReason;
 
 use crate::raftpb::{Entry, Message, MessageType};
 
-/// Largest heartbeat that fits a slot, in bytes of memory; real ones have a few hundred. Beyond it, the heartbeat goes
-/// to the control queue.
+/// Maximum in-memory size of a heartbeat held in a slot, in bytes. A larger one goes to the control queue instead. Real
+/// heartbeats take a few hundred bytes.
 pub const SLOT_BYTES_MAX: usize = 4 << 10;
 
-/// [`Lane::push_all`] takes this many bytes at once from the shared budget, and returns the unused ones at the end.
+/// [`Lane::push_all`] reserves this many bytes at a time from the shared budget, and releases any unused ones when
+/// done.
 const GRANT_BYTES: usize = 64 << 10;
 
-/// An idle queue keeps room for this many messages.
+/// Capacity that an idle queue keeps allocated, in messages.
 const QUEUE_MESSAGES_KEPT: usize = 4;
 
-/// The place of a message in a lane.
+/// A message's priority class, which determines where a lane stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
     /// The slot for heartbeats.
@@ -34,10 +36,10 @@ pub enum Class {
 }
 
 impl Class {
-    /// The class of a message. Unknown message types are bulk, because they may be large.
+    /// Classifies a message. Unknown message types are treated as bulk, because they may be large.
     pub fn of(message: &Message) -> Class {
         match message.route_kind() {
-            // A slot merges heartbeats by their context, which here is the content.
+            // A slot would merge the context field, which in a wrapped message holds the entire payload.
             Some(MessageType::Heartbeat | MessageType::HeartbeatResponse)
                 if message.is_wrapped() =>
             {
@@ -53,9 +55,9 @@ impl Class {
     }
 }
 
-/// An element of a lane: a message, or a type that contains one.
+/// An item that a lane can hold: a message, or a type that contains one.
 pub trait Queued: AsRef<Message> + AsMut<Message> {
-    /// Memory it takes, in bytes.
+    /// The item's in-memory size, in bytes.
     fn footprint(&self) -> usize;
 }
 
@@ -80,7 +82,7 @@ pub enum Pushed {
 pub struct NotQueued<T = Message> {
     /// The unchanged message.
     pub message: T,
-    /// The reason. A [`Lane`] returns only the `…Full` reasons.
+    /// The reason. A [`Lane`] only returns the variants whose names end in `Full`.
     pub reason: DropReason,
 }
 
@@ -93,21 +95,22 @@ pub struct Cleared {
     pub bytes: usize,
 }
 
-/// Queues the messages for one channel to a peer, or the received messages of a peer.
+/// A bounded priority queue for the outgoing messages on one channel to a peer, or for the messages received from a
+/// peer.
 ///
-/// It has one slot for the newest heartbeat, one for the newest heartbeat response, a control queue for other small
-/// messages, and a bulk queue for messages with entries. They are drained in this order, and each queue keeps its own
-/// order. This is safe: raft accepts messages in any order, and the commit index of a heartbeat never exceeds what its
-/// receiver has acknowledged.
+/// A lane has one slot for the latest heartbeat, one for the latest heartbeat response, a control queue for other small
+/// messages, and a bulk queue for messages with entries. They are drained in that order, and each queue is FIFO. This
+/// reordering is safe because Raft tolerates messages in any order, and a heartbeat's commit index never exceeds what
+/// its recipient has acknowledged.
 ///
-/// A lane does no I/O and wakes no tasks. Keep it behind a lock, and notify the task that drains it after a
+/// A lane performs no I/O and wakes no tasks. Keep it behind a lock, and notify the task that drains it after each
 /// [`push`](Lane::push).
 ///
-/// Invariant: a queue holds at most its budget in bytes, or one message. A message that does not fit is returned with a
-/// [`DropReason`].
+/// Invariant: a queue stays within its byte budget unless it holds only a single message. A message that does not fit
+/// is handed back with a [`DropReason`].
 ///
-/// etcd uses one queue of 4096 messages instead, in which heartbeats wait behind appends and are dropped when it is
-/// full.
+/// By contrast, etcd uses a single queue of 4096 messages, where heartbeats wait behind appends and are dropped when
+/// the queue is full.
 #[derive(Debug)]
 #[doc(alias = "SendQueue")]
 pub struct Lane<T = Message> {
@@ -115,29 +118,29 @@ pub struct Lane<T = Message> {
     heartbeat_response: Option<T>,
     control: Queue<T>,
     bulk: Queue<T>,
-    /// A second limit for the bulk queue.
+    /// An additional limit on the bulk queue, shared with other lanes.
     shared: Option<SharedBudget>,
 }
 
 #[derive(Debug)]
 struct Queue<T> {
     messages: VecDeque<T>,
-    /// The footprint of each message. Storing pairs instead would copy each message once more.
+    /// The footprint of each message. Storing it in a tuple with the message would cost an extra copy per message.
     footprints: VecDeque<usize>,
     bytes: usize,
     bytes_max: usize,
 }
 
-/// Bytes that were taken from the shared budget and are not used yet.
+/// Bytes reserved from the shared budget but not used yet.
 #[derive(Default)]
 struct Grant {
     bytes: usize,
-    /// Least number of bytes to take at once.
+    /// Minimum number of bytes to reserve at a time.
     step: usize,
 }
 
 impl<T: Queued> Lane<T> {
-    /// An empty lane. `shared` limits the bulk queues of all lanes together.
+    /// Creates an empty lane. `shared` limits the combined size of the bulk queues of all lanes that use it.
     pub fn new(budget: Budget, shared: Option<SharedBudget>) -> Lane<T> {
         Lane {
             heartbeat: None,
@@ -148,10 +151,10 @@ impl<T: Queued> Lane<T> {
         }
     }
 
-    /// Queues a message, or returns it. Never waits.
+    /// Queues a message, or hands it back if it does not fit. Never blocks.
     ///
-    /// An empty queue accepts a message of any size, if the shared budget allows it. Otherwise a very large message
-    /// could never be sent.
+    /// An empty queue accepts a message of any size as long as the shared budget allows it. Without this exception, a
+    /// very large message could never be sent.
     #[allow(clippy::result_large_err)] // the message is returned by move
     pub fn push(&mut self, message: T) -> Result<Pushed, NotQueued<T>> {
         let mut grant = Grant::default();
@@ -160,8 +163,8 @@ impl<T: Queued> Lane<T> {
         pushed
     }
 
-    /// Queues many messages with few accesses to the shared budget. Returns whether any was added, and passes those
-    /// that do not fit to `refused`.
+    /// Queues a batch of messages while minimizing updates to the shared budget. Messages that do not fit are passed to
+    /// `refused`. Returns whether any message was added.
     pub fn push_all(
         &mut self,
         messages: impl Iterator<Item = T>,
@@ -216,11 +219,11 @@ impl<T: Queued> Lane<T> {
         }
     }
 
-    /// Moves messages to the end of `into` until `bytes_max` bytes are reached. Returns the number of bytes, which no
-    /// longer count against any budget.
+    /// Appends queued messages to `into` until their total size reaches `bytes_max`. Returns that size, which no longer
+    /// counts against any budget.
     ///
-    /// The heartbeats come first, then the control queue, then the bulk queue. At least one message is moved, if there
-    /// is one.
+    /// Heartbeats come first, then the control queue, then the bulk queue. Unless the lane is empty, at least one
+    /// message is moved.
     pub fn drain(&mut self, bytes_max: usize, into: &mut Vec<T>) -> usize {
         let mut bytes = 0;
         for slot in [&mut self.heartbeat, &mut self.heartbeat_response] {
@@ -291,13 +294,13 @@ impl<T> Drop for Lane<T> {
 }
 
 impl Grant {
-    /// Uses bytes, and takes more from `shared` if necessary. Returns false if there are not enough.
+    /// Spends `bytes` of the grant, topping it up from `shared` if necessary. Returns false if the budget is exhausted.
     fn spend(&mut self, bytes: usize, shared: &SharedBudget) -> bool {
         if self.bytes < bytes {
             if self.step > bytes && shared.take_within(self.step) {
                 self.bytes += self.step;
             } else {
-                // Returns the rest first, so that the budget decides as it would for a single message.
+                // Release the remainder first, so that the outcome is the same as for a single push.
                 shared.give(mem::take(&mut self.bytes));
                 if !shared.take(bytes) {
                     return false;
@@ -331,8 +334,8 @@ impl<T> Queue<T> {
         self.messages.push_back(message);
     }
 
-    /// Moves messages to `into` until `bytes_max` is reached, including the `taken` bytes from other queues. Returns
-    /// the bytes moved.
+    /// Moves messages to `into` until the total reaches `bytes_max`, counting the `taken` bytes already drained from
+    /// other queues. Returns the number of bytes moved.
     fn drain(&mut self, taken: usize, bytes_max: usize, into: &mut Vec<T>) -> usize {
         let mut bytes = 0;
         while taken + bytes < bytes_max.max(1)
@@ -358,8 +361,8 @@ impl<T> Queue<T> {
     }
 }
 
-/// Memory of a message in bytes, including its payloads. A payload that several messages share counts in full for each,
-/// because any of them may be the last to refer to it.
+/// Returns a message's in-memory size in bytes, including its payloads. A payload shared by several messages is counted
+/// in full for each of them, because any one of them may hold the last reference.
 #[inline]
 pub fn footprint(message: &Message) -> usize {
     let entries: usize = message
@@ -380,11 +383,11 @@ fn fits<T: Queued>(slot: &Option<T>, message: &Message, bytes: usize) -> bool {
     bytes <= SLOT_BYTES_MAX && slot.as_ref().is_none_or(same_way)
 }
 
-/// Puts a heartbeat into a slot, and keeps the context of the old one if necessary.
+/// Stores a heartbeat in a slot, carrying over the previous heartbeat's context if necessary.
 ///
-/// A context belongs to a linearizable read that waits for acknowledgement. A newer context also confirms older reads,
-/// but a heartbeat without a context does not, so it keeps the old context. Reads of an older term are void, so a
-/// higher term drops their context.
+/// The context identifies a linearizable read that is waiting for acknowledgement. A newer context also confirms older
+/// reads, but a heartbeat without a context does not, so it inherits the old one. Reads from an earlier term are
+/// obsolete, so a heartbeat with a higher term discards their context.
 fn latest<T: Queued>(slot: &mut Option<T>, mut newer: T) -> Pushed {
     let Some(held) = slot else {
         *slot = Some(newer);

@@ -4,31 +4,31 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`id`] | [`MemberId`] and [`ClusterId`], as etcd derives, parses and prints them |
-//! | [`raftpb`] | raft messages, a decoder for untrusted bytes and a fast encoder |
-//! | [`frame`] | the framings of streams and snapshots |
-//! | [`http1`] | the heads and the chunked body of a stream |
-//! | [`handshake`] | which requests are accepted, and the answers to the others |
-//! | [`route`] | the channel for a message |
-//! | [`lane`] | queues with a limit in bytes, in which heartbeats never wait |
-//! | [`status`] | whether a peer is reachable |
-//! | [`metrics`] | declarations and handles of metrics, for the crates above this one |
-//! | [`failpoint`](mod@failpoint) | places where tests end or delay a member |
+//! | [`id`] | [`MemberId`] and [`ClusterId`], derived, parsed and formatted as in etcd |
+//! | [`raftpb`] | Raft messages, a decoder for untrusted input and a fast encoder |
+//! | [`frame`] | framing for streams and snapshots |
+//! | [`http1`] | the HTTP heads and chunked body of a stream |
+//! | [`handshake`] | validation of peer requests, and the responses to rejected ones |
+//! | [`route`] | channel selection for outgoing messages |
+//! | [`lane`] | priority queues that are bounded in bytes and send heartbeats first |
+//! | [`status`] | peer reachability |
+//! | [`metrics`] | metric declarations and handles, for the crates built on this one |
+//! | [`failpoint`](mod@failpoint) | failpoints, where tests can crash or delay a member |
 //!
-//! **Architecture invariant.** Nothing here does I/O, reads a clock, spawns a task, logs or depends on a runtime. The
-//! same input always gives the same output. Untrusted bytes never cause a panic, and take at most a small multiple of
-//! their length in memory; `tests/memory.rs` checks that with a counting allocator.
+//! **Architecture invariant.** This crate never performs I/O, reads a clock, spawns a task, logs, or depends on a
+//! runtime. The same input always produces the same output. Untrusted input never causes a panic, and decoding it
+//! allocates at most a small multiple of its size; `tests/memory.rs` verifies this with a counting allocator.
 //!
 //! # How a message travels
 //!
-//! 1. [`route::pick`] picks its channel: the append stream, the message stream, or a POST.
-//! 2. [`lane::Lane`] queues it until the channel can write.
-//! 3. The encoder of the stream ([`frame::MsgAppEncoder`] or [`frame::MessageEncoder`]) or [`raftpb::encode_message`]
-//!    encodes it. Payloads of 4 KiB or more are not copied into a [`raftpb::Output`]. With a [`raftpb::EntryCache`],
-//!    entries for several members are encoded once.
-//! 4. The receiver has requested the stream. The sender has checked the request with [`handshake::check_stream`], and
-//!    the receiver the answer with [`handshake::DialVerdict`].
-//! 5. The receiver's decoder returns the message. Its entries are slices of the received bytes.
+//! 1. [`route::pick`] selects a channel: the append stream, the message stream, or a POST request.
+//! 2. A [`lane::Lane`] queues the message until the channel is ready to write.
+//! 3. The stream's encoder ([`frame::MsgAppEncoder`] or [`frame::MessageEncoder`]) or [`raftpb::encode_message`]
+//!    encodes it. A [`raftpb::Output`] references payloads of 4 KiB or more instead of copying them. With a
+//!    [`raftpb::EntryCache`], entries sent to several members are encoded only once.
+//! 4. The bytes go out on a stream that the receiver opened earlier. At that time, the sender validated the request
+//!    with [`handshake::check_stream`], and the receiver checked the response with [`handshake::DialVerdict`].
+//! 5. The receiver's decoder returns the message, whose entry data is sliced from the received bytes.
 //!
 //! # Accepting a stream
 //!
@@ -74,18 +74,18 @@
 //!
 //! # Limits and errors
 //!
-//! Every input and every queue has a limit: [`lane::Budget`], or a constant whose name ends in `_MAX`. Its
-//! documentation says what happens beyond it.
+//! Every input and every queue is bounded, either by a [`lane::Budget`] or by a constant whose name ends in `_MAX`. The
+//! documentation of each limit explains what happens when it is exceeded.
 //!
-//! After an error, a decoder returns no more messages. Close its connection, and use a new decoder for the next one.
-//! For a refused request, a [`handshake::Verdict`] contains the same status, headers and body as the answer of a Go
-//! member. It is never 403, because Go members take that for their own removal. A message of an unknown type is
-//! decoded, and the receiver should drop it.
+//! After an error, a decoder returns no more messages. Close the connection and use a new decoder for the next one.
+//! When a request is rejected, the [`handshake::Verdict`] has the same status, headers and body that an etcd member
+//! would send. The status is never 403, which an etcd member interprets as its own removal from the cluster. Messages
+//! of an unknown type decode successfully, and the receiver should drop them.
 //!
 //! # Versions
 //!
-//! This crate reads what etcd 3.4 to 3.8 write, and writes what all of them read. `tests/protocol/captures.rs` and
-//! `golden.rs` compare it with bytes of real members.
+//! This crate can read the output of etcd 3.4 to 3.8, and all of those versions can read its output.
+//! `tests/protocol/captures.rs` and `golden.rs` check it against bytes captured from real members.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! Declarations and handles of metrics, for the crates that build on this one; this one has no metrics.
+//! Metric declarations and handles for the crates built on this one. This crate records no metrics itself.
 //!
-//! The handles are those of the `metrics` crate. Without a recorder they are empty, and using them costs a comparison.
+//! The handles come from the `metrics` crate. Without a recorder they are no-ops that cost a single comparison.
 
 mod declared;
 mod recorded;
@@ -11,10 +11,10 @@ pub use recorded::{Counter, Gauge, Histogram, SharedRecorder};
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A sum that only grows.
+    /// A cumulative value that only increases.
     Counter,
-    /// A value that rises and falls.
+    /// A value that can go up and down.
     Gauge,
-    /// The distribution of many values.
+    /// A distribution of observed values.
     Histogram,
 }

@@ -1,10 +1,10 @@
-//! The raft messages of etcd: their types, a decoder for untrusted bytes, and a fast encoder.
+//! etcd's Raft messages: the types, a decoder for untrusted input, and a fast encoder.
 //!
-//! The feature `eraftpb` adds conversions from and to the types of the `raft` crate.
+//! The `eraftpb` feature adds conversions to and from the `raft` crate's types.
 //!
-//! Invariant: of a [`Message`], only the fields 1 to 12 are encoded and decoded. Implementations disagree about the
-//! others: field 13 is a vote in Go and a snapshot request in raft-rs. A message of raft-rs with more fields
-//! [is wrapped](Message::is_wrapped).
+//! Invariant: only fields 1 to 12 of a [`Message`] are encoded and decoded. Implementations disagree about the rest:
+//! field 13 is a vote in etcd but a snapshot request in raft-rs. A raft-rs message that uses additional fields [is
+//! wrapped](Message::is_wrapped).
 
 mod decode;
 mod encode;
@@ -38,7 +38,7 @@ pub(crate) use encode::{
 };
 
 impl Message {
-    /// The same as [`Message::default`], for constants.
+    /// A `const` equivalent of [`Message::default`].
     pub(crate) const fn empty() -> Message {
         Message {
             msg_type: 0,
@@ -56,7 +56,7 @@ impl Message {
         }
     }
 
-    /// The keep-alive of a stream. It is not passed to raft.
+    /// Creates a link heartbeat, the keepalive message of a stream. Link heartbeats are not passed to Raft.
     ///
     /// etcd: rafthttp/message.go, `linkHeartbeatMessage`.
     pub fn link_heartbeat() -> Message {
@@ -66,18 +66,18 @@ impl Message {
         }
     }
 
-    /// Whether this is a link heartbeat: a heartbeat with `from` and `to` 0.
+    /// Whether this is a link heartbeat, that is, a heartbeat whose `from` and `to` are both 0.
     pub fn is_link_heartbeat(&self) -> bool {
         self.msg_type == MessageType::Heartbeat as i32 && self.from == 0 && self.to == 0
     }
 
-    /// The type, or `None` if this version does not know the number.
+    /// The message type, or `None` if it is unknown to this version.
     pub fn kind(&self) -> Option<MessageType> {
         MessageType::try_from(self.msg_type).ok()
     }
 
-    /// Whether the message has a meaning only within one member. Such messages from the network are dropped. False for
-    /// unknown types.
+    /// Whether the message type is local to a member. Local messages that arrive from the network are dropped. Returns
+    /// false for unknown types.
     ///
     /// go.etcd.io/raft: util.go, `IsLocalMsg`. [`MessageType::ForgetLeader`] is included too, because etcd never
     /// sends it.
@@ -119,21 +119,22 @@ impl MessageType {
 }
 
 impl Entry {
-    /// The type, or `None` if this version does not know the number.
+    /// The entry type, or `None` if it is unknown to this version.
     pub fn kind(&self) -> Option<EntryType> {
         EntryType::try_from(self.entry_type).ok()
     }
 }
 
 impl ConfChange {
-    /// The type, or `None` if this version does not know the number.
+    /// The change type, or `None` if it is unknown to this version.
     pub fn kind(&self) -> Option<ConfChangeType> {
         ConfChangeType::try_from(self.change_type).ok()
     }
 }
 
 impl ConfState {
-    /// The configuration after an accepted change, ids ascending. A change of node 0 has no effect.
+    /// Returns the configuration that results from applying an accepted change, with IDs in ascending order. A change
+    /// for node ID 0 has no effect.
     pub fn after(&self, change: &ConfChange) -> ConfState {
         let mut next = self.clone();
         let id = change.node_id;
@@ -154,12 +155,12 @@ impl ConfState {
 }
 
 impl Snapshot {
-    /// Index of the last entry in the snapshot; 0 without metadata.
+    /// Index of the last entry in the snapshot, or 0 if it has no metadata.
     pub fn index(&self) -> u64 {
         self.metadata.as_ref().map_or(0, |m| m.index)
     }
 
-    /// Whether it means "no snapshot". etcd 3.4 and 3.5 put such a snapshot into every message.
+    /// Whether this is the empty placeholder for "no snapshot", which etcd 3.4 and 3.5 include in every message.
     pub fn is_empty(&self) -> bool {
         self.data.is_empty() && self.index() == 0
     }

@@ -1,4 +1,4 @@
-//! Picks the channel for a message.
+//! Selects the channel on which a message is sent.
 //!
 //! etcd: rafthttp/peer.go, `peer.pick`.
 
@@ -6,7 +6,7 @@ use std::fmt;
 
 use crate::{handshake::StreamKind, raftpb::MessageType};
 
-/// The ways from one member to another. Messages on different channels may overtake each other.
+/// A channel for sending messages to a peer. Messages on different channels may arrive out of order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Channel {
     /// The append stream the peer has opened.
@@ -43,10 +43,10 @@ impl From<StreamKind> for Channel {
     }
 }
 
-/// Picks the channel for a message of this kind. The result depends only on the kind and on the attached streams.
+/// Selects the channel for a message type. The result depends only on the type and on which streams are attached.
 ///
-/// A snapshot without a database takes the pipeline. One with a database never comes here: it is a request of its own,
-/// which `Transport::send_snapshot` of `transport-http` sends.
+/// A snapshot message without a database uses the pipeline. One with a database is not routed by this function:
+/// `Transport::send_snapshot` in `transport-http` sends it as a separate request.
 pub fn pick(kind: MessageType, msgapp_attached: bool, message_attached: bool) -> Channel {
     match kind {
         MessageType::Snapshot => Channel::Pipeline,

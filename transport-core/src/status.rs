@@ -1,4 +1,4 @@
-//! Whether a peer is reachable.
+//! Tracks whether a peer is reachable.
 //!
 //! etcd: rafthttp/peer_status.go.
 
@@ -22,7 +22,7 @@ pub enum Source {
 /// What the channel was doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Connecting, or asking for a stream.
+    /// Connecting or requesting a stream.
     Dial,
     /// Reading a stream.
     Read,
@@ -34,7 +34,7 @@ pub enum Action {
     Post,
 }
 
-/// Prints as in etcd's logs.
+/// Uses the same names as etcd's logs.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -55,7 +55,7 @@ impl From<StreamKind> for Source {
     }
 }
 
-/// Prints as in etcd's logs.
+/// Uses the same names as etcd's logs.
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -68,31 +68,31 @@ impl fmt::Display for Action {
     }
 }
 
-/// The change that a success or failure caused. Log and count each change once.
+/// The state change caused by a success or failure. Use it to log and count each change exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "log and count the transition"]
 pub enum Transition {
-    /// None.
+    /// The state did not change.
     Unchanged,
-    /// The peer became active. There is one more active peer.
+    /// The peer became active. Increment the number of active peers.
     Activated,
-    /// The peer became inactive. There is one active peer less, and one more disconnection.
+    /// The peer became inactive. Decrement the number of active peers and count a disconnection.
     Deactivated,
 }
 
-/// Whether a peer is active, and since when. All channels of the peer share one status.
+/// Tracks whether a peer is active, and since when. All channels to the peer share one status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerStatus {
     active_since: Option<Instant>,
 }
 
 impl PeerStatus {
-    /// The status of a new peer: inactive.
+    /// Creates the status of a new peer, which starts out inactive.
     pub const fn new() -> Self {
         PeerStatus { active_since: None }
     }
 
-    /// A message or request succeeded at `now`.
+    /// Records that a message or request succeeded at `now`.
     pub fn activate(&mut self, now: Instant) -> Transition {
         if self.is_active() {
             return Transition::Unchanged;
@@ -101,7 +101,7 @@ impl PeerStatus {
         Transition::Activated
     }
 
-    /// A message, request or stream failed. The peer is inactive until the next success on any channel.
+    /// Records that a message, request or stream failed. The peer stays inactive until the next success on any channel.
     pub fn deactivate(&mut self) -> Transition {
         match self.active_since.take() {
             Some(_) => Transition::Deactivated,

@@ -1,7 +1,7 @@
-//! Replaces the crate `protobuf-build` in the build script of `raft-proto`, with a parser in Rust.
+//! A pure-Rust replacement for the `protobuf-build` crate, for use in `raft-proto`'s build script.
 //!
-//! The original runs `protoc`. It refuses current versions, and brings none for Apple silicon. This crate has only the
-//! calls that `raft-proto` 0.7 makes.
+//! The original crate runs `protoc`, but it rejects current `protoc` versions and bundles no binary for Apple silicon.
+//! This crate implements only the methods that `raft-proto` 0.7 calls.
 
 use std::{
     env, fs, io,
@@ -10,10 +10,11 @@ use std::{
 
 use protobuf_codegen_pure::Codegen;
 
-/// The function with which generated code reads an enum. It leaves the default in place of an unknown number.
+/// The function that generated code uses to read an enum. It silently substitutes the default for an unknown value.
 const LENIENT_READER: &str = "::protobuf::rt::read_proto3_enum_with_unknown_fields_into";
 
-/// Its replacement. raft-rs expects an error: an unknown type of `ConfChange` must not become `AddNode`.
+/// A replacement that fails on unknown values, as raft-rs expects: an unknown `ConfChange` type must not be read as
+/// `AddNode`.
 const STRICT_READER: &str = "
 fn read_known_enum<E: ::protobuf::ProtobufEnum>(
     wire_type: ::protobuf::wire_format::WireType,
@@ -37,33 +38,33 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// A builder without files.
+    /// Creates a builder with no input files.
     pub fn new() -> Builder {
         Builder::default()
     }
 
-    /// Sets the folder with the `.proto` files.
+    /// Sets the directory that contains the `.proto` files.
     pub fn search_dir_for_protos(&mut self, dir: &str) -> &mut Builder {
         self.sources = dir.into();
         self
     }
 
-    /// Sets the folders in which imports are found.
+    /// Sets the directories that are searched for imports.
     pub fn includes(&mut self, dirs: &[String]) -> &mut Builder {
         self.includes = dirs.into();
         self
     }
 
-    /// Changes nothing: the parser always has Google's files and `rustproto.proto`.
+    /// Does nothing, because the parser always includes Google's standard files and `rustproto.proto`.
     pub fn include_google_protos(&mut self) -> &mut Builder {
         self
     }
 
-    /// Writes the code.
+    /// Generates the code.
     ///
     /// # Panics
     ///
-    /// On any error, which fails the build script.
+    /// Panics on any error, which fails the build script.
     pub fn generate(&self) {
         let out = env::var_os("OUT_DIR").expect("cargo sets OUT_DIR for build scripts");
         if let Err(error) = self.write(&Path::new(&out).join("protos")) {

@@ -1,33 +1,33 @@
-//! The blocks of a snapshot's database in a transfer that can resume. Only members of ours exchange them.
+//! Block framing for resumable snapshot transfers. This is an extension that upstream etcd does not support.
 //!
-//! A block is its offset in the database (64 bits), its length there, the length of its payload, and a CRC-32C of all
-//! this and the payload (32 bits each), in big-endian. The payload follows. If it is shorter than the block, it is one
-//! zstd frame.
+//! Each block starts with a big-endian header: the block's offset in the database (64 bits), followed by its
+//! uncompressed length, its payload length, and a CRC-32C of the preceding fields and the payload (32 bits each). The
+//! payload comes next. A payload shorter than the uncompressed length is a single zstd frame.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use super::{FrameError, checked_len, input::Input};
 
-/// Most bytes of the database in one block. Beyond it, the transfer fails.
+/// Maximum number of database bytes in one block. A larger block fails the transfer.
 pub const BLOCK_BYTES_MAX: usize = 256 << 10;
 
 const HEAD_BYTES: usize = 20;
-/// The part of the head before the checksum.
+/// Length of the header fields that precede the checksum.
 const CHECKED_BYTES: usize = 16;
 
-/// A part of a database.
+/// A contiguous range of a snapshot's database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
-    /// Where it begins in the database.
+    /// Offset of the block in the database.
     pub offset: u64,
-    /// Its length in the database, up to [`BLOCK_BYTES_MAX`].
+    /// Uncompressed length, at most [`BLOCK_BYTES_MAX`].
     pub length: usize,
-    /// These bytes, or fewer if they are compressed.
+    /// The block's data, which is shorter than `length` if compressed.
     pub payload: Bytes,
 }
 
 impl Block {
-    /// The bytes that are sent before the payload.
+    /// Encodes the header that precedes the payload.
     pub fn head(&self) -> Bytes {
         let mut head = Vec::with_capacity(HEAD_BYTES);
         head.put_u64(self.offset);
@@ -47,18 +47,18 @@ fn checksum(head: &[u8], payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head[..CHECKED_BYTES]), payload)
 }
 
-/// Decodes the blocks of one request. It returns only whole blocks that have passed their checks.
+/// Decodes the blocks in one request body. It returns only complete blocks that have passed validation.
 #[derive(Debug)]
 pub struct BlockDecoder {
     input: Input,
-    /// The head of the block whose payload is incomplete.
+    /// Header of the block whose payload is still being received.
     head: Option<Bytes>,
     offset: u64,
     end: u64,
 }
 
 impl BlockDecoder {
-    /// A decoder for the bytes from `offset` to `end` of a database, in order and without gaps.
+    /// Creates a decoder that expects the database range from `offset` to `end`, in order and without gaps.
     pub fn new(offset: u64, end: u64) -> Self {
         BlockDecoder {
             input: Input::default(),
@@ -68,12 +68,12 @@ impl BlockDecoder {
         }
     }
 
-    /// Adds a piece of the body.
+    /// Adds a chunk of the body.
     pub fn feed(&mut self, piece: Bytes) {
         self.input.feed(piece);
     }
 
-    /// The next block, if all of it has arrived. An error is returned again by each further call.
+    /// Returns the next block once it has fully arrived. After an error, every further call fails too.
     pub fn next_block(&mut self) -> Result<Option<Block>, FrameError> {
         if self.head.is_none() {
             self.head = self.input.take_bytes(HEAD_BYTES);
@@ -93,7 +93,7 @@ impl BlockDecoder {
             return Ok(None);
         };
         if checksum(&head, &payload) != fields.get_u32() {
-            // The same head is refused from now on.
+            // Shrink the expected range so that later calls reject this header again.
             self.end = offset;
             return Err(FrameError::Block(offset));
         }

@@ -1,4 +1,4 @@
-//! The input of a decoder: pieces of a body go in, and elements of a known length come out.
+//! A decoder's input buffer, which reassembles elements of known length from the chunks of a body.
 
 use std::collections::VecDeque;
 
@@ -7,20 +7,20 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::FrameError;
 use crate::raftpb::{self, Entry, Message};
 
-/// Initial size of the buffer for an element that spans pieces.
+/// Initial size of the buffer for an element that spans chunks.
 const PARTIAL_BYTES_MIN: usize = 512;
 
-/// An element within one piece is read in place. One that spans pieces is copied to a buffer, which grows with the
-/// received bytes and not with the announced length.
+/// Buffered input. An element contained in a single chunk is read in place. One that spans chunks is copied into a
+/// buffer that grows as bytes arrive, regardless of the declared length.
 #[derive(Debug, Default)]
 pub(super) struct Input {
     front: Bytes,
-    /// Number of bytes of `front` that are taken.
+    /// Number of bytes already consumed from `front`.
     at: usize,
     rest: VecDeque<Bytes>,
-    /// The received part of an element that spans pieces.
+    /// The bytes received so far of an element that spans chunks.
     partial: BytesMut,
-    /// The last complete element that spanned pieces.
+    /// The most recently reassembled element.
     gathered: Bytes,
 }
 
@@ -36,7 +36,7 @@ impl Element<'_> {
         Ok(raftpb::message_in(self.buffer, self.start, self.end)?)
     }
 
-    /// The element without its first `before` and its last `after` bytes.
+    /// Strips the first `before` and the last `after` bytes from the element.
     #[inline]
     pub(super) fn trimmed(mut self, before: usize, after: usize) -> Self {
         self.start += before;
@@ -44,7 +44,7 @@ impl Element<'_> {
         self
     }
 
-    /// Decodes it into an empty entry.
+    /// Decodes the element into `into`, which must be an empty entry.
     #[inline]
     pub(super) fn entry(self, into: &mut Entry) -> Result<(), FrameError> {
         Ok(raftpb::entry_into(into, self.buffer, self.start, self.end)?)
@@ -55,7 +55,7 @@ impl Input {
     pub(super) fn feed(&mut self, piece: Bytes) {
         if piece.is_empty() {
         } else if self.at == self.front.len() {
-            // There may be more pieces, so this one goes to the end.
+            // Other chunks may already be queued, so this one has to go to the back.
             self.rest.push_back(piece);
             self.advance();
         } else {
@@ -96,18 +96,18 @@ impl Input {
         Some(element.buffer[element.start])
     }
 
-    /// The remaining bytes of the current piece.
+    /// The unread bytes of the current chunk.
     #[inline]
     pub(super) fn current(&self) -> &[u8] {
         &self.front[self.at..]
     }
 
-    /// Number of remaining bytes of the current piece.
+    /// Number of unread bytes in the current chunk.
     pub(super) fn at_hand(&self) -> usize {
         self.front.len() - self.at
     }
 
-    /// Whether all bytes are taken.
+    /// Whether all input has been consumed.
     pub(super) fn is_empty(&self) -> bool {
         self.partial.is_empty() && self.at_hand() == 0 && self.rest.is_empty()
     }
@@ -120,7 +120,7 @@ impl Input {
         pieces.filter(|piece| !piece.is_empty())
     }
 
-    /// Takes an element that spans pieces.
+    /// Reassembles an element that spans chunks.
     #[cold]
     fn gather(&mut self, length: usize) -> Option<Element<'_>> {
         while self.partial.len() < length {
@@ -145,7 +145,7 @@ impl Input {
         })
     }
 
-    /// Reserves room for `more` bytes. The buffer at least doubles, up to the length of the element.
+    /// Reserves space for `more` bytes. When the buffer grows it at least doubles, capped at the element's length.
     fn make_room(&mut self, more: usize, element: usize) {
         let length = self.partial.len();
         if self.partial.capacity() - length < more {
@@ -154,7 +154,7 @@ impl Input {
         }
     }
 
-    /// Drops the current piece and moves to the next one. Returns false if there is none.
+    /// Drops the current chunk and moves to the next one. Returns false if there is none.
     fn advance(&mut self) -> bool {
         self.at = 0;
         self.front = self.rest.pop_front().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The framing of the stream `message`: a big-endian 64-bit length, then the message.
+//! Framing for the `message` stream. Each frame is a big-endian 64-bit length followed by the message.
 //!
 //! etcd: rafthttp/message_codec.go.
 
@@ -12,12 +12,13 @@ use crate::raftpb::{Message, MessageEntries, SharedEntries, Target};
 pub struct MessageEncoder {}
 
 impl MessageEncoder {
-    /// An encoder for a new connection.
+    /// Creates an encoder for a new connection.
     pub fn new() -> Self {
         MessageEncoder {}
     }
 
-    /// Appends a frame to `to`. Returns the length of the message without the prefix, which etcd counts as sent.
+    /// Appends a frame to `to`. Returns the message's length without the prefix, which is what etcd's sent-bytes metric
+    /// counts.
     pub fn encode(
         &mut self,
         message: &Message,
@@ -26,7 +27,7 @@ impl MessageEncoder {
         frame(message, &message.entries[..], to)
     }
 
-    /// Like [`encode`](Self::encode), with `entries` in place of the empty list of `message`.
+    /// Like [`encode`](Self::encode), but takes the entries from `entries`. The message's own entry list must be empty.
     pub fn encode_shared(
         &mut self,
         message: &Message,
@@ -57,12 +58,12 @@ pub struct MessageDecoder {
 }
 
 impl MessageDecoder {
-    /// A decoder for a new connection. It refuses frames beyond [`FRAME_BYTES_MAX`].
+    /// Creates a decoder for a new connection. It rejects frames larger than [`FRAME_BYTES_MAX`].
     pub fn new() -> Self {
         MessageDecoder::with_limit(FRAME_BYTES_MAX)
     }
 
-    /// A decoder that refuses frames of more than `limit` bytes.
+    /// Creates a decoder that rejects frames larger than `limit` bytes.
     pub fn with_limit(limit: u64) -> Self {
         MessageDecoder {
             input: Input::default(),
@@ -72,20 +73,21 @@ impl MessageDecoder {
         }
     }
 
-    /// Adds a piece of the body. Then call [`next`](MessageDecoder::next) until it returns `None`.
+    /// Adds a chunk of the body. Afterwards, call [`next`](MessageDecoder::next) until it returns `None`.
     pub fn feed(&mut self, piece: Bytes) {
         if self.failed.is_none() {
             self.input.feed(piece);
         }
     }
 
-    /// Returns the next message, or `None` if more bytes are needed. Returns the same error again after a failure.
-    #[allow(clippy::should_implement_trait)] // an iterator would hide that `None` is not the end
+    /// Returns the next message, or `None` if more input is needed. After a failure, every call returns the same error.
+    #[allow(clippy::should_implement_trait)] // not an iterator: `None` only means "not yet"
     pub fn next(&mut self) -> Result<Option<Message>, FrameError> {
         Ok(self.next_sized()?.map(|(message, _)| message))
     }
 
-    /// Like [`next`](Self::next), with the length of the message, which etcd counts as received.
+    /// Like [`next`](Self::next), but also returns the message's length, which is what etcd's received-bytes metric
+    /// counts.
     #[inline]
     pub fn next_sized(&mut self) -> Result<Option<(Message, usize)>, FrameError> {
         match self.failed {
@@ -97,7 +99,7 @@ impl MessageDecoder {
         }
     }
 
-    /// Like [`next_sized`](Self::next_sized), and appends the message to `messages`.
+    /// Like [`next_sized`](Self::next_sized), but appends the message to `messages` instead of returning it.
     pub fn next_into(&mut self, messages: &mut Vec<Message>) -> Result<Option<usize>, FrameError> {
         Ok(self.next_sized()?.map(|(message, length)| {
             messages.push(message);
@@ -105,7 +107,7 @@ impl MessageDecoder {
         }))
     }
 
-    /// Fails if the body ended inside a frame.
+    /// Call this at the end of the body. It fails if the body ended in the middle of a frame.
     pub fn finish(&self) -> Result<(), FrameError> {
         match self.failed {
             Some(error) => Err(error),
@@ -114,7 +116,7 @@ impl MessageDecoder {
         }
     }
 
-    /// Takes the bytes after the last message.
+    /// Takes the input that follows the last decoded message.
     pub(super) fn take_rest(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.input).into_rest().collect()
     }

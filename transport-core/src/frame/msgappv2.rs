@@ -1,15 +1,15 @@
-//! The framing of the stream `msgapp`, for appends and link heartbeats.
+//! Framing for the `msgapp` stream, which carries appends and link heartbeats.
 //!
 //! The first byte of a frame is its type. All integers are 64-bit big-endian.
 //!
 //! | type | frame | content |
 //! |---|---|---|
 //! | 0 | link heartbeat | nothing |
-//! | 1 | compact append | number of entries, each entry after its length, commit index |
+//! | 1 | compact append | number of entries, length-prefixed entries, commit index |
 //! | 2 | full message | length, message |
 //!
-//! Both ends remember the term and index of the last entry. An append that continues exactly there is sent in the
-//! compact form, because the receiver can restore its other fields.
+//! The encoder and the decoder both track the term and index of the last entry. An append that continues from exactly
+//! that position is sent in the compact form, because the receiver can reconstruct the omitted fields.
 //!
 //! etcd: rafthttp/msgappv2_codec.go.
 
@@ -30,7 +30,7 @@ const LINK_HEARTBEAT: u8 = 0;
 const COMPACT: u8 = 1;
 const FULL: u8 = 2;
 
-/// Term and index of the last entry on a stream. It starts at (0, 0) and changes the same way on both ends.
+/// Term and index of the last entry on a stream. It starts at (0, 0), and both ends update it identically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Position {
     term: u64,
@@ -65,12 +65,13 @@ pub struct MsgAppEncoder {
 }
 
 impl MsgAppEncoder {
-    /// An encoder for a new connection.
+    /// Creates an encoder for a new connection.
     pub fn new() -> Self {
         MsgAppEncoder::default()
     }
 
-    /// Appends a frame to `to`. Returns the length that the full message would have, which etcd counts as sent.
+    /// Appends a frame to `to`. Returns the length of the equivalent full message, which is what etcd's sent-bytes
+    /// metric counts.
     pub fn encode(
         &mut self,
         message: &Message,
@@ -83,7 +84,7 @@ impl MsgAppEncoder {
         self.append(message, &message.entries[..], to)
     }
 
-    /// Like [`encode`](Self::encode), with `entries` in place of the empty list of `message`.
+    /// Like [`encode`](Self::encode), but takes the entries from `entries`. The message's own entry list must be empty.
     pub fn encode_shared(
         &mut self,
         message: &Message,
@@ -104,7 +105,7 @@ impl MsgAppEncoder {
         to: &mut impl Target,
     ) -> Result<usize, EncodeError> {
         if message.msg_type != MessageType::Append as i32 {
-            // A wrapped append takes this stream too, so that all appends keep their order.
+            // Wrapped appends use this stream too, so that all appends stay in order.
             return match message.route_kind() {
                 Some(MessageType::Append) => self.full(message, entries, to),
                 _ => Err(EncodeError::NotAppend(message.msg_type)),
@@ -146,7 +147,7 @@ impl MsgAppEncoder {
     }
 }
 
-/// The type of a frame and the number after it.
+/// Encodes a frame header: the frame type, followed by a length or an entry count.
 #[inline]
 fn head(tag: u8, number: usize) -> [u8; 9] {
     let mut head = [tag; 9];
@@ -154,10 +155,10 @@ fn head(tag: u8, number: usize) -> [u8; 9] {
     head
 }
 
-/// The bytes before the entry of a compact frame with one entry: type, number of entries, length of the entry.
+/// Header size of a single-entry compact frame: frame type, entry count and entry length.
 const SINGLE_HEAD_BYTES: usize = 17;
 
-/// Length of the entry and the commit index, if `bytes` begin with a complete compact frame of one entry.
+/// Returns the entry length and the commit index if `bytes` starts with a complete single-entry compact frame.
 #[inline]
 fn single_entry_frame(bytes: &[u8]) -> Option<(usize, u64)> {
     let rest = bytes.strip_prefix(&head(COMPACT, 1))?;
@@ -167,7 +168,7 @@ fn single_entry_frame(bytes: &[u8]) -> Option<(usize, u64)> {
     Some((length, u64::from_be_bytes(*commit)))
 }
 
-/// The next part of a frame.
+/// The part of a frame that the decoder expects next.
 #[derive(Debug)]
 enum FramePart {
     Tag,
@@ -189,18 +190,18 @@ pub struct MsgAppDecoder {
     expect: FramePart,
     /// Entries of the current compact frame.
     entries: Vec<Entry>,
-    /// Number of entries that are still missing.
+    /// Number of entries still to be read.
     missing: u64,
-    /// Bytes that the entries so far take in a full message.
+    /// Size that the entries read so far would have in a full message.
     nested: usize,
-    /// Bytes that the current frame may still have.
+    /// Bytes left before the current frame exceeds the size limit.
     budget: u64,
     failed: Option<FrameError>,
 }
 
 impl MsgAppDecoder {
-    /// A decoder for a new connection from `remote` to `local`. Compact frames do not contain these ids, so the decoder
-    /// adds them.
+    /// Creates a decoder for a new stream from `remote` to `local`. Compact frames omit the member IDs, so the decoder
+    /// fills them in.
     pub fn new(local: MemberId, remote: MemberId) -> Self {
         MsgAppDecoder {
             input: Input::default(),
@@ -216,27 +217,28 @@ impl MsgAppDecoder {
         }
     }
 
-    /// Adds a piece of the body. Then call [`next`](MsgAppDecoder::next) until it returns `None`.
+    /// Adds a chunk of the body. Afterwards, call [`next`](MsgAppDecoder::next) until it returns `None`.
     pub fn feed(&mut self, piece: Bytes) {
         if self.failed.is_none() {
             self.input.feed(piece);
         }
     }
 
-    /// Returns the next message, or `None` if more bytes are needed. Returns the same error again after a failure.
-    #[allow(clippy::should_implement_trait)] // an iterator would hide that `None` is not the end
+    /// Returns the next message, or `None` if more input is needed. After a failure, every call returns the same error.
+    #[allow(clippy::should_implement_trait)] // not an iterator: `None` only means "not yet"
     pub fn next(&mut self) -> Result<Option<Message>, FrameError> {
         Ok(self.next_sized()?.map(|(message, _)| message))
     }
 
-    /// Like [`next`](Self::next), with the length that the full message would have, which etcd counts as received.
+    /// Like [`next`](Self::next), but also returns the length of the equivalent full message, which is what etcd's
+    /// received-bytes metric counts.
     pub fn next_sized(&mut self) -> Result<Option<(Message, usize)>, FrameError> {
         let mut message = Message::default();
         let length = self.next_in(&mut message)?;
         Ok(length.map(|length| (message, length)))
     }
 
-    /// Like [`next_sized`](Self::next_sized), and appends the message to `messages`.
+    /// Like [`next_sized`](Self::next_sized), but appends the message to `messages` instead of returning it.
     #[inline]
     pub fn next_into(&mut self, messages: &mut Vec<Message>) -> Result<Option<usize>, FrameError> {
         let next = self.next_in(messages.push_mut(const { Message::empty() }));
@@ -260,7 +262,7 @@ impl MsgAppDecoder {
         }
     }
 
-    /// Fails if the body ended inside a frame.
+    /// Call this at the end of the body. It fails if the body ended in the middle of a frame.
     pub fn finish(&self) -> Result<(), FrameError> {
         match (self.failed, &self.expect) {
             (Some(error), _) => Err(error),
@@ -269,8 +271,7 @@ impl MsgAppDecoder {
         }
     }
 
-    /// Decodes a compact frame of one entry, if the current piece has all of it. Most frames are like this, and reading
-    /// them part by part takes longer.
+    /// Fast path for the most common case: a single-entry compact frame that lies entirely within the current chunk.
     #[inline]
     fn single_entry(&mut self, message: &mut Message) -> Option<usize> {
         let FramePart::Tag = self.expect else {
@@ -285,8 +286,8 @@ impl MsgAppDecoder {
         Some(append_form_len(message, nested_len(length)))
     }
 
-    /// Decodes the next message. Returns `None` if more bytes are needed, or if there is an error in `failed`. (An
-    /// `Option` fits into registers, and a `Result` does not.)
+    /// Decodes the next message. Returns `None` if more input is needed or decoding failed. The error is stored in
+    /// `failed` rather than returned, because an `Option` fits in registers and a `Result` does not.
     fn step(&mut self, message: &mut Message) -> Option<usize> {
         loop {
             match self.expect {
@@ -316,7 +317,7 @@ impl MsgAppDecoder {
                 }
                 FramePart::Count => {
                     let count = self.input.take_u64()?;
-                    // An entry has at least its length field of 8 bytes.
+                    // Every entry takes at least the 8 bytes of its length prefix.
                     let bytes = self.spend(count.saturating_mul(8))?;
                     if count > ENTRIES_MAX as u64 {
                         let count = bytes / 8;
@@ -359,7 +360,7 @@ impl MsgAppDecoder {
         }
     }
 
-    /// Keeps an error in `failed`.
+    /// Records an error in `failed` and releases the buffered input.
     #[cold]
     fn fail<T>(&mut self, error: FrameError) -> Option<T> {
         self.failed = Some(error);
@@ -376,7 +377,7 @@ impl MsgAppDecoder {
         };
     }
 
-    /// Subtracts `length` from the bytes that the frame may still have.
+    /// Charges `length` bytes against the current frame's size limit.
     #[inline]
     fn spend(&mut self, length: u64) -> Option<usize> {
         let bytes = self.checked(checked_len(length, self.budget))?;
@@ -384,8 +385,8 @@ impl MsgAppDecoder {
         Some(bytes)
     }
 
-    /// Reserves room for another entry, and for as many as the current piece can contain. The list grows by at least a
-    /// quarter.
+    /// Reserves space for at least one more entry, and for as many as the current chunk could hold. The list grows by
+    /// at least 25%, but never beyond the frame's entry count.
     fn make_room(&mut self) {
         let held = self.entries.len();
         if held == self.entries.capacity() {
@@ -393,7 +394,7 @@ impl MsgAppDecoder {
             let grown = at_hand.max(held / 4) as u64;
             let more = grown.min(self.missing) as usize;
             if held == 0 {
-                // Most frames have one entry, and a new list is faster than growing an empty one.
+                // Most frames have one entry, and allocating a new vector is faster than growing an empty one.
                 self.entries = Vec::with_capacity(more);
             } else {
                 self.entries.reserve_exact(more);
@@ -401,7 +402,7 @@ impl MsgAppDecoder {
         }
     }
 
-    /// Restores the append from a compact frame.
+    /// Reconstructs the full append from a compact frame.
     #[inline]
     fn restore(&mut self, message: &mut Message, entries: Vec<Entry>, commit: u64) {
         let Position { term, index } = self.position;

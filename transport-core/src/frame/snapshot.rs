@@ -1,4 +1,4 @@
-//! The body of a snapshot request: a big-endian 64-bit length, the message, and the database.
+//! Framing for the body of a snapshot request: a big-endian 64-bit length, the Raft message, and then the database.
 //!
 //! etcd: rafthttp/snapshot_sender.go, `createSnapBody`, and message_codec.go, `decodeLimit`.
 
@@ -7,11 +7,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{FrameError, MessageDecoder};
 use crate::raftpb::{Message, encode_message, encoded_len};
 
-/// Longest message before a database, in bytes. Beyond it, the snapshot is refused. etcd has this limit from 3.6.14 and
-/// 3.7.1 on; older members allow more.
+/// Maximum size of the message that precedes the database, in bytes. A snapshot with a larger message is rejected. etcd
+/// has enforced this limit since 3.6.14 and 3.7.1; older versions allow more.
 pub const ENVELOPE_BYTES_MAX: u64 = 64 << 20;
 
-/// Encodes the part before the database.
+/// Encodes the length-prefixed message that precedes the database.
 pub fn encode_envelope(message: &Message) -> Bytes {
     let length = encoded_len(message);
     let mut to = BytesMut::with_capacity(8 + length);
@@ -20,32 +20,32 @@ pub fn encode_envelope(message: &Message) -> Bytes {
     to.freeze()
 }
 
-/// Decodes the message before the database.
+/// Decodes the message that precedes the database.
 #[derive(Debug)]
 pub struct EnvelopeDecoder {
     messages: MessageDecoder,
 }
 
-/// The message, and the first bytes of the database that arrived with it.
+/// The decoded message, together with any database bytes that arrived with it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Envelope {
-    /// The message. Its type is not checked yet.
+    /// The message. Its type has not been checked yet.
     pub message: Message,
     /// Length of the encoded message, in bytes.
     pub message_bytes: u64,
-    /// The first pieces of the database.
+    /// The first chunks of the database.
     pub database: Vec<Bytes>,
 }
 
 impl EnvelopeDecoder {
-    /// A decoder that refuses messages of more than `limit` bytes. etcd's limit is [`ENVELOPE_BYTES_MAX`].
+    /// Creates a decoder that rejects messages larger than `limit` bytes. etcd's limit is [`ENVELOPE_BYTES_MAX`].
     pub fn new(limit: u64) -> Self {
         EnvelopeDecoder {
             messages: MessageDecoder::with_limit(limit),
         }
     }
 
-    /// Adds a piece of the body. Returns the envelope when the message is complete. The following pieces belong to the
+    /// Adds a chunk of the body, and returns the envelope once the message is complete. All later chunks belong to the
     /// database.
     pub fn feed(&mut self, piece: Bytes) -> Result<Option<Envelope>, FrameError> {
         self.messages.feed(piece);
@@ -57,7 +57,7 @@ impl EnvelopeDecoder {
         }))
     }
 
-    /// The error if the body ends before the message is complete. The texts are etcd's.
+    /// Returns the error to report if the body ends before the message is complete. The error messages match etcd's.
     pub fn finish(self) -> FrameError {
         self.messages
             .finish()

@@ -1,4 +1,4 @@
-//! Interprets the answers of peers.
+//! Interprets responses from peers.
 //!
 //! etcd: rafthttp/stream.go, `streamReader.dial` and `checkStreamSupport`; rafthttp/util.go,
 //! `checkPostResponse`.
@@ -7,30 +7,30 @@ use http::{HeaderMap, StatusCode};
 
 use super::{Headers, StreamKind, Verdict, Version};
 
-/// The meaning of the answer to a stream request. Unless it is [`DialVerdict::Accepted`], the dialler tries the peer's
-/// next URL later.
+/// The outcome of a stream request. For anything other than [`DialVerdict::Accepted`], the dialer retries later with
+/// the peer's next URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DialVerdict {
-    /// The body is the stream.
+    /// The peer accepted the request, and the response body is the stream.
     Accepted,
-    /// The peer is too old for this stream, or its version is unreadable. The peer still counts as active.
+    /// The peer is too old to support this stream, or its version cannot be parsed. It is still considered active.
     Unsupported,
-    /// The local member was removed from the cluster and must stop.
+    /// The local member has been removed from the cluster and must shut down.
     Removed,
-    /// The peer does not know the local member or the path.
+    /// The peer does not recognize the local member or the path.
     NotFound,
-    /// The peer refuses the version of the local member.
+    /// The peer rejected the local member's version.
     IncompatibleVersion,
-    /// The peer belongs to another cluster.
+    /// The peer belongs to a different cluster.
     ClusterIdMismatch,
-    /// 412 for another reason. Usually this URL leads to another member.
+    /// Status 412 for any other reason. This usually means that the URL points to a different member.
     PreconditionFailed,
     /// Any other status.
     Unexpected(StatusCode),
 }
 
 impl DialVerdict {
-    /// Interprets an answer. The version is checked before the status. `body` is used only with 412.
+    /// Interprets a response. The version is checked before the status, and `body` is only used for status 412.
     pub fn read(
         local: Version,
         kind: StreamKind,
@@ -57,14 +57,14 @@ impl DialVerdict {
         }
     }
 
-    /// Whether [`read`](Self::read) needs the body of an answer with this status.
+    /// Whether [`read`](Self::read) needs the body of a response with this status.
     pub fn needs_body(status: StatusCode) -> bool {
         status == StatusCode::PRECONDITION_FAILED
     }
 }
 
-/// Whether a member of version `remote` serves this stream to one of version `local`. Versions 2.1 to 2.3, and 3.0 up
-/// to `local`, serve both streams; 2.0 serves none. Each etcd release has a table for this.
+/// Whether a member at version `remote` can serve this stream to a member at version `local`. Versions 2.1 to 2.3 and
+/// 3.0 through `local` serve both streams; 2.0 serves neither. etcd hard-codes this as a table in each release.
 pub fn supports_stream(local: Version, remote: Version, kind: StreamKind) -> bool {
     match kind {
         StreamKind::MsgAppV2 | StreamKind::Message => match remote.major_minor() {
@@ -75,26 +75,27 @@ pub fn supports_stream(local: Version, remote: Version, kind: StreamKind) -> boo
     }
 }
 
-/// The meaning of the answer to a message or snapshot request. Unless it is [`PostVerdict::Delivered`], the sender
-/// moves to the peer's next URL.
+/// The outcome of posting a message or a snapshot. For anything other than [`PostVerdict::Delivered`], the sender
+/// switches to the peer's next URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PostVerdict {
-    /// The peer's raft has accepted the message.
+    /// The peer's Raft node accepted the message.
     Delivered,
-    /// 403: the local member was removed from the cluster and must stop. No Go server sends it, but Go clients obey it.
+    /// Status 403: the local member has been removed from the cluster and must shut down. etcd never sends this status,
+    /// but it honors it when it receives one.
     Removed,
-    /// The peer refuses the version of the local member.
+    /// The peer rejected the local member's version.
     IncompatibleVersion,
-    /// The peer belongs to another cluster.
+    /// The peer belongs to a different cluster.
     ClusterIdMismatch,
-    /// 412 for another reason.
+    /// Status 412 for any other reason.
     PreconditionFailed,
-    /// Any other status, 200 and 201 included.
+    /// Any other status, including 200 and 201.
     Unexpected(StatusCode),
 }
 
 impl PostVerdict {
-    /// Interprets an answer. `body` is used only with 412.
+    /// Interprets a response. `body` is only used for status 412.
     pub fn read(status: StatusCode, body: &[u8]) -> PostVerdict {
         match status {
             StatusCode::NO_CONTENT => PostVerdict::Delivered,
@@ -109,7 +110,7 @@ impl PostVerdict {
     }
 }
 
-/// The refusals that are recognized by their text. It may end with a line feed.
+/// Recognizes the rejections that can only be told apart by their body, ignoring a trailing newline.
 fn refusal(body: &[u8]) -> Option<Verdict> {
     let text = body.strip_suffix(b"\n").unwrap_or(body);
     [Verdict::IncompatibleVersion, Verdict::ClusterIdMismatch]

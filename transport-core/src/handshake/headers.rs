@@ -1,4 +1,4 @@
-//! The headers of requests and answers between members.
+//! HTTP headers of peer requests and responses.
 //!
 //! etcd: rafthttp/util.go, `createPostRequest` and `setPeerURLsHeader`; rafthttp/stream.go, `dial`.
 
@@ -7,42 +7,42 @@ use http::{HeaderMap, HeaderValue, header::HeaderName};
 use super::{MIN_CLUSTER_VERSION, Version, VersionError};
 use crate::{ClusterId, MemberId};
 
-/// Member id of the sender of a request.
+/// Member ID of the request's sender.
 pub const SERVER_FROM_HEADER: HeaderName = HeaderName::from_static("x-server-from");
-/// Server version of the sender of a request or answer.
+/// Server version of the member that sent the request or response.
 pub const SERVER_VERSION_HEADER: HeaderName = HeaderName::from_static("x-server-version");
-/// The oldest cluster version that the sender of a request supports.
+/// The oldest cluster version that the request's sender supports.
 pub const MIN_CLUSTER_VERSION_HEADER: HeaderName = HeaderName::from_static("x-min-cluster-version");
-/// Cluster id of the sender of a request or answer.
+/// Cluster ID of the member that sent the request or response.
 pub const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// Member id of the receiver of a stream request.
+/// Member ID of the intended recipient of a stream request.
 pub const RAFT_TO_HEADER: HeaderName = HeaderName::from_static("x-raft-to");
-/// Advertised peer URLs of the sender, separated by commas.
+/// The sender's advertised peer URLs, separated by commas.
 pub const PEER_URLS_HEADER: HeaderName = HeaderName::from_static("x-peerurls");
 
-/// Most URLs that are read from one request; real members have a handful. Beyond it, URLs are ignored.
+/// Maximum number of peer URLs read from one request; the rest are ignored. Real members have only a few.
 const PEER_URLS_MAX: usize = 32;
 
-/// The assumed version of a sender that announces none.
+/// The version assumed for a sender that does not announce one.
 const UNVERSIONED: Version = Version::new(2, 0, 0);
 
-/// What the local member tells its peers about itself.
+/// The identity that the local member presents to its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Member id.
+    /// Member ID.
     pub id: MemberId,
-    /// Cluster id.
+    /// Cluster ID.
     pub cluster_id: ClusterId,
-    /// Announced server version. Peers compare major and minor.
+    /// Announced server version. Peers compare only the major and minor components.
     pub server_version: Version,
     /// Announced minimum cluster version: 3.0.0 in every release from 3.4 to 3.8.
     pub min_cluster_version: Version,
-    /// Advertised peer URLs. If empty, the header is left out.
+    /// Advertised peer URLs. If the list is empty, the header is omitted.
     pub peer_urls: Vec<String>,
 }
 
 impl Identity {
-    /// An identity with etcd's minimum cluster version and without peer URLs.
+    /// Creates an identity with etcd's minimum cluster version and no peer URLs.
     pub fn new(id: MemberId, cluster_id: ClusterId, server_version: Version) -> Self {
         Identity {
             id,
@@ -53,7 +53,7 @@ impl Identity {
         }
     }
 
-    /// Headers of a request to a peer. `to` is set for stream requests only.
+    /// Builds the headers for a request to a peer. Pass `to` only for stream requests.
     pub fn request_headers(&self, to: Option<MemberId>) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(SERVER_FROM_HEADER, value(self.id));
@@ -72,70 +72,70 @@ impl Identity {
         headers
     }
 
-    /// Headers of the answer that accepts a stream with 200. A Go dialler hangs without the version.
+    /// Builds the headers for the 200 response that accepts a stream. An etcd dialer hangs if the version is missing.
     pub fn stream_headers(&self) -> HeaderMap {
         let mut headers = self.cluster_headers();
         headers.insert(SERVER_VERSION_HEADER, value(self.server_version));
         headers
     }
 
-    /// Headers of the answer that accepts a message or snapshot with 204.
+    /// Builds the headers for the 204 response that accepts a message or snapshot.
     pub fn cluster_headers(&self) -> HeaderMap {
         HeaderMap::from_iter([(CLUSTER_ID_HEADER, value(self.cluster_id))])
     }
 }
 
-/// A header value from an id or a version, which are valid ASCII.
+/// Converts an ID or a version, both of which are valid ASCII, to a header value.
 pub(super) fn value(text: impl ToString) -> HeaderValue {
     HeaderValue::try_from(text.to_string()).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
-/// What the sender of a request says about itself. With it, a member that does not know the sender yet can send it
-/// messages.
+/// The ID and peer URLs that a sender includes in its request. They allow a member that does not know the sender yet to
+/// send messages back to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Introduction {
-    /// Member id.
+    /// Member ID.
     pub id: MemberId,
-    /// Peer URLs: at least one, not validated.
+    /// Peer URLs. There is at least one, and they have not been validated.
     pub urls: Vec<String>,
 }
 
-/// Reads the headers of a request or answer.
+/// Typed access to the headers of a peer request or response.
 #[derive(Clone, Copy, Debug)]
 pub struct Headers<'a>(&'a HeaderMap);
 
 impl<'a> Headers<'a> {
-    /// A reader for these headers.
+    /// Wraps a header map.
     pub fn new(headers: &'a HeaderMap) -> Self {
         Headers(headers)
     }
 
-    /// Server version of the sender, or 2.0.0 without the header.
+    /// The sender's server version, or 2.0.0 if the header is missing.
     pub fn server_version(self) -> Result<Version, VersionError> {
         self.version(&SERVER_VERSION_HEADER)
     }
 
-    /// Minimum cluster version of the sender, or 2.0.0 without the header.
+    /// The sender's minimum cluster version, or 2.0.0 if the header is missing.
     pub fn min_cluster_version(self) -> Result<Version, VersionError> {
         self.version(&MIN_CLUSTER_VERSION_HEADER)
     }
 
-    /// Cluster id as text. Compare it as text, because only the canonical form is valid.
+    /// The cluster ID, unparsed. Compare it as a string, because only the canonical form is valid.
     pub fn cluster_id(self) -> Option<&'a str> {
         self.text(&CLUSTER_ID_HEADER)
     }
 
-    /// Member id of the receiver, as text. Compare it as text too.
+    /// The recipient's member ID, unparsed. Like the cluster ID, it must be compared as a string.
     pub fn raft_to(self) -> Option<&'a str> {
         self.text(&RAFT_TO_HEADER)
     }
 
-    /// Member id of the sender. `None` if it is missing or invalid.
+    /// The sender's member ID, or `None` if the header is missing or invalid.
     pub fn server_from(self) -> Option<MemberId> {
         self.text(&SERVER_FROM_HEADER)?.parse().ok()
     }
 
-    /// Peer URLs of the sender: at most 32, not validated. Empty without the header.
+    /// Up to 32 of the sender's peer URLs, without validation. The list is empty if the header is missing.
     pub fn peer_urls(self) -> Vec<String> {
         let text = self.text(&PEER_URLS_HEADER).unwrap_or_default();
         let urls = text.split(',').filter(|url| !url.is_empty());
@@ -144,7 +144,7 @@ impl<'a> Headers<'a> {
 
     fn version(self, name: &HeaderName) -> Result<Version, VersionError> {
         match self.0.get(name) {
-            // Go treats an empty header as missing.
+            // etcd treats an empty header as missing.
             None => Ok(UNVERSIONED),
             Some(value) if value.is_empty() => Ok(UNVERSIONED),
             Some(value) => value.to_str().unwrap_or("not text").parse(),

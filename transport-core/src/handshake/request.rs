@@ -1,4 +1,4 @@
-//! Checks incoming requests of peers, in the same order as etcd.
+//! Validates incoming peer requests, running the checks in the same order as etcd.
 //!
 //! etcd: rafthttp/http.go, `streamHandler.ServeHTTP`, `pipelineHandler.ServeHTTP`,
 //! `snapshotHandler.ServeHTTP`, `checkClusterCompatibilityFromHeader`.
@@ -13,9 +13,9 @@ use crate::MemberId;
 /// The two kinds of stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum StreamKind {
-    /// Appends, in the framing of [`MsgAppEncoder`](crate::frame::MsgAppEncoder).
+    /// Carries appends, framed by [`MsgAppEncoder`](crate::frame::MsgAppEncoder).
     MsgAppV2,
-    /// All other messages, in the framing of [`MessageEncoder`](crate::frame::MessageEncoder).
+    /// Carries all other messages, framed by [`MessageEncoder`](crate::frame::MessageEncoder).
     Message,
 }
 
@@ -23,7 +23,7 @@ impl StreamKind {
     /// Both kinds.
     pub const ALL: [StreamKind; 2] = [StreamKind::MsgAppV2, StreamKind::Message];
 
-    /// The path by which the member `local` requests this stream from a peer.
+    /// Returns the path that the member `local` uses to request this stream from a peer.
     pub fn path(self, local: MemberId) -> String {
         format!("{STREAM_PATH}/{}/{local}", self.segment())
     }
@@ -36,7 +36,7 @@ impl StreamKind {
     }
 }
 
-/// Prints as in etcd's logs.
+/// Uses the same names as etcd's logs.
 impl fmt::Display for StreamKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -46,15 +46,15 @@ impl fmt::Display for StreamKind {
     }
 }
 
-/// The members of the cluster, as far as [`check_stream`] needs them.
+/// The view of cluster membership that [`check_stream`] needs.
 pub trait Membership {
-    /// Whether the member was removed from the cluster.
+    /// Whether the member has been removed from the cluster.
     fn is_removed(&self, id: MemberId) -> bool;
-    /// Whether the member is a peer of the local one.
+    /// Whether the member is a known peer of the local member.
     fn is_peer(&self, id: MemberId) -> bool;
 }
 
-/// An accepted request for a stream.
+/// A stream request that passed validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamRequest {
     /// The kind of stream.
@@ -63,9 +63,10 @@ pub struct StreamRequest {
     pub from: MemberId,
 }
 
-/// Checks a request under `/raft/stream`.
+/// Validates a request to a path under `/raft/stream`.
 ///
-/// If [`Verdict::SenderNotFound`] contains an [`Introduction`], add the sender as a remote before answering.
+/// If it fails with a [`Verdict::SenderNotFound`] that contains an [`Introduction`], add the sender as a remote before
+/// responding.
 pub fn check_stream(
     local: &Identity,
     method: &Method,
@@ -99,8 +100,8 @@ pub fn check_stream(
     Ok(StreamRequest { kind, from })
 }
 
-/// Checks the head of a message or snapshot request. If it returns an [`Introduction`], add the sender as a remote,
-/// unless it was removed from the cluster.
+/// Validates the method and headers of a message or snapshot request. If it returns an [`Introduction`], add the sender
+/// as a remote, unless the sender has been removed from the cluster.
 pub fn check_post(
     local: &Identity,
     method: &Method,
@@ -118,8 +119,8 @@ pub fn check_post(
         .map(|id| Introduction { id, urls }))
 }
 
-/// Checks that the versions overlap and the cluster is the same. An unreadable version counts as incompatible; a Go
-/// handler panics on it.
+/// Checks that the supported version ranges overlap and that the cluster IDs match. A version that cannot be parsed is
+/// treated as incompatible, whereas etcd's handler panics.
 fn check_compatibility(local: &Identity, headers: Headers<'_>) -> Result<(), Verdict> {
     let versions = (headers.server_version(), headers.min_cluster_version());
     let (Ok(server), Ok(minimum)) = versions else {

@@ -1,4 +1,4 @@
-//! The answers to refused requests. They are the same as etcd's, because Go members compare the bodies.
+//! Responses to rejected peer requests. They match etcd's exactly, because etcd members compare the response bodies.
 //!
 //! etcd: rafthttp/http.go.
 
@@ -11,7 +11,7 @@ use http::{
 
 use super::{Identity, Introduction, SERVER_VERSION_HEADER, headers::value};
 
-/// The three kinds of request under `/raft`.
+/// The three peer endpoints under `/raft`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Endpoint {
     /// GET `/raft/stream/…`.
@@ -22,48 +22,48 @@ pub enum Endpoint {
     Snapshot,
 }
 
-/// Why a request is refused. A `cause` is text for the body of the answer.
+/// The reason a peer request was rejected. Where a variant has a `cause`, it is included in the response body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "Rejection")]
 pub enum Verdict {
-    /// Any endpoint: the method is not `allow`.
+    /// Any endpoint: the request used a method other than `allow`.
     MethodNotAllowed {
-        /// The only method of the endpoint.
+        /// The only method that the endpoint allows.
         allow: &'static str,
     },
-    /// Any endpoint: the versions do not overlap, or one is unreadable.
+    /// Any endpoint: the version ranges do not overlap, or a version cannot be parsed.
     IncompatibleVersion,
-    /// Any endpoint: the sender belongs to another cluster.
+    /// Any endpoint: the sender belongs to a different cluster.
     ClusterIdMismatch,
     /// Stream: the path is not one of the two stream paths.
     InvalidPath,
-    /// Stream: the path does not end in a member id.
+    /// Stream: the path does not end in a member ID.
     InvalidFrom,
-    /// Stream: the sender was removed from the cluster. A Go member then stops.
+    /// Stream: the sender has been removed from the cluster. An etcd member shuts down when it receives this response.
     RemovedMember,
-    /// Stream: the sender is not a peer. With an introduction it can be added as a remote.
+    /// Stream: the sender is not a known peer. If it supplied its peer URLs, it can be added as a remote.
     SenderNotFound(Option<Introduction>),
-    /// Stream: the request is for another member.
+    /// Stream: the request is addressed to a different member.
     ToFieldMismatch,
     /// Message: the body could not be read.
     MessageUnreadable,
-    /// Message: the body is not a message.
+    /// Message: the body is not a valid Raft message.
     MessageMalformed,
-    /// Message: raft refused it. See [`Verdict::aborts`].
+    /// Message: Raft rejected the message. See [`Verdict::aborts`].
     MessageRefused,
-    /// Snapshot: the message before the database is too long, incomplete or malformed.
+    /// Snapshot: the message that precedes the database is too long, truncated or malformed.
     SnapshotMalformed {
-        /// Text of the [`FrameError`](crate::frame::FrameError).
+        /// The [`FrameError`](crate::frame::FrameError), formatted as a string.
         cause: String,
     },
-    /// Snapshot: the message has another type.
+    /// Snapshot: the message is not a snapshot message.
     SnapshotWrongType,
     /// Snapshot: the database could not be stored, or was incomplete.
     SnapshotUnsaved {
         /// The error.
         cause: String,
     },
-    /// Snapshot: raft refused the message.
+    /// Snapshot: Raft rejected the message.
     SnapshotRefused {
         /// Raft's error.
         cause: String,
@@ -71,12 +71,12 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// The status of the answer. It is never 403, because a Go member takes that for its own removal and stops.
+    /// The response status. It is never 403, which an etcd member would take as its own removal and shut down.
     pub fn status(&self) -> StatusCode {
         self.answer().0
     }
 
-    /// The text of the answer.
+    /// The error message to send in the response.
     pub fn text(&self) -> Cow<'static, str> {
         let (_, text) = self.answer();
         match self {
@@ -87,7 +87,7 @@ impl Verdict {
         }
     }
 
-    /// Status and text, without the cause.
+    /// The status and the error message, without the cause.
     fn answer(&self) -> (StatusCode, &'static str) {
         use StatusCode as S;
         match self {
@@ -113,15 +113,15 @@ impl Verdict {
         }
     }
 
-    /// The body of the answer: the text and a line feed. Send it with a length.
+    /// The response body: the error message followed by a newline. Send it with a `Content-Length` header.
     pub fn body(&self) -> String {
         let mut body = self.text().into_owned();
         body.push('\n');
         body
     }
 
-    /// The headers of the answer, except those for its length. Only the stream endpoint announces the version, and an
-    /// answer to a wrong method contains no ids.
+    /// The response headers, except for `Content-Length`. Only the stream endpoint announces the server version, and a
+    /// 405 response includes no IDs.
     pub fn headers(&self, local: &Identity, endpoint: Endpoint) -> HeaderMap {
         let mut headers = match self {
             Verdict::MethodNotAllowed { allow } => {
@@ -138,8 +138,8 @@ impl Verdict {
         headers
     }
 
-    /// Whether a Go member closes the connection after this answer. Senders must expect that; receivers need not do the
-    /// same.
+    /// Whether an etcd member closes the connection after sending this response. Senders must be prepared for that, but
+    /// receivers are not required to do the same.
     pub fn aborts(&self) -> bool {
         *self == Verdict::MessageRefused
     }

@@ -1,14 +1,14 @@
-//! Server versions, as peers announce and compare them.
+//! Parsing and comparison of the server versions that peers announce.
 //!
-//! etcd: rafthttp/util.go, `compareMajorMinorVersion`; the accepted forms are those of its semver library.
+//! etcd: rafthttp/util.go, `compareMajorMinorVersion`. The accepted syntax is that of etcd's semver library.
 
 use std::{fmt, str::FromStr};
 
-/// The cluster version that every member from 3.0 on supports. A cluster has this version until the versions of all
-/// members are known (etcd: api/version/version.go, `MinClusterVersion`).
+/// The cluster version that every member since 3.0 supports. A cluster runs at this version until the versions of all
+/// its members are known (etcd: api/version/version.go, `MinClusterVersion`).
 pub const MIN_CLUSTER_VERSION: Version = Version::new(3, 0, 0);
 
-/// A server version. Pre-release and build metadata are parsed and dropped, because no rule uses them.
+/// A server version. Pre-release and build metadata are parsed but discarded, because no check depends on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
     /// Incremented by incompatible changes.
@@ -19,13 +19,13 @@ pub struct Version {
     pub patch: u64,
 }
 
-/// The text is not `major.minor.patch` with an optional `-pre` and `+meta`.
+/// The string is not of the form `major.minor.patch`, optionally followed by `-pre` and `+meta`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a version of the form 3.6.0")]
 pub struct VersionError(String);
 
 impl Version {
-    /// The version `major.minor.patch`.
+    /// Creates the version `major.minor.patch`.
     pub const fn new(major: u64, minor: u64, patch: u64) -> Self {
         Version {
             major,
@@ -34,12 +34,12 @@ impl Version {
         }
     }
 
-    /// The version with patch 0, the form for clusters and databases.
+    /// Returns this version with the patch number set to 0, the form used for cluster and storage versions.
     pub const fn to_minor(self) -> Self {
         Version::new(self.major, self.minor, 0)
     }
 
-    /// The part that peers compare.
+    /// Returns the components that peers compare.
     pub const fn major_minor(self) -> (u64, u64) {
         (self.major, self.minor)
     }
@@ -54,7 +54,7 @@ impl fmt::Display for Version {
 impl FromStr for Version {
     type Err = VersionError;
 
-    /// Parses strictly, because members up to 3.7 crash on "3.6" and "v3.6.0".
+    /// Parses strictly, because etcd members up to 3.7 crash on forms such as "3.6" and "v3.6.0".
     fn from_str(text: &str) -> Result<Self, VersionError> {
         parse(text).ok_or_else(|| VersionError(text.chars().take(64).collect()))
     }
@@ -78,7 +78,7 @@ fn split(text: &str, at: char) -> (&str, Option<&str>) {
     }
 }
 
-/// Parses digits into a number of at most 63 bits, as Go does.
+/// Parses a decimal number of at most 63 bits, as etcd does.
 fn number(digits: &str) -> Option<u64> {
     let all_digits = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let value: i64 = all_digits.then(|| digits.parse().ok())??;

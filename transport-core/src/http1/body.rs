@@ -1,4 +1,4 @@
-//! Writes and reads chunked bodies.
+//! Writes and reads bodies in chunked transfer encoding.
 
 use std::{
     collections::VecDeque,
@@ -10,13 +10,13 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::{HEAD_BYTES_MAX, HttpError, head::BodyLength};
 
-/// Follows the bytes of each chunk.
+/// The line ending that follows each chunk's data.
 pub const CHUNK_END: &[u8] = b"\r\n";
 
-/// The chunk that ends a body.
+/// The zero-length chunk that terminates a body.
 pub const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 
-/// The line before a chunk.
+/// The size line that precedes a chunk's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkHead {
     bytes: [u8; 18],
@@ -24,11 +24,11 @@ pub struct ChunkHead {
 }
 
 impl ChunkHead {
-    /// For a chunk of `length` bytes. A length of 0 ends the body.
+    /// Creates the size line for a chunk of `length` bytes. A length of 0 terminates the body.
     pub fn new(length: usize) -> ChunkHead {
         let mut bytes = [0; 18];
         let mut rest = &mut bytes[..];
-        // 16 digits and the end of the line fit.
+        // Cannot fail: the buffer has room for 16 hex digits and the line ending.
         let _ = write!(rest, "{length:x}\r\n");
         let length = 18 - rest.len();
         ChunkHead { bytes, length }
@@ -41,44 +41,44 @@ impl AsRef<[u8]> for ChunkHead {
     }
 }
 
-/// An idle connection keeps room for this many pieces.
+/// Number of buffer slots that an idle connection keeps allocated.
 const IDLE_PIECES: usize = 16;
 
-/// The bytes that a connection has not written yet: plain bytes, or one chunk with its framing. Pieces are not copied.
+/// A connection's pending output: either unframed bytes or one chunk with its framing. The data is not copied.
 #[derive(Debug, Default)]
 pub struct ChunkBuffer {
     head: ChunkHead,
-    /// Bytes of the head that are not written yet.
+    /// Number of bytes of the size line that have not been written yet.
     head_left: usize,
     pieces: VecDeque<Bytes>,
     end: &'static [u8],
 }
 
 impl ChunkBuffer {
-    /// Adds bytes that are not part of a chunk, such as the head of the response.
+    /// Adds bytes that are not part of a chunk, such as the response head.
     pub fn put_plain(&mut self, bytes: Bytes) {
         self.pieces.push_back(bytes);
     }
 
-    /// Adds a chunk of `length` bytes, the sum of `pieces`. The buffer must be empty.
+    /// Adds a chunk made up of `pieces`, whose sizes must add up to `length`. The buffer must be empty.
     pub fn put_chunk(&mut self, length: usize, pieces: impl Iterator<Item = Bytes>) {
         self.head = ChunkHead::new(length);
         self.head_left = self.head.as_ref().len();
         self.pieces.extend(pieces);
         debug_assert_eq!(self.pieces.iter().map(Bytes::len).sum::<usize>(), length);
         self.end = CHUNK_END;
-        // Frees the room that a large batch needed.
+        // Release the capacity left over from a large batch.
         if self.pieces.len() == 1 && self.pieces.capacity() > IDLE_PIECES {
             self.pieces.shrink_to(IDLE_PIECES);
         }
     }
 
-    /// Adds the end of the body.
+    /// Adds the chunk that terminates the body.
     pub fn put_last_chunk(&mut self) {
         self.put_plain(Bytes::from_static(LAST_CHUNK));
     }
 
-    /// Whether everything is written.
+    /// Whether everything has been written.
     pub fn is_empty(&self) -> bool {
         self.head_left == 0 && self.pieces.is_empty() && self.end.is_empty()
     }
@@ -115,37 +115,37 @@ impl ChunkBuffer {
     }
 }
 
-/// The next part of a body.
+/// The result of reading from a body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Some of its bytes, never none.
+    /// Body data. It is never empty.
     Data(Bytes),
-    /// More bytes must be received first.
+    /// More input is needed.
     More,
     /// The body has ended.
     End,
 }
 
-/// Reads a body from the bytes of a connection. Do not use it after an error or the end.
+/// Decodes a body from the bytes received on a connection. Do not use it after an error or after the end of the body.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyReader {
     expect: BodyPart,
-    /// Bytes of chunk extensions and trailers so far.
+    /// Total size of the chunk extensions and trailers seen so far.
     lines: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BodyPart {
-    /// Digits of a chunk size. The flag tells whether there was one.
+    /// The digits of a chunk size. The flag is true once at least one digit has been read.
     Size(u64, bool),
-    /// The rest of the line with the size.
+    /// The rest of the size line.
     Extension(u64),
     SizeEnd(u64),
-    /// Bytes of the chunk.
+    /// Chunk data.
     Data(u64),
     DataCr,
     DataLf,
-    /// The start of a trailer, or of the line that ends the body.
+    /// The start of a trailer, or of the empty line that terminates the body.
     Trailer,
     TrailerRest,
     End,
@@ -154,7 +154,7 @@ enum BodyPart {
 }
 
 impl BodyReader {
-    /// For a body of this length.
+    /// Creates a reader for a body that is delimited as `length` specifies.
     pub fn new(length: BodyLength) -> BodyReader {
         let expect = match length {
             BodyLength::Chunked => BodyPart::Size(0, false),
@@ -164,7 +164,7 @@ impl BodyReader {
         BodyReader { expect, lines: 0 }
     }
 
-    /// Takes the next part from the front of `from`, without copying.
+    /// Takes the next part of the body from the front of `from`, without copying.
     pub fn next(&mut self, from: &mut BytesMut) -> Result<Next, HttpError> {
         loop {
             match self.expect {
@@ -195,12 +195,12 @@ impl BodyReader {
         }
     }
 
-    /// Whether the body has ended, so that another answer can follow.
+    /// Whether the body is complete, so that another response can follow on the connection.
     pub fn is_over(&self) -> bool {
         matches!(self.expect, BodyPart::End | BodyPart::Exactly(0))
     }
 
-    /// Fails if the connection must not end here.
+    /// Call this when the connection closes. It fails if the body is incomplete.
     pub fn finish(&self) -> Result<(), HttpError> {
         match self.expect {
             BodyPart::UntilClose => Ok(()),
@@ -209,11 +209,11 @@ impl BodyReader {
         }
     }
 
-    /// Reads one byte between two chunks.
+    /// Processes one byte of the framing between chunks.
     fn framing(&mut self, byte: u8) -> Result<BodyPart, HttpError> {
         let expect = match (self.expect, byte) {
             (BodyPart::Size(size, some), _) => match (byte as char).to_digit(16) {
-                // A 17th digit does not fit.
+                // A 17th digit would overflow.
                 Some(_) if size >> 60 != 0 => return Err(HttpError::Chunk),
                 Some(digit) => BodyPart::Size(size << 4 | u64::from(digit), true),
                 None if !some => return Err(HttpError::Chunk),
@@ -238,7 +238,7 @@ impl BodyReader {
         Ok(expect)
     }
 
-    /// Counts an ignored byte.
+    /// Counts a byte of an extension or trailer against the size limit.
     fn ignore(&mut self, expect: BodyPart) -> Result<BodyPart, HttpError> {
         self.lines += 1;
         match self.lines <= HEAD_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Writes and reads the heads of requests and answers. Header names are in title case, as Go writes them.
+//! Writes request and response heads, and parses response heads. Header names are written in title case, as in Go.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -18,7 +18,7 @@ pub fn request(method: &Method, path: &str, headers: &HeaderMap) -> Bytes {
     to.freeze()
 }
 
-/// Encodes the head of a 200 with a chunked body. `date` is the value of the `Date` header.
+/// Encodes the head of a 200 response with a chunked body. `date` is the value of the `Date` header.
 pub fn chunked_ok(headers: &HeaderMap, date: &str) -> Bytes {
     let mut to = BytesMut::with_capacity(HEAD_BYTES);
     to.put_slice(b"HTTP/1.1 200 OK\r\n");
@@ -47,31 +47,31 @@ fn put_headers(headers: &HeaderMap, to: &mut BytesMut) {
     to.put_slice(b"\r\n");
 }
 
-/// The head of an answer.
+/// The status and headers of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResponseHead {
-    /// The status. It is never 1xx, because those heads are skipped.
+    /// The status. It is never 1xx, because informational responses are skipped.
     pub status: StatusCode,
     /// The headers. A name may occur more than once.
     pub headers: HeaderMap,
-    /// How the body ends.
+    /// How the body is delimited.
     pub length: BodyLength,
 }
 
-/// How a body ends.
+/// How the end of a body is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyLength {
-    /// With an empty chunk.
+    /// The body ends with a zero-length chunk.
     Chunked,
-    /// After this many bytes.
+    /// The body ends after this many bytes.
     Exactly(u64),
-    /// When the connection is closed.
+    /// The body ends when the connection is closed.
     UntilClose,
 }
 
 impl ResponseHead {
-    /// Takes a head from the front of `from`. Returns `None` if it is incomplete. Heads with a status of 1xx are
-    /// skipped.
+    /// Parses a head and removes it from the front of `from`. Returns `None` if it is incomplete. Informational (1xx)
+    /// responses are skipped.
     pub fn take(from: &mut BytesMut) -> Result<Option<ResponseHead>, HttpError> {
         loop {
             let mut fields = [httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -83,12 +83,12 @@ impl ResponseHead {
             };
             let code = parsed.code.unwrap_or_default();
             let status = StatusCode::from_u16(code).map_err(|_| HttpError::Status(code))?;
-            // HTTP/1.0 has no chunked bodies.
+            // HTTP/1.0 does not support chunked encoding.
             let may_chunk = parsed.version == Some(1);
             let headers = header_map(parsed.headers)?;
             let _ = from.split_to(length);
             if status.is_informational() {
-                // The request asked for no upgrade.
+                // The request did not ask for an upgrade.
                 if status == StatusCode::SWITCHING_PROTOCOLS {
                     return Err(HttpError::Status(code));
                 }
@@ -109,7 +109,7 @@ fn header_map(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, HttpError> {
     for field in fields {
         let name = HeaderName::from_bytes(field.name.as_bytes());
         let value = HeaderValue::from_bytes(field.value);
-        // httparse accepts a few characters that these types refuse.
+        // httparse accepts a few characters that these types reject.
         match (name, value) {
             (Ok(name), Ok(value)) => headers.append(name, value),
             (Err(_), _) => return Err(HttpError::Head(httparse::Error::HeaderName)),
@@ -119,7 +119,7 @@ fn header_map(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, HttpError> {
     Ok(headers)
 }
 
-/// Determines how the body of an answer to a GET ends (RFC 9112 §6.3).
+/// Determines how the body of a response to a GET request is delimited (RFC 9112 §6.3).
 fn body_length(
     status: StatusCode,
     headers: &HeaderMap,

@@ -1,30 +1,30 @@
-//! Limits of lanes in bytes: for each lane, and for all bulk queues of a process together.
+//! Memory limits for lanes: per-lane limits, and a process-wide limit shared by all bulk queues.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Default limit of a lane's control queue, in bytes. A control message takes about 250 bytes, so the queue holds four
-/// times as many as etcd's.
+/// Default size limit for a lane's control queue, in bytes. At about 250 bytes per control message, the queue holds
+/// four times as many messages as etcd's.
 pub const CONTROL_BYTES: usize = 4 << 20;
 
-/// Default limit of a lane's bulk queue, in bytes: 64 ms of sending at 1 GB/s. Raft's own window allows 512 appends of
-/// 1 MiB to a follower.
+/// Default size limit for a lane's bulk queue, in bytes. This is 64 ms of traffic at 1 GB/s. For comparison, Raft's own
+/// flow control allows 512 in-flight appends of 1 MiB per follower.
 pub const BULK_BYTES: usize = 64 << 20;
 
-/// Default limit of a pipeline's bulk queue, in bytes. It is small, because the pipeline is slow and only a fallback.
+/// Default size limit for a pipeline's bulk queue, in bytes. It is small because the pipeline is only a slow fallback.
 pub const PIPELINE_BYTES: usize = 16 << 20;
 
-/// Default limit of all bulk queues of a process together, in bytes.
+/// Default limit on the combined size of all bulk queues in a process, in bytes.
 pub const PROCESS_BYTES: usize = 512 << 20;
 
 /// The limits of one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Limit of its control queue, in bytes.
+    /// Maximum size of the control queue, in bytes.
     pub control_bytes: usize,
-    /// Limit of its bulk queue, in bytes.
+    /// Maximum size of the bulk queue, in bytes.
     pub bulk_bytes: usize,
 }
 
@@ -37,7 +37,7 @@ impl Default for Budget {
     }
 }
 
-/// A number of bytes that several lanes share. Clones are handles of the same budget.
+/// A memory budget shared by several lanes. Clones refer to the same budget.
 #[derive(Clone, Debug)]
 pub struct SharedBudget(Arc<BudgetState>);
 
@@ -48,19 +48,19 @@ struct BudgetState {
 }
 
 impl SharedBudget {
-    /// An unused budget of `bytes_max` bytes.
+    /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> SharedBudget {
         let used = AtomicUsize::new(0);
         SharedBudget(Arc::new(BudgetState { used, bytes_max }))
     }
 
-    /// Takes bytes from the budget, if there are enough. An unused budget gives any amount, so that a very large
-    /// message can still be sent.
+    /// Reserves `bytes` if enough of the budget is available. A completely unused budget grants any amount, so that a
+    /// very large message can still be sent.
     pub fn take(&self, bytes: usize) -> bool {
         self.take_if(bytes, |used, sum| used == 0 || sum <= self.0.bytes_max)
     }
 
-    /// Takes bytes from the budget, if there are enough, without that exception.
+    /// Like `take`, but never exceeds the limit, even if the budget is unused.
     pub(super) fn take_within(&self, bytes: usize) -> bool {
         self.take_if(bytes, |_, sum| sum <= self.0.bytes_max)
     }
@@ -75,7 +75,7 @@ impl SharedBudget {
             .is_ok()
     }
 
-    /// Returns bytes to the budget.
+    /// Releases previously reserved bytes.
     pub fn give(&self, bytes: usize) {
         let before = self.0.used.fetch_sub(bytes, Ordering::Relaxed);
         debug_assert!(before >= bytes, "more bytes returned than taken");

@@ -1,8 +1,8 @@
-//! Why a message was dropped.
+//! Reasons for dropping a message.
 
 use std::fmt;
 
-/// Why a message was dropped. It prints as a label value of the metrics.
+/// The reason a message was dropped. Its `Display` form is used as a metric label value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum DropReason {
@@ -10,25 +10,25 @@ pub enum DropReason {
     ControlFull,
     /// The lane's bulk queue is full.
     BulkFull,
-    /// The bulk queues of the process have used up their common budget.
+    /// The process-wide budget for bulk queues is exhausted.
     ProcessFull,
-    /// The message was queued for a connection that was replaced or broke.
+    /// The message was queued for a connection that has since failed or been replaced.
     ConnectionLost,
     /// The peer is paused for a test.
     Paused,
-    /// The peer or the transport is being stopped.
+    /// The peer or the transport is shutting down.
     Stopped,
-    /// The receiver is neither a peer nor a remote.
+    /// The recipient is neither a peer nor a remote.
     UnknownPeer,
-    /// The message type has a meaning only within one member.
+    /// The message type is local to a member and is never sent over the network.
     LocalType,
-    /// This version does not know the message type, or the receiver takes no wrapped messages.
+    /// The message type is unknown to this version, or the recipient does not accept wrapped messages.
     UnknownType,
-    /// The message exceeds the limit that peers accept.
+    /// The message exceeds the size limit that peers enforce.
     TooLong,
-    /// The request with the message failed. The peer may have received the message.
+    /// The request carrying the message failed. The peer may still have received it.
     RequestFailed,
-    /// Raft refused the message.
+    /// Raft rejected the message.
     Refused,
 }
 
@@ -49,7 +49,7 @@ impl DropReason {
         DropReason::Refused,
     ];
 
-    /// The reason in lower case with underscores.
+    /// The reason's name in snake case.
     pub const fn as_str(self) -> &'static str {
         match self {
             DropReason::ControlFull => "control_full",

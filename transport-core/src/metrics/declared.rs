@@ -1,37 +1,37 @@
-//! The declaration of a metric. A crate declares each of its metrics once, and gets its handles from there.
+//! Metric declarations. A crate declares each metric once and obtains its handles from that declaration.
 
 use super::{Counter, Gauge, Histogram, Kind, SharedRecorder};
 
-/// The labels of a series, with their values.
+/// The label names and values of a series.
 pub type Labels<'a> = [(&'static str, &'a str)];
 
-/// What an exporter and a reader need to know about a metric.
+/// The declaration of a metric, with everything needed to export and document it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Metric {
-    /// Its name in a scrape.
+    /// The name under which the metric is exported.
     pub name: &'static str,
-    /// Its type.
+    /// The metric type.
     pub kind: Kind,
-    /// What its values measure.
+    /// The unit of measurement.
     pub unit: Unit,
-    /// The names of the labels that each of its series has.
+    /// The label names that every series of this metric has.
     pub labels: &'static [&'static str],
-    /// The buckets of a histogram. Give them to the exporter: a recorder cannot set them.
+    /// The buckets of a histogram. Configure them in the exporter, because the recorder interface cannot set them.
     pub buckets: Option<Buckets>,
-    /// Its help text.
+    /// The help text.
     pub help: &'static str,
-    /// One sentence on what a bad value means.
+    /// One sentence explaining what an abnormal value indicates.
     pub bad_value: &'static str,
 }
 
-/// What the values of a metric measure.
+/// A metric's unit of measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unit {
     /// A number of things or events, or a position such as an index.
     Count,
-    /// 1 for yes, 0 for no.
+    /// A boolean: 1 for true, 0 for false.
     Flag,
     /// Bytes.
     Bytes,
@@ -45,9 +45,9 @@ pub enum Unit {
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Buckets {
-    /// The first bound, the factor between two bounds, and the number of bounds.
+    /// Exponential buckets, given as the first bound, the growth factor and the number of bounds.
     Exponential(f64, f64, usize),
-    /// These bounds, ascending.
+    /// An explicit list of bounds, in ascending order.
     Listed(&'static [f64]),
 }
 
@@ -55,7 +55,8 @@ impl Buckets {
     /// etcd's most common buckets, from 1 ms to 8 s.
     pub const USUAL: Buckets = Buckets::Exponential(0.001, 2.0, 14);
 
-    /// The bounds, ascending. They come from repeated multiplication, so that they equal those of Go's client library.
+    /// Returns the bounds in ascending order. Exponential bounds are computed by repeated multiplication so that they
+    /// match those of the Prometheus Go client exactly.
     pub fn bounds(self) -> Vec<f64> {
         match self {
             Buckets::Exponential(first, factor, count) => {
@@ -68,7 +69,7 @@ impl Buckets {
 }
 
 impl Metric {
-    /// For [`declare_metrics`](crate::declare_metrics).
+    /// Used by [`declare_metrics`](crate::declare_metrics).
     #[doc(hidden)]
     pub const fn new(
         name: &'static str,
@@ -92,7 +93,7 @@ impl Metric {
         }
     }
 
-    /// Registers a series of this counter. An exporter shows it from now on, at 0.
+    /// Registers a series of this counter. The series is exported from then on, starting at 0.
     pub fn counter(&self, recorder: &SharedRecorder, labels: &Labels<'_>) -> Counter {
         self.describe(recorder, Kind::Counter, labels);
         recorder.counter(self.name, labels)
@@ -122,7 +123,7 @@ impl Metric {
     }
 }
 
-/// Declares a constant of the type [`Metric`](crate::metrics::Metric) for each metric, and a list of all of them.
+/// Declares a [`Metric`](crate::metrics::Metric) constant for each metric, plus a list of all of them.
 ///
 /// ```
 /// use transport_core::metrics::{Buckets, SharedRecorder};
@@ -157,7 +158,7 @@ macro_rules! declare_metrics {
                 [$help, $bad_value],
             );
         )*
-        /// All metrics of this list.
+        /// All metrics declared in this block.
         $visibility const $all: &[$crate::metrics::Metric] = &[$($constant),*];
     };
 }

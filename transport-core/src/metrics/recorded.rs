@@ -1,4 +1,4 @@
-//! Registers metrics with a recorder of the `metrics` crate.
+//! Registers metrics with a recorder from the `metrics` crate.
 
 use std::{fmt, sync::Arc};
 
@@ -10,15 +10,15 @@ use super::Kind;
 static METADATA: Metadata<'static> =
     Metadata::new("transport_core", Level::INFO, Some("transport_core"));
 
-/// Where metrics are registered. Clones share it.
+/// A handle to the recorder that metrics are registered with. Clones share the same recorder.
 ///
-/// The default is the global recorder of the `metrics` crate. As long as there is none, nothing is recorded. With a
-/// recorder for each of them, several members in one process keep their metrics apart.
+/// The default is the `metrics` crate's global recorder; until one is installed, nothing is recorded. To run several
+/// members in one process with separate metrics, give each its own recorder.
 #[derive(Clone, Default)]
 pub struct SharedRecorder(Option<Arc<dyn Recorder + Send + Sync>>);
 
 impl SharedRecorder {
-    /// Registers metrics with this recorder.
+    /// Creates a handle that registers metrics with `recorder`.
     pub fn new(recorder: impl Recorder + Send + Sync + 'static) -> Self {
         SharedRecorder(Some(Arc::new(recorder)))
     }
@@ -33,17 +33,17 @@ impl SharedRecorder {
         });
     }
 
-    /// The counter with this name and these labels.
+    /// Registers and returns the counter with the given name and labels.
     pub fn counter(&self, name: &'static str, labels: &[(&'static str, &str)]) -> Counter {
         self.with(|recorder| recorder.register_counter(&key(name, labels), &METADATA))
     }
 
-    /// The gauge with this name and these labels.
+    /// Registers and returns the gauge with the given name and labels.
     pub fn gauge(&self, name: &'static str, labels: &[(&'static str, &str)]) -> Gauge {
         self.with(|recorder| recorder.register_gauge(&key(name, labels), &METADATA))
     }
 
-    /// The histogram with this name and these labels.
+    /// Registers and returns the histogram with the given name and labels.
     pub fn histogram(&self, name: &'static str, labels: &[(&'static str, &str)]) -> Histogram {
         self.with(|recorder| recorder.register_histogram(&key(name, labels), &METADATA))
     }

@@ -1,9 +1,10 @@
-//! Decodes raft messages from untrusted bytes.
+//! Decodes Raft messages from untrusted input.
 //!
-//! Unlike the decoder that prost derives, this one counts the entries before it reserves memory for them, and returns
-//! payloads as slices of the input. Fields may have any order, missing ones are zero, and unknown ones are skipped.
+//! Unlike the decoder that prost derives, this one counts the entries before allocating memory for them, and returns
+//! payloads as slices of the input. Fields may appear in any order; missing fields default to zero and unknown fields
+//! are skipped.
 //!
-//! Invariant: no input causes a panic, and a message from n bytes takes at most 14 n bytes plus 64 KiB of memory.
+//! Invariant: no input causes a panic, and a message decoded from n bytes uses at most 14n bytes plus 64 KiB of memory.
 
 use bytes::Bytes;
 
@@ -12,34 +13,34 @@ use super::{
     reader::{DecodeError, Reader},
 };
 
-/// Most ids in one list of a [`ConfState`]; real ones have a handful. Beyond it, the message is refused. Without the
-/// limit, a list of one-byte ids would take eight times its length in memory.
+/// Maximum number of IDs in each list of a [`ConfState`]. A message with more is rejected; real clusters have only a
+/// few. Without this limit, a list of one-byte IDs would take eight times its encoded size in memory.
 pub const CONF_STATE_IDS_MAX: usize = 1024;
 
-/// Most entries of a message. They take 448 MiB of memory besides their payloads. Beyond it, the message is refused.
-/// Real messages have far fewer, because etcd sends at most 1 MiB at once.
+/// Maximum number of entries in a message. A message with more is rejected. This many entries take 448 MiB of memory,
+/// not counting payloads. Real messages have far fewer, because etcd sends at most 1 MiB at a time.
 pub const ENTRIES_MAX: usize = 8 << 20;
 
-/// A message may have this many entries of any size.
+/// Number of entries that any message may have, regardless of its size.
 const ENTRIES_FREE: usize = 64;
 
-/// Least average length of the entries beyond [`ENTRIES_FREE`], in bytes. A real entry has a term and an index, and so
-/// at least six bytes. Without the limit, an empty entry of two bytes would take 56 bytes of memory.
+/// Minimum average encoded size of the entries in excess of [`ENTRIES_FREE`], in bytes. A real entry has a term and an
+/// index, so it takes at least six bytes. Without this limit, each empty two-byte entry would take 56 bytes of memory.
 const ENTRY_BYTES_MEAN_MIN: usize = 4;
 
-/// Key of the entries in a message.
+/// Protobuf key of a message's `entries` field.
 const ENTRIES_KEY: u64 = 0x3a;
 
-/// Decodes a [`Message`]. Its payloads are slices of `bytes` and keep them in memory.
+/// Decodes a [`Message`]. Its payloads are slices of `bytes` and keep that buffer alive.
 ///
-/// An empty snapshot is dropped, unless the message is a [`MessageType::Snapshot`]: etcd 3.4 and 3.5 put one into every
-/// message.
+/// etcd 3.4 and 3.5 include an empty snapshot in every message. It is dropped unless the message is a
+/// [`MessageType::Snapshot`].
 pub fn decode_message(bytes: Bytes) -> Result<Message, DecodeError> {
     message_in(&bytes, 0, bytes.len())
 }
 
-/// Memory that the entries of an encoded [`Message`] will take when decoded, in bytes, besides their payloads. This can
-/// be 14 times their encoded length. Call it to check a memory limit before decoding.
+/// Returns how many bytes of memory the entries of an encoded [`Message`] will take once decoded, not counting
+/// payloads. This can be up to 14 times their encoded size. Use it to enforce a memory limit before decoding.
 pub fn entries_footprint(bytes: &Bytes) -> Result<usize, DecodeError> {
     let mut reader = Reader::new(bytes, 0, bytes.len());
     while let Some(key) = reader.key()? {
@@ -58,7 +59,7 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-/// Decodes a [`ConfChange`], the data of a configuration entry. Its context is a slice of `bytes`.
+/// Decodes a [`ConfChange`] from the data of a configuration entry. Its context is a slice of `bytes`.
 pub fn decode_conf_change(bytes: Bytes) -> Result<ConfChange, DecodeError> {
     let mut reader = Reader::new(&bytes, 0, bytes.len());
     let mut change = ConfChange::default();
@@ -148,7 +149,7 @@ pub(crate) fn entry_into(
     merge_entry(entry, Reader::new(buffer, start, end))
 }
 
-/// Tries the fields in their usual order first. This is faster than a `match` on each key.
+/// Decodes an entry, first trying the fields in their usual order, which is faster than matching on each key.
 #[inline]
 fn merge_entry(entry: &mut Entry, mut reader: Reader<'_>) -> Result<(), DecodeError> {
     if reader.take_key(0x08) {
@@ -183,7 +184,7 @@ fn merge_entry_in_any_order(entry: &mut Entry, mut reader: Reader<'_>) -> Result
     Ok(())
 }
 
-/// Reserves a list for all entries of a message. `ahead` is just after the key of the first entry.
+/// Allocates a vector for all of a message's entries. `ahead` must be positioned just after the first entry's key.
 fn room_for_entries(ahead: Reader<'_>, message_bytes: usize) -> Result<Vec<Entry>, DecodeError> {
     let count = count_entries(ahead)?;
     if count > ENTRIES_MAX.min(ENTRIES_FREE + message_bytes / ENTRY_BYTES_MEAN_MIN) {
@@ -207,7 +208,7 @@ fn count_entries(mut ahead: Reader<'_>) -> Result<usize, DecodeError> {
     Ok(count)
 }
 
-/// Merges a repeated nested message into the first one, as protobuf requires.
+/// Decodes into an existing snapshot, because protobuf requires multiple occurrences of a nested message to be merged.
 fn merge_snapshot(snapshot: &mut Snapshot, mut reader: Reader<'_>) -> Result<(), DecodeError> {
     while let Some(key) = reader.key()? {
         match key {
@@ -251,7 +252,7 @@ fn merge_conf_state(state: &mut ConfState, mut reader: Reader<'_>) -> Result<(),
     Ok(())
 }
 
-/// Decodes one id or a packed list of ids.
+/// Decodes a single ID or a packed list of IDs.
 fn ids(into: &mut Vec<u64>, key: u64, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
     if key & 7 == super::reader::VARINT {
         return push_id(into, reader.varint()?);

@@ -1,12 +1,12 @@
-//! Encodes raft messages.
+//! Encodes Raft messages.
 //!
-//! Fields are written in ascending order, without zeros. etcd 3.7 writes this form too, and every version reads it.
-//! Older versions also write zeros, which takes 10 to 20 bytes more per message.
+//! Fields are written in ascending order, and zero values are omitted. etcd 3.7 does the same, and every version can
+//! read the result. Older versions also write the zero values, which adds 10 to 20 bytes per message.
 //!
-//! This encoder is about three times as fast as the one that prost derives. It collects scalar fields on the stack, and
-//! computes the length of a message only once.
+//! This encoder is about three times as fast as the one that prost derives, because it buffers scalar fields on the
+//! stack and computes a message's length only once.
 //!
-//! Invariant: a message takes exactly [`encoded_len`] bytes.
+//! Invariant: an encoded message is exactly [`encoded_len`] bytes long.
 
 use bytes::{Bytes, BytesMut};
 
@@ -30,10 +30,10 @@ pub(crate) fn message_len(message: &Message, nested: usize) -> usize {
         + bytes_len(&message.context)
 }
 
-/// Estimates the bytes that an [`Output`](super::Output) copies for a message of `length` bytes, to reserve room for
-/// them. `kept` bytes of its entries are not copied.
+/// Estimates how many bytes an [`Output`](super::Output) will copy for a message of `length` bytes, so that space can
+/// be reserved. `kept` is the number of entry bytes that are referenced rather than copied.
 ///
-/// This is an estimate, because `kept` is exact only for the compact form.
+/// The result is only an estimate because `kept` is exact only for the compact form.
 pub(crate) fn copied_len(message: &Message, length: usize, kept: usize) -> usize {
     let snapshot = message.snapshot.as_ref().map(|snapshot| &snapshot.data);
     let payloads = [Some(&message.context), snapshot].into_iter().flatten();
@@ -48,7 +48,7 @@ pub fn encode_message(message: &Message, to: &mut impl Target) {
     encode_with_entries(message, &message.entries[..], to);
 }
 
-/// Like [`encode_message`], with `entries` in place of the list in `message`.
+/// Like [`encode_message`], but encodes `entries` instead of the message's own entry list.
 pub(crate) fn encode_with_entries<E: MessageEntries + ?Sized>(
     message: &Message,
     entries: &E,
@@ -73,18 +73,18 @@ pub(crate) fn encode_with_entries<E: MessageEntries + ?Sized>(
     buffer.bytes(0x62, &message.context, to);
 }
 
-/// The entries of a message to encode: a list, or [`SharedEntries`](super::SharedEntries).
+/// The entries to encode with a message: either a slice or [`SharedEntries`](super::SharedEntries).
 pub(crate) trait MessageEntries {
     /// Number and size of the entries.
     fn lengths(&self) -> EntryLengths;
 
-    /// Index of the last entry. If there are none, the index of `message`, which contains them.
+    /// Index of the last entry, or the index of the enclosing `message` if there are no entries.
     fn last_index(&self, message: &Message) -> u64;
 
-    /// Appends each entry after its length, a big-endian 64-bit integer.
+    /// Appends each entry, prefixed with its length as a big-endian 64-bit integer.
     fn put_prefixed(&self, to: &mut impl Target);
 
-    /// Appends each entry as a field of a message. The fields in `buffer` are written before them.
+    /// Appends each entry as a nested protobuf field. Any fields pending in `buffer` are written first.
     fn put_nested(&self, buffer: &mut MessageBuffer, to: &mut impl Target);
 }
 
@@ -109,7 +109,7 @@ impl EntryLengths {
         self.nested += nested_len(length);
     }
 
-    /// Adds a piece to `kept` if it is large enough not to be copied.
+    /// Counts `piece` toward `kept` if it is large enough to be referenced rather than copied.
     #[inline]
     pub(crate) fn keep(&mut self, piece: &Bytes) {
         if piece.len() >= REFERENCE_BYTES_MIN {
@@ -163,7 +163,7 @@ pub fn encode_entry(entry: &Entry, to: &mut impl Target) {
     write_entry(&mut EntryBuffer::new(), entry, to);
 }
 
-/// Appends an entry after its length, a big-endian 64-bit integer. The caller has reserved room for it.
+/// Appends an entry, prefixed with its length as a big-endian 64-bit integer. The caller must have reserved the space.
 #[inline]
 pub(crate) fn encode_prefixed_entry(entry: &Entry, to: &mut impl Target) {
     let mut buffer = EntryBuffer::new();
@@ -178,8 +178,8 @@ pub(crate) fn encode_prefixed_entry(entry: &Entry, to: &mut impl Target) {
     to.put_payload(&entry.data);
 }
 
-/// Length of an append as a full message. `entries` is the size of its entries, including their keys and lengths. etcd
-/// counts this length as sent for a compact frame too.
+/// Length of an append when encoded as a full message. `entries` is the size of its entries, including their keys and
+/// lengths. etcd's sent-bytes metric counts this length even for a compact frame.
 #[inline(always)] // callers know several of the fields
 pub(crate) fn append_form_len(message: &Message, entries: usize) -> usize {
     uint_len(message.msg_type as u64)
@@ -193,8 +193,8 @@ pub(crate) fn append_form_len(message: &Message, entries: usize) -> usize {
 }
 
 impl ConfChange {
-    /// Encodes the change as etcd up to 3.6 does, including zeros in id, type and node id. The entries of a
-    /// bootstrapped log have this form.
+    /// Encodes the change as etcd 3.6 and earlier do, writing the ID, type and node ID even when they are zero. The
+    /// entries of a newly bootstrapped log use this encoding.
     ///
     /// etcd: the gogo-generated code of raftpb, as seen in captured write-ahead logs.
     pub fn encode_gogo(&self) -> Bytes {
@@ -208,23 +208,24 @@ impl ConfChange {
     }
 }
 
-/// Collects scalar fields on the stack, and writes them together. `N` is their greatest size in bytes.
+/// Buffers scalar fields on the stack so that they can be written together. `N` is the capacity in bytes.
 pub(crate) struct FieldBuffer<const N: usize> {
     bytes: [u8; N],
     length: usize,
 }
 
-/// Longest scalar field: a key of one byte, and a varint of ten bytes.
+/// Maximum size of a scalar field: a one-byte key and a ten-byte varint.
 const FIELD_BYTES: usize = 11;
 
-/// The fields of an entry before its data: its own key and length, three scalars, and the key and length of the data.
+/// Holds everything that precedes an entry's data: the entry's key and length, three scalars, and the data's key and
+/// length.
 pub(crate) type EntryBuffer = FieldBuffer<{ 5 * FIELD_BYTES }>;
 
-/// The scalars of a message before its entries and the fields of the first entry; or all scalars, and the key and
-/// length of the context.
+/// Holds either the scalars that precede a message's entries plus the first entry's fields, or all of the message's
+/// scalars plus the context's key and length.
 pub(crate) type MessageBuffer = FieldBuffer<{ 11 * FIELD_BYTES }>;
 
-/// The keys and lengths of two nested messages, or of one with the scalars after it.
+/// Holds the keys and lengths of two nested messages, or those of one nested message plus the scalars that follow it.
 type SnapshotBuffer = FieldBuffer<{ 3 * FIELD_BYTES }>;
 
 impl<const N: usize> FieldBuffer<N> {
@@ -266,7 +267,7 @@ impl<const N: usize> FieldBuffer<N> {
         self.uint(0x18, entry.index);
     }
 
-    /// Writes all fields, and then a payload field unless the payload is empty.
+    /// Writes the buffered fields, followed by a payload field unless the payload is empty.
     #[inline]
     fn bytes(&mut self, key: u8, payload: &Bytes, to: &mut impl Target) {
         if payload.is_empty() {
@@ -280,7 +281,7 @@ impl<const N: usize> FieldBuffer<N> {
         }
     }
 
-    /// Writes all fields.
+    /// Writes the buffered fields.
     #[inline]
     pub(crate) fn flush(&mut self, to: &mut impl Target) {
         to.put_slice(&self.bytes[..self.length]);
@@ -371,7 +372,8 @@ pub(crate) fn nested_len(length: usize) -> usize {
     1 + varint_len(length as u64) + length
 }
 
-/// Length of a varint: 7 bits per byte. 9/64 is close enough to 1/7, and faster.
+/// Length of a varint, which stores 7 bits per byte. Multiplying by 9/64 is faster than dividing by 7 and is accurate
+/// enough.
 #[inline]
 fn varint_len(value: u64) -> usize {
     (((value | 1).ilog2() * 9 + 73) / 64) as usize

@@ -1,4 +1,4 @@
-//! A cache of encoded entries, so that entries for several members are encoded once.
+//! A cache of encoded entries, so that entries sent to several members are encoded only once.
 
 use std::collections::VecDeque;
 
@@ -11,39 +11,39 @@ use super::{
     target::{REFERENCE_BYTES_MIN, Target},
 };
 
-/// Largest size of the cache, in bytes. Beyond it, the oldest entries are dropped, and encoded again if a slow member
-/// needs them.
+/// Maximum size of the cache, in bytes. When it is exceeded, the oldest entries are evicted, and are encoded again if a
+/// slow member needs them.
 pub const ENTRY_CACHE_BYTES: usize = 4 << 20;
 
-/// Size of the buffers that the cache allocates. It grows with the size of the cache.
+/// Size range of the buffers that the cache allocates. Buffers get larger as the cache grows.
 const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=64 << 10;
 
-/// Keeps the newest entries of a log in their encoded form, without gaps.
+/// Caches the encoded form of a contiguous range of the most recent log entries.
 ///
-/// A leader sends the same entries to all followers, and sometimes a little later to a slow one.
-/// [`share`](EntryCache::share) encodes only new entries.
+/// A leader sends the same entries to every follower, sometimes slightly later to a slow one.
+/// [`share`](EntryCache::share) encodes only the entries that are not cached yet.
 ///
-/// Invariant: a cached entry is used only if term, index, type and data are the same.
+/// Invariant: a cached entry is reused only if its term, index, type and data all match.
 #[derive(Debug)]
 pub struct EntryCache {
     /// Index of the first entry.
     first: u64,
     entries: VecDeque<CachedEntry>,
     runs: VecDeque<EncodedRun>,
-    /// Number of the first run. Numbers are never reused.
+    /// Sequence number of the first run. Sequence numbers are never reused.
     first_run: u64,
     bytes: usize,
     bytes_max: usize,
-    /// The buffer for the next run. It is empty between two calls.
+    /// The buffer for the next run. It is empty between calls.
     buffer: BytesMut,
     encoded: u64,
 }
 
-/// Consecutive entries in one buffer, each after its length.
+/// A run of consecutive length-prefixed entries in a single buffer.
 #[derive(Debug)]
 struct EncodedRun {
     prefixed: Bytes,
-    /// Data of the last entry, if it is long enough not to be copied.
+    /// The last entry's data, if it is large enough to be referenced rather than copied.
     payload: Bytes,
 }
 
@@ -53,7 +53,7 @@ impl EncodedRun {
     }
 }
 
-/// An entry and its place in a run.
+/// A cached entry and its location within a run.
 #[derive(Clone, Copy, Debug)]
 struct CachedEntry {
     term: u64,
@@ -61,12 +61,12 @@ struct CachedEntry {
     run: u64,
     start: usize,
     end: usize,
-    /// Length of the data, which end at `end`, or are the payload of the run.
+    /// Length of the entry's data, which either ends at `end` or is the run's `payload`.
     data_len: usize,
 }
 
 impl CachedEntry {
-    /// Whether the data are the payload of the run.
+    /// Whether the entry's data is stored as the run's `payload`.
     fn is_kept(&self) -> bool {
         self.data_len >= REFERENCE_BYTES_MIN
     }
@@ -102,7 +102,7 @@ impl Target for OpenRun<'_> {
 }
 
 impl EntryCache {
-    /// An empty cache without any memory. `bytes_max` limits its size.
+    /// Creates an empty cache limited to `bytes_max` bytes. This does not allocate.
     pub fn new(bytes_max: usize) -> Self {
         EntryCache {
             first: 0,
@@ -118,8 +118,9 @@ impl EntryCache {
 
     /// Moves the entries out of a message and returns their encoded form.
     ///
-    /// Returns `None` and leaves the message unchanged if it has no entries, if they do not follow the message's index,
-    /// or if they start before the cached ones. They are then encoded with the message.
+    /// Returns `None` and leaves the message unchanged if it has no entries, if they do not directly follow the
+    /// message's index, or if they start before the cached range. In that case, encode the entries with the message as
+    /// usual.
     pub fn share(&mut self, message: &mut Message) -> Option<SharedEntries> {
         let entries = &message.entries[..];
         let first = entries.first()?;
@@ -144,7 +145,7 @@ impl EntryCache {
         shared
     }
 
-    /// Number of entries encoded since the last call.
+    /// Returns the number of entries encoded since the last call.
     pub fn take_encoded(&mut self) -> u64 {
         std::mem::take(&mut self.encoded)
     }
@@ -154,7 +155,7 @@ impl EntryCache {
         self.bytes
     }
 
-    /// Frees the cache.
+    /// Empties the cache and frees its memory.
     pub fn clear(&mut self) {
         *self = EntryCache {
             first_run: self.first_run + self.runs.len() as u64,
@@ -163,12 +164,12 @@ impl EntryCache {
         };
     }
 
-    /// Prepares the cache for entries from `entry` on, and clears it if they do not continue it. Returns false if
-    /// `entry` is older than the cached ones.
+    /// Prepares the cache for entries starting at `entry`, clearing it if they would leave a gap. Returns false if
+    /// `entry` precedes the cached range.
     fn begins_at(&mut self, entry: &Entry) -> bool {
         let next = self.first + self.entries.len() as u64;
-        // Terms grow with the index. An older entry with a newer term means that the cached ones were removed from the
-        // log.
+        // Terms never decrease along the log, so a lower index with a higher term means that the cached entries have
+        // been overwritten.
         let is_replaced = |front: &CachedEntry| entry.index < self.first && front.term < entry.term;
         if entry.index > next || self.entries.front().is_none_or(is_replaced) {
             self.clear();
@@ -177,7 +178,7 @@ impl EntryCache {
         entry.index >= self.first
     }
 
-    /// Number of leading `entries` that are cached. Drops the cached entries from the first difference on.
+    /// Returns how many of the leading `entries` are already cached, and truncates the cache at the first mismatch.
     fn known(&mut self, entries: &[Entry]) -> usize {
         let at = self.offset(entries[0].index);
         let held = self.entries.range(at..).zip(entries);
@@ -207,7 +208,7 @@ impl EntryCache {
         if !cached.is_kept() {
             return run.prefixed[cached.end - cached.data_len..cached.end] == entry.data[..];
         }
-        // The cache keeps the payload in memory, so the same address means the same bytes.
+        // The cache keeps the payload alive, so the same address implies the same bytes.
         run.payload.as_ptr() == entry.data.as_ptr() || run.payload == entry.data
     }
 
@@ -258,7 +259,7 @@ impl EntryCache {
         self.runs.push_back(run);
     }
 
-    /// The encoded form of `count` cached entries from `index` on.
+    /// Returns the encoded form of `count` cached entries, starting at `index`.
     fn collect(&self, index: u64, count: usize) -> Option<SharedEntries> {
         let at = self.offset(index);
         let mut entries = self.entries.range(at..at + count).peekable();
@@ -283,7 +284,7 @@ impl EntryCache {
         SharedEntries::new(pieces, count)
     }
 
-    /// Drops all entries except the first `count`, and the runs without entries.
+    /// Keeps the first `count` entries and drops the rest, along with any runs that become empty.
     fn truncate(&mut self, count: usize) {
         if count == self.entries.len() {
             return;

@@ -1,8 +1,8 @@
-//! Conversions between these messages and those of the `raft` crate. Payloads are not copied.
+//! Zero-copy conversions between this crate's message types and those of the `raft` crate (raft-rs).
 //!
-//! A conversion fails if the result would have another meaning: raft-rs has no such type, or etcd has no such field.
-//! Two fields of raft-rs are dropped, because they are only hints: `commit_term` of a vote, and `sync_log` of an entry.
-//! [`Message::from_raft_rs`] never fails, because it wraps what etcd cannot express.
+//! A conversion fails if it would change the message's meaning, because raft-rs has no such type or etcd has no such
+//! field. Two raft-rs fields are dropped because they are only hints: a vote's `commit_term` and an entry's `sync_log`.
+//! [`Message::from_raft_rs`] never fails, because it wraps any message that etcd's format cannot express.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -14,11 +14,11 @@ use super::{
     SnapshotMetadata, wrapped,
 };
 
-/// raft-rs does not have this type of message or entry.
+/// The message or entry type does not exist in raft-rs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnknownEnum {
-    /// See [`Message::msg_type`]. A malformed [wrapped](Message::is_wrapped) message has this error too.
+    /// See [`Message::msg_type`]. Also returned for a malformed [wrapped](Message::is_wrapped) message.
     #[error("raft-rs has no message type {0}")]
     MessageType(i32),
     /// See [`Entry::entry_type`].
@@ -26,27 +26,26 @@ pub enum UnknownEnum {
     EntryType(i32),
 }
 
-/// A field is set that messages of etcd do not have, so other members would not receive it.
-/// [`Message::from_raft_rs`] keeps it.
+/// The message sets a field that etcd's format does not have, so other members would not receive it. Use
+/// [`Message::from_raft_rs`] to preserve the field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnsupportedField {
-    /// `Entry::context`, as `RawNode::propose` sets it.
+    /// `Entry::context`, which is set by `RawNode::propose`.
     #[error("etcd's entries have no context: propose with an empty one, and put it into the data")]
     EntryContext,
-    /// `Message::priority`, as `Config::priority` sets it.
+    /// `Message::priority`, which is set from `Config::priority`.
     #[error("etcd's messages have no priority ({0}): leave `Config::priority` at 0")]
     Priority(i64),
-    /// `Message::request_snapshot`, as `RawNode::request_snapshot` sets it.
+    /// `Message::request_snapshot`, which is set by `RawNode::request_snapshot`.
     #[error("etcd's messages cannot request a snapshot (at index {0})")]
     RequestSnapshot(u64),
 }
 
-/// Converts the change of a committed configuration entry for `RawNode::apply_conf_change`. Returns `None` if its type
-/// is unknown.
+/// Converts a committed configuration change for `RawNode::apply_conf_change`. Returns `None` if its type is unknown.
 ///
-/// raft-rs uses other numbers than etcd: etcd's update of URLs (2) would demote a voter. It becomes a change of node 0,
-/// which has no effect in raft-rs.
+/// raft-rs numbers the change types differently: etcd's peer URL update (2) would demote a voter. An update is
+/// therefore converted to a change for node ID 0, which raft-rs ignores.
 pub fn conf_change_to_raft(change: &ConfChange) -> Option<theirs::ConfChange> {
     let (kind, node_id) = match change.kind()? {
         ConfChangeType::AddNode => (theirs::ConfChangeType::AddNode, change.node_id),
@@ -63,20 +62,21 @@ pub fn conf_change_to_raft(change: &ConfChange) -> Option<theirs::ConfChange> {
 }
 
 impl Message {
-    /// Converts any message of the `raft` crate, and `try_into` converts it back. If it has a field that etcd lacks, it
-    /// [is wrapped](Self::is_wrapped), which copies its payloads. Fields that a fork adds are lost; for those, use
-    /// [`from_raft_rs_bytes`](Self::from_raft_rs_bytes).
+    /// Converts any message from the `raft` crate; use `try_into` to convert it back. A message with a field that etcd
+    /// does not have [is wrapped](Self::is_wrapped), which copies its payloads. Fields added by a fork of raft-rs are
+    /// lost; to preserve them, use [`from_raft_rs_bytes`](Self::from_raft_rs_bytes).
     pub fn from_raft_rs(message: theirs::Message) -> Message {
         if unsupported_field(&message).is_none() && message.deprecated_priority == 0 {
             return common_fields(message);
         }
-        // Only a missing required field can fail this, and proto3 has none. The receiver would refuse empty content.
+        // Encoding fails only if a required field is missing, and proto3 has none. Even then, the receiver would reject
+        // the empty content.
         let encoded = message.write_to_bytes().unwrap_or_default();
         wrapped::wrap(&common_fields(message), encoded.into())
     }
 }
 
-/// The fields that only raft-rs has. They are read with prost, so that rust-protobuf parses no bytes from the network.
+/// The fields specific to raft-rs. They are decoded with prost so that rust-protobuf never parses network input.
 #[derive(prost::Message)]
 struct OwnFields {
     #[prost(message, repeated, tag = "7")]
@@ -95,7 +95,7 @@ struct OwnEntryFields {
     context: Bytes,
 }
 
-/// The content of a wrapped message. `None` if it is malformed, or has a type that raft-rs lacks.
+/// Unwraps a wrapped message. Returns `None` if it is malformed or its type does not exist in raft-rs.
 #[cold]
 fn content(outside: Message) -> Option<theirs::Message> {
     let common = wrapped::common_fields(&outside).ok();
@@ -121,7 +121,7 @@ impl TryFrom<Message> for theirs::Message {
         }
         let entries = message.entries.into_iter().map(TryInto::try_into);
         let entries: Vec<theirs::Entry> = entries.collect::<Result<_, _>>()?;
-        // raft-rs checks only whether a snapshot is present, so an empty one is removed.
+        // raft-rs only checks whether a snapshot is present, so an empty one has to be removed.
         let wanted = message.msg_type == MessageType::Snapshot as i32;
         let snapshot = message.snapshot.filter(|s| wanted || !s.is_empty());
         Ok(theirs::Message {
@@ -166,7 +166,7 @@ fn unsupported_field(message: &theirs::Message) -> Option<UnsupportedField> {
     has_context.then_some(UnsupportedField::EntryContext)
 }
 
-/// The fields that etcd has too.
+/// Converts the fields that raft-rs and etcd have in common.
 fn common_fields(mut message: theirs::Message) -> Message {
     let entries = message.take_entries().into_vec().into_iter();
     Message {

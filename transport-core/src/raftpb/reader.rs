@@ -2,20 +2,20 @@
 
 use bytes::Bytes;
 
-/// Wire types of protobuf that raft messages may use.
+/// The protobuf wire types that Raft messages may use.
 pub(super) const VARINT: u64 = 0;
 pub(super) const FIXED64: u64 = 1;
 pub(super) const BYTES: u64 = 2;
 pub(super) const FIXED32: u64 = 5;
 
-/// Why bytes are not a valid raft message.
+/// An error from decoding a Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The input ends inside a field, or a length exceeds the input.
+    /// The input ends in the middle of a field, or a length runs past the end of the input.
     #[error("unexpected EOF")]
     Truncated,
-    /// A varint of more than 64 bits.
+    /// A varint exceeds 64 bits.
     #[error("integer overflow")]
     VarintOverflow,
     /// The field number is not valid in protobuf.
@@ -24,33 +24,34 @@ pub enum DecodeError {
     /// A known field has the wrong wire type, or a field is a group.
     #[error("wrong wire type {wire_type} for field {number}")]
     WireType {
-        /// Number of the field.
+        /// The field number.
         number: u64,
         /// Its wire type, 0 to 7.
         wire_type: u64,
     },
-    /// The message has more than [`ENTRIES_MAX`](super::ENTRIES_MAX) entries, or more than a real message of its
-    /// length.
+    /// The message has more than [`ENTRIES_MAX`](super::ENTRIES_MAX) entries, or more than a real message of its size
+    /// could hold.
     #[error("{count} entries in {bytes} bytes")]
     TooManyEntries {
-        /// Entries of the message.
+        /// Number of entries in the message.
         count: usize,
         /// Length of the message.
         bytes: usize,
     },
-    /// A list of a configuration has more than [`CONF_STATE_IDS_MAX`](super::CONF_STATE_IDS_MAX) ids.
+    /// A member list in a configuration has more than [`CONF_STATE_IDS_MAX`](super::CONF_STATE_IDS_MAX) IDs.
     #[error("too many members in a configuration")]
     TooManyMembers,
-    /// The content of a [wrapped](super::Message::is_wrapped) message has another type, member or term than its outside.
+    /// The inner type, sender, recipient or term of a [wrapped](super::Message::is_wrapped) message differs from the
+    /// outer one.
     #[error("a wrapped message does not match its content")]
     WrappedMismatch,
 }
 
-/// Reads protobuf fields from a part of a shared buffer. It allocates nothing, and payloads are slices of the buffer.
+/// Reads protobuf fields from a range of a shared buffer. It never allocates; payloads are slices of the buffer.
 #[derive(Clone)]
 pub(super) struct Reader<'a> {
     owner: &'a Bytes,
-    /// `owner` up to the end of the part.
+    /// `owner`, truncated at the end of the range.
     bytes: &'a [u8],
     at: usize,
 }
@@ -81,7 +82,7 @@ impl<'a> Reader<'a> {
         self.varint().map(Some)
     }
 
-    /// Takes the key of the next field if it is `key`.
+    /// Consumes the next field's key if it equals `key`.
     #[inline]
     pub(super) fn take_key(&mut self, key: u8) -> bool {
         let is_next = self.bytes.get(self.at) == Some(&key);
@@ -109,7 +110,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A `bytes` field. An empty one does not refer to the buffer.
+    /// Reads a `bytes` field. An empty field does not keep the buffer alive.
     #[inline(always)] // keeps the reader in registers
     pub(super) fn payload(&mut self) -> Result<Bytes, DecodeError> {
         let end = self.delimited()?;
@@ -121,7 +122,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A nested message.
+    /// Returns a reader for a nested message.
     #[inline]
     pub(super) fn nested(&mut self) -> Result<Reader<'a>, DecodeError> {
         let end = self.delimited()?;
@@ -133,8 +134,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Skips an unknown field. `known` is the highest known field number of the message: a field up to it has the wrong
-    /// wire type.
+    /// Skips an unknown field. `known` is the message's highest known field number. A field numbered `known` or lower
+    /// only gets here if it has the wrong wire type, which is an error.
     pub(super) fn skip(&mut self, key: u64, known: u64) -> Result<(), DecodeError> {
         let number = key >> 3;
         if number == 0 || number > 0x1fff_ffff {
@@ -152,7 +153,7 @@ impl<'a> Reader<'a> {
             FIXED64 => self.at + 8,
             BYTES => self.delimited()?,
             FIXED32 => self.at + 4,
-            // Groups: raft messages have none, and nested ones could overflow the stack.
+            // Reject groups: Raft messages do not use them, and nested groups could overflow the stack.
             _ => return Err(DecodeError::WireType { number, wire_type }),
         };
         if end > self.bytes.len() {
@@ -163,7 +164,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The varint at the start of `bytes`, and its length.
+/// Decodes the varint at the start of `bytes`, returning its value and length.
 fn long_varint(bytes: &[u8]) -> Result<(u64, usize), DecodeError> {
     let mut value = 0u64;
     for (position, &byte) in bytes.iter().take(10).enumerate() {

@@ -1,4 +1,4 @@
-//! Encoded entries that several messages share.
+//! Encoded entries that can be shared by several messages.
 
 use bytes::Bytes;
 
@@ -10,24 +10,24 @@ use super::{
     target::Target,
 };
 
-/// The encoded entries of a message, whose own list of entries is then empty. An [`EntryCache`](super::EntryCache)
-/// returns them.
+/// A message's entries in encoded form, as returned by an [`EntryCache`](super::EntryCache). The message's own entry
+/// list is left empty.
 ///
-/// Each entry follows its length as a big-endian 64-bit integer. This is the form of a compact frame. For a full
-/// message, the lengths are replaced.
+/// Each entry is prefixed with its length as a big-endian 64-bit integer, which is the layout of a compact frame. When
+/// a full message is encoded, these prefixes are replaced with protobuf field headers.
 #[derive(Clone, Debug)]
 pub struct SharedEntries {
     first: Bytes,
-    /// The other pieces. Usually there are none.
+    /// The remaining buffers. Usually there are none.
     others: Box<[Bytes]>,
     count: u32,
-    /// Bytes that the entries take in a full message.
+    /// Size of the entries when encoded in a full message, in bytes.
     nested: u32,
 }
 
 impl SharedEntries {
-    /// Creates the encoded form of `count` entries. A piece contains one or more entries, with the bytes that they take
-    /// in a full message, or it is the payload of the last entry of the piece before.
+    /// Assembles the encoded form of `count` entries. Each item of `pieces` is either one or more entries, paired with
+    /// their size in a full message, or the payload of the previous item's last entry.
     pub(super) fn new(pieces: impl Iterator<Item = (Bytes, usize)>, count: usize) -> Option<Self> {
         let mut nested = 0;
         let mut pieces = pieces.map(|(piece, in_message)| {
@@ -104,7 +104,8 @@ impl MessageEntries for SharedEntries {
     }
 }
 
-/// Like [`encoded_len`](super::encoded_len), with `entries` in place of the empty list of `message`.
+/// Like [`encoded_len`](super::encoded_len), but takes the entries from `entries`. The message's own entry list must be
+/// empty.
 pub fn shared_len(message: &Message, entries: &SharedEntries) -> usize {
     debug_assert!(
         message.entries.is_empty(),
@@ -113,7 +114,8 @@ pub fn shared_len(message: &Message, entries: &SharedEntries) -> usize {
     message_len(message, entries.nested as usize)
 }
 
-/// Like [`encode_message`](super::encode_message), with `entries` in place of the empty list of `message`.
+/// Like [`encode_message`](super::encode_message), but takes the entries from `entries`. The message's own entry list
+/// must be empty.
 pub fn encode_message_shared(message: &Message, entries: &SharedEntries, to: &mut impl Target) {
     debug_assert!(
         message.entries.is_empty(),

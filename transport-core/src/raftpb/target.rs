@@ -1,13 +1,14 @@
-//! The output of encoders: a buffer, or an [`Output`], which does not copy large payloads.
+//! Output targets for the encoders: a plain buffer, or an [`Output`], which avoids copying large payloads.
 
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-/// A payload of at least this length is not copied. For a shorter one, copying is faster than writing another piece.
+/// Payloads of at least this size are referenced rather than copied. For smaller ones, copying is cheaper than writing
+/// an additional buffer.
 pub const REFERENCE_BYTES_MIN: usize = 4 << 10;
 
-/// Receives encoded bytes.
+/// A destination for encoded bytes.
 pub trait Target {
     /// Reserves room for bytes that will be copied.
     fn reserve(&mut self, bytes: usize);
@@ -36,18 +37,18 @@ impl Target for BytesMut {
     }
 }
 
-/// Encoded bytes in pieces. A payload of [`REFERENCE_BYTES_MIN`] or more is a piece of its own, which refers to the
-/// payload's memory. All other bytes are copied and combined.
+/// Encoded output, stored as a sequence of buffers. A payload of [`REFERENCE_BYTES_MIN`] bytes or more becomes a
+/// separate buffer that references the payload's memory. Everything else is copied and coalesced.
 #[derive(Debug, Default)]
 pub struct Output {
     pieces: VecDeque<Bytes>,
     pieces_bytes: usize,
-    /// The bytes after the pieces.
+    /// The bytes that follow `pieces`.
     tail: BytesMut,
 }
 
 impl Output {
-    /// An empty output, without any memory.
+    /// Creates an empty output without allocating.
     pub fn new() -> Self {
         Output::default()
     }
@@ -57,12 +58,12 @@ impl Output {
         self.pieces_bytes + self.tail.len()
     }
 
-    /// Whether it has no bytes.
+    /// Whether the output is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Takes the next piece out.
+    /// Removes and returns the next buffer.
     pub fn pop(&mut self) -> Option<Bytes> {
         if let Some(piece) = self.pieces.pop_front() {
             self.pieces_bytes -= piece.len();
@@ -71,7 +72,7 @@ impl Output {
         (!self.tail.is_empty()).then(|| self.tail.split().freeze())
     }
 
-    /// Frees buffers of more than `bytes_max`, if the output is empty.
+    /// If the output is empty, frees any internal allocation larger than `bytes_max`.
     pub fn shrink(&mut self, bytes_max: usize) {
         if !self.is_empty() {
             return;

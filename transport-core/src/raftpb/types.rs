@@ -1,4 +1,4 @@
-//! The types of raft messages (package `raftpb` of go.etcd.io/raft). Cloning them copies no payload.
+//! Raft message types (package `raftpb` of go.etcd.io/raft). Cloning them does not copy payloads.
 
 use bytes::Bytes;
 
@@ -14,43 +14,43 @@ pub enum MessageType {
     Propose = 2,
     /// Entries (possibly none) to append.
     Append = 3,
-    /// Answer to [`MessageType::Append`].
+    /// Response to [`MessageType::Append`].
     AppendResponse = 4,
     /// A candidate requests a vote.
     RequestVote = 5,
-    /// Answer to [`MessageType::RequestVote`].
+    /// Response to [`MessageType::RequestVote`].
     RequestVoteResponse = 6,
     /// A snapshot. Its database is sent after the message.
     Snapshot = 7,
-    /// The leader is alive. If `from` and `to` are 0, it is a link heartbeat of the transport.
+    /// A heartbeat from the leader. If `from` and `to` are 0, it is the transport's link heartbeat instead.
     Heartbeat = 8,
-    /// Answer to [`MessageType::Heartbeat`].
+    /// Response to [`MessageType::Heartbeat`].
     HeartbeatResponse = 9,
     /// Local: a peer could not be reached.
     Unreachable = 10,
-    /// Local: sending a snapshot has ended.
+    /// Local: a snapshot transfer has finished or failed.
     SnapStatus = 11,
     /// Local: the leader checks that a quorum is active.
     CheckQuorum = 12,
-    /// Transfer the leadership to `from`.
+    /// Transfer leadership to `from`.
     TransferLeader = 13,
-    /// Start an election at once.
+    /// Start an election immediately.
     TimeoutNow = 14,
     /// Requests the commit index for a linearizable read.
     ReadIndex = 15,
-    /// Answer to [`MessageType::ReadIndex`].
+    /// Response to [`MessageType::ReadIndex`].
     ReadIndexResponse = 16,
-    /// Asks whether a vote would succeed, before the term is increased.
+    /// Pre-vote: asks whether an election would succeed, before incrementing the term.
     RequestPreVote = 17,
-    /// Answer to [`MessageType::RequestPreVote`].
+    /// Response to [`MessageType::RequestPreVote`].
     RequestPreVoteResponse = 18,
     /// Local to go.etcd.io/raft: write entries and hard state.
     StorageAppend = 19,
-    /// Local to go.etcd.io/raft: answer to [`MessageType::StorageAppend`].
+    /// Local to go.etcd.io/raft: response to [`MessageType::StorageAppend`].
     StorageAppendResponse = 20,
     /// Local to go.etcd.io/raft: apply committed entries.
     StorageApply = 21,
-    /// Local to go.etcd.io/raft: answer to [`MessageType::StorageApply`].
+    /// Local to go.etcd.io/raft: response to [`MessageType::StorageApply`].
     StorageApplyResponse = 22,
     /// Local to go.etcd.io/raft: forget the leader.
     ForgetLeader = 23,
@@ -60,15 +60,15 @@ pub enum MessageType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum EntryType {
-    /// Application data. It is empty in the first entry of a new leader.
+    /// Application data. The first entry that a new leader appends has no data.
     Normal = 0,
     /// A [`ConfChange`].
     ConfChange = 1,
-    /// A change with joint consensus. etcd members refuse it, so it is never proposed.
+    /// A configuration change that uses joint consensus. etcd members reject it, so it is never proposed.
     ConfChangeV2 = 2,
 }
 
-/// The type of a [`ConfChange`], numbered as in etcd. raft-rs uses other numbers.
+/// The type of a [`ConfChange`], numbered as in etcd. raft-rs numbers them differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum ConfChangeType {
@@ -76,13 +76,13 @@ pub enum ConfChangeType {
     AddNode = 0,
     /// Remove a member.
     RemoveNode = 1,
-    /// Change the peer URLs of a member. This has no effect on raft.
+    /// Update a member's peer URLs. This has no effect on Raft itself.
     UpdateNode = 2,
     /// Add a learner.
     AddLearnerNode = 3,
 }
 
-/// A raft message. Missing fields are decoded as zero.
+/// A Raft message. Missing fields are decoded as zero.
 ///
 /// ```
 /// use transport_core::raftpb::{Message, MessageType, decode_message, encode_message};
@@ -94,13 +94,13 @@ pub enum ConfChangeType {
 /// ```
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Message {
-    /// A [`MessageType`], or a number that this version does not know.
+    /// A [`MessageType`], or a value unknown to this version.
     #[prost(enumeration = "MessageType", tag = "1")]
     pub msg_type: i32,
-    /// Member id of the receiver.
+    /// Member ID of the recipient.
     #[prost(uint64, tag = "2")]
     pub to: u64,
-    /// Member id of the sender.
+    /// Member ID of the sender.
     #[prost(uint64, tag = "3")]
     pub from: u64,
     /// Term of the sender.
@@ -109,10 +109,10 @@ pub struct Message {
     /// Term of the entry at `index`.
     #[prost(uint64, tag = "5")]
     pub log_term: u64,
-    /// In an append: index of the entry before `entries`.
+    /// In an append, the index of the entry that precedes `entries`.
     #[prost(uint64, tag = "6")]
     pub index: u64,
-    /// Entries. In an append their indexes are ascending, without gaps.
+    /// Log entries. In an append, their indexes are consecutive.
     #[prost(message, repeated, tag = "7")]
     pub entries: Vec<Entry>,
     /// Commit index of the sender.
@@ -127,15 +127,15 @@ pub struct Message {
     /// Index from which the leader should continue after a rejected append.
     #[prost(uint64, tag = "11")]
     pub reject_hint: u64,
-    /// Opaque bytes. A heartbeat response returns them unchanged.
+    /// Opaque bytes, which a heartbeat response echoes unchanged.
     #[prost(bytes = "bytes", tag = "12")]
     pub context: Bytes,
 }
 
-/// An entry of the raft log.
+/// A Raft log entry.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Entry {
-    /// An [`EntryType`], or a number that this version does not know.
+    /// An [`EntryType`], or a value unknown to this version.
     #[prost(enumeration = "EntryType", tag = "1")]
     pub entry_type: i32,
     /// Term of the leader that proposed it.
@@ -144,23 +144,23 @@ pub struct Entry {
     /// Position in the log, starting at 1.
     #[prost(uint64, tag = "3")]
     pub index: u64,
-    /// Payload, which raft does not interpret.
+    /// The payload, which is opaque to Raft.
     #[prost(bytes = "bytes", tag = "4")]
     pub data: Bytes,
 }
 
-/// The raft part of a snapshot.
+/// The part of a snapshot that Raft handles, without the database.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Snapshot {
-    /// In etcd up to 3.7: the membership as JSON of the v2 store.
+    /// In etcd up to 3.7, the cluster membership in the v2 store's JSON format.
     #[prost(bytes = "bytes", tag = "1")]
     pub data: Bytes,
-    /// Position and configuration.
+    /// Log position and cluster configuration.
     #[prost(message, optional, tag = "2")]
     pub metadata: Option<SnapshotMetadata>,
 }
 
-/// Position and configuration of a [`Snapshot`].
+/// The log position and cluster configuration of a [`Snapshot`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SnapshotMetadata {
     /// Configuration at `index`.
@@ -174,7 +174,8 @@ pub struct SnapshotMetadata {
     pub term: u64,
 }
 
-/// The members of a raft configuration. Lists are encoded unpacked, as in etcd, and decoded in both forms.
+/// The members of a Raft configuration. The lists are encoded unpacked, as in etcd; the decoder also accepts packed
+/// lists.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ConfState {
     /// Voters.
@@ -189,18 +190,18 @@ pub struct ConfState {
     /// Future learners of a joint configuration. Always empty in etcd.
     #[prost(uint64, repeated, packed = "false", tag = "4")]
     pub learners_next: Vec<u64>,
-    /// Whether a joint configuration is left automatically. Always false in etcd.
+    /// Whether to leave a joint configuration automatically. Always false in etcd.
     #[prost(bool, tag = "5")]
     pub auto_leave: bool,
 }
 
-/// The state that a member keeps on disk besides its log.
+/// The Raft state that a member persists in addition to its log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct HardState {
     /// Current term.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// The member it voted for in this term, or 0.
+    /// The candidate that this member voted for in the current term, or 0.
     #[prost(uint64, tag = "2")]
     pub vote: u64,
     /// Highest committed index.
@@ -208,19 +209,19 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// A change of one member: the payload of an [`EntryType::ConfChange`] entry.
+/// A single-member configuration change: the payload of an [`EntryType::ConfChange`] entry.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ConfChange {
-    /// Id of the request that proposed it.
+    /// ID of the request that proposed the change.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// A [`ConfChangeType`], or a number that this version does not know.
+    /// A [`ConfChangeType`], or a value unknown to this version.
     #[prost(enumeration = "ConfChangeType", tag = "2")]
     pub change_type: i32,
-    /// The member to change. With 0 the change has no effect.
+    /// The member to change. If this is 0, the change has no effect.
     #[prost(uint64, tag = "3")]
     pub node_id: u64,
-    /// In etcd: the member as JSON.
+    /// In etcd, the member's description in JSON.
     #[prost(bytes = "bytes", tag = "4")]
     pub context: Bytes,
 }

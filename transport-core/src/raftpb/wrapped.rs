@@ -1,10 +1,12 @@
-//! Carries the messages of raft-rs that etcd's messages cannot express.
+//! Tunnels raft-rs messages that etcd's message format cannot express.
 //!
-//! raft-rs has more fields than etcd: the context of an entry, a priority, a request for a snapshot, and whatever a
-//! fork adds. A message that uses one is *wrapped*: its encoded bytes become the context of a [`Message`] whose type is
-//! in a range of its own. So code that knows nothing of this sees an unknown type, and never half a message.
+//! raft-rs has fields that etcd does not: an entry context, a priority, a snapshot request, and whatever a fork adds. A
+//! message that uses any of them is *wrapped*: its encoded bytes become the context of a [`Message`] whose type lies in
+//! a reserved range. Code that is unaware of wrapping therefore sees an unknown message type, never a message with
+//! fields missing.
 //!
-//! Invariant: only a message that would lose a field is wrapped. The hints `commit_term` and `sync_log` do not count.
+//! Invariant: a message is wrapped only if it would otherwise lose a field other than the hints `commit_term` and
+//! `sync_log`.
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,16 +14,16 @@ use super::{
     DecodeError, Message, MessageType, decode_message, encode_message, encoded_len, reader::Reader,
 };
 
-/// The type of a wrapped message is this plus the type that decides its route.
+/// A wrapped message's type is this offset plus the type used to route it.
 const WRAPPED: i32 = 0x2000;
-/// Types up to this one mean the same in etcd and in raft-rs.
+/// Message types up to and including this one have the same meaning in etcd and raft-rs.
 const LAST_COMMON_TYPE: i32 = MessageType::RequestPreVoteResponse as i32;
 
 impl Message {
-    /// Takes an encoded `eraftpb::Message` of raft-rs, with any codec, version or fork.
+    /// Converts an encoded raft-rs `eraftpb::Message`, produced by any codec, version or fork.
     ///
-    /// If it has a field or a type that etcd lacks, the result [is wrapped](Self::is_wrapped). Otherwise it is the
-    /// message that etcd would send, without the hints `commit_term` and `sync_log`.
+    /// If it has a field or type that etcd does not have, the result [is wrapped](Self::is_wrapped). Otherwise the
+    /// result is the message that etcd would send, without the hints `commit_term` and `sync_log`.
     pub fn from_raft_rs_bytes(bytes: impl Into<Bytes>) -> Result<Message, DecodeError> {
         let bytes = bytes.into();
         let common = decode_message(bytes.clone())?;
@@ -34,7 +36,8 @@ impl Message {
         })
     }
 
-    /// Returns an encoded `eraftpb::Message` of raft-rs. Fails if the message is wrapped and malformed.
+    /// Encodes the message as a raft-rs `eraftpb::Message`. Fails if the message is wrapped and its content is
+    /// malformed.
     pub fn into_raft_rs_bytes(self) -> Result<Bytes, DecodeError> {
         if self.is_wrapped() {
             return common_fields(&self).map(|_| self.context);
@@ -44,16 +47,17 @@ impl Message {
         Ok(bytes.freeze())
     }
 
-    /// Whether this holds a whole message of raft-rs, because that has a field which etcd lacks. Then only `to`, `from`
-    /// and `term` have their usual meaning, and [`kind`](Self::kind) is `None`.
+    /// Whether this is a wrapper around an encoded raft-rs message, which uses a field that etcd does not have. In a
+    /// wrapper, only `to`, `from` and `term` have their usual meaning, and [`kind`](Self::kind) returns `None`.
     ///
-    /// Send it only to a member that has asked for such messages.
+    /// Send wrapped messages only to members that have opted in to them.
     #[inline]
     pub fn is_wrapped(&self) -> bool {
         (WRAPPED..=WRAPPED + LAST_COMMON_TYPE).contains(&self.msg_type)
     }
 
-    /// The type that decides the channel and the queue. Unlike [`kind`](Self::kind), it looks into a wrapped message.
+    /// The type used to select the message's channel and queue. Unlike [`kind`](Self::kind), it also works for wrapped
+    /// messages.
     #[inline]
     pub fn route_kind(&self) -> Option<MessageType> {
         match self.kind() {
@@ -63,11 +67,11 @@ impl Message {
     }
 }
 
-/// Wraps `encoded`, which has the type, the members and the term of `common`.
+/// Wraps `encoded`, taking the type, sender, recipient and term from `common`.
 pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
     let route = match common.msg_type {
         known @ 0..=LAST_COMMON_TYPE => known,
-        // A type of a fork may be large.
+        // Route a fork's own message types like appends, because they may be large.
         _ => MessageType::Append as i32,
     };
     Message {
@@ -80,10 +84,11 @@ pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
     }
 }
 
-/// Decodes etcd's fields of a wrapped message, so the limits of [`decode_message`] hold for any later decoder too.
+/// Decodes the etcd fields of a wrapped message. This enforces the limits of [`decode_message`] before any other
+/// decoder sees the bytes.
 pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
     let common = decode_message(wrapped.context.clone())?;
-    // The transport has checked type, sender and receiver only on the outside.
+    // The transport has only validated the outer type, sender and recipient.
     let outside = |m: &Message| (m.msg_type, m.to, m.from, m.term);
     match outside(&wrap(&common, Bytes::new())) == outside(wrapped) {
         true => Ok(common),
@@ -91,7 +96,7 @@ pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
     }
 }
 
-/// The types within a message.
+/// The protobuf message types that make up a Raft message.
 #[derive(Clone, Copy)]
 enum Part {
     Message,
@@ -102,7 +107,7 @@ enum Part {
 }
 
 impl Part {
-    /// Whether all fields are etcd's, or hints. raft-rs does not encode a field that is zero or empty.
+    /// Whether every field is either known to etcd or only a hint. raft-rs omits fields that are zero or empty.
     fn is_common(self, mut fields: Reader<'_>) -> Result<bool, DecodeError> {
         while let Some(key) = fields.key()? {
             let nested = match (self, key >> 3) {
