@@ -1,4 +1,5 @@
-//! Stands in an election, leads for ten seconds, and resigns. Start it twice with different names.
+//! Campaigns in an election, leads for ten seconds, and resigns. Run two copies with different names to see the
+//! handover.
 
 use std::{env, time::Duration};
 

@@ -1,6 +1,7 @@
-//! A gRPC call on a connection, with messages that are encoded.
+//! A single gRPC call on a connection, operating on already encoded messages.
 //!
-//! All methods share this code. With a copy for each pair of messages, the program would be a megabyte larger.
+//! All RPC methods share this code. Monomorphizing it for each request and response type would add a megabyte to the
+//! binary.
 
 use std::future::poll_fn;
 
@@ -12,20 +13,20 @@ use tonic::{Code, Status};
 
 use crate::{Config, Error, Result, connection::StreamSlot, namespace::Namespace};
 
-/// Each message has a prefix: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
 
-/// A call that a member has accepted. Dropping both halves cancels it.
+/// An RPC that a member has accepted. Dropping both halves cancels it.
 #[non_exhaustive]
 pub struct Call {
-    /// For further requests, if the call is a stream of them.
+    /// The sending half, for further requests on a client-streaming RPC.
     pub requests: Requests,
-    /// The responses.
+    /// The receiving half.
     pub responses: Responses,
 }
 
 impl Call {
-    /// Sends the first request, and waits for the head of the response.
+    /// Sends the first request and waits for the response headers.
     pub(crate) async fn begin(
         slot: StreamSlot,
         config: &Config,
@@ -35,7 +36,7 @@ impl Call {
         let frame = frame(request, config.request_bytes_max)?;
         let connection = &slot.connection;
         let (response, mut stream) = connection.open(path, headers).await?;
-        // If this fails, the response says why.
+        // If sending fails, the response reports the error.
         let _ = stream.send_data(frame, is_last);
         let response = response.await;
         let (head, body) = response
@@ -62,7 +63,7 @@ impl Call {
         })
     }
 
-    /// Translates the keys of all further messages.
+    /// Applies the namespace to the keys in all further messages.
     pub(crate) fn set_namespace(&mut self, namespace: &Namespace, path: &str) {
         if namespace.changes_responses(path) {
             self.requests.namespace = Some((namespace.clone(), path.into()));
@@ -71,19 +72,19 @@ impl Call {
     }
 }
 
-/// The sending half of a call. If the call has ended, requests are dropped; its [`Responses`] say why.
+/// The sending half of an RPC. Requests sent after the RPC has ended are discarded; [`Responses`] reports why it ended.
 pub struct Requests {
     stream: SendStream<Bytes>,
     bytes_max: usize,
-    /// With the path of the call.
+    /// The namespace to apply, and the RPC's method path.
     namespace: Option<(Namespace, String)>,
 }
 
 impl Requests {
-    /// Sends an encoded request, as soon as the member has taken the earlier ones. Cancel-safe.
+    /// Sends an encoded request, first waiting until flow control allows it. This method is cancel-safe.
     ///
     /// # Errors
-    /// If the request is too large.
+    /// Fails if the request exceeds the size limit.
     pub async fn send(&mut self, request: &[u8]) -> Result<()> {
         let frame = match &self.namespace {
             Some((namespace, path)) => frame(
@@ -100,39 +101,39 @@ impl Requests {
         Ok(())
     }
 
-    /// Tells the member that no more requests follow.
+    /// Half-closes the stream, telling the member that no more requests will follow.
     pub fn finish(&mut self) {
         let _ = self.stream.send_data(Bytes::new(), true);
     }
 }
 
-/// The receiving half of a call.
+/// The receiving half of an RPC.
 pub struct Responses {
-    /// `None` after the end.
+    /// `None` once the stream has ended.
     body: Option<RecvStream>,
-    /// What [`begun`](Self::begun) has read.
+    /// The bytes that [`begun`](Self::begun) read ahead.
     first: Option<Bytes>,
-    /// The begin of the next message, with its prefix.
+    /// The bytes received so far of the next message, including its prefix.
     received: BytesMut,
     bytes_max: usize,
     pub(crate) slot: StreamSlot,
-    /// With the path of the call.
+    /// The namespace to apply, and the RPC's method path.
     namespace: Option<(Namespace, String)>,
 }
 
 impl Responses {
-    /// The next response; `None` after the last one. Cancel-safe.
+    /// Returns the next response, or `None` at the end of the stream. This method is cancel-safe.
     ///
     /// # Errors
-    /// The status of a call that has failed, or `Broken`.
+    /// Returns `Status` if the RPC failed, or `Broken` if the connection was lost.
     pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>> {
         self.next_encoded().await?.map(decode).transpose()
     }
 
-    /// As [`next`](Self::next), without decoding.
+    /// Like [`next`](Self::next), but returns the response without decoding it.
     ///
     /// # Errors
-    /// The same.
+    /// Same as [`next`](Self::next).
     pub async fn next_encoded(&mut self) -> Result<Option<Bytes>> {
         loop {
             if let Some(message) = self.take()? {
@@ -149,11 +150,11 @@ impl Responses {
         }
     }
 
-    /// The next bytes as they are in HTTP/2, for passing them on. Do not mix it with the other methods. Keys keep the
-    /// prefix of a namespace. Cancel-safe.
+    /// Returns the next raw bytes of the HTTP/2 body, for proxying. Do not mix this with the other methods. The
+    /// namespace prefix is not stripped from keys. This method is cancel-safe.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Same as [`next`](Self::next).
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
@@ -178,8 +179,8 @@ impl Responses {
         outcome.unwrap_or_else(missing).map(|()| None)
     }
 
-    /// Waits for the first bytes or the end. With TLS, Go's server sends a refusal after the head of the response.
-    /// Cancel-safe.
+    /// Waits for the first bytes of the body or the end of the stream. This is needed because, over TLS, etcd sends a
+    /// rejection after the response headers. This method is cancel-safe.
     pub(crate) async fn begun(&mut self) -> Result<()> {
         self.first = self.next_bytes().await?;
         Ok(())
@@ -221,15 +222,15 @@ fn frame(request: &[u8], bytes_max: usize) -> Result<Bytes> {
     Ok(frame.freeze())
 }
 
-/// In grpc-go's words.
+/// Builds the error for an oversized message, with the same wording as grpc-go.
 fn too_large(doing: &str, length: usize, max: usize) -> Error {
     let text = format!("{doing} message larger than max ({length} vs. {max})");
     Error::status(Code::ResourceExhausted, text)
 }
 
-/// The outcome of a call, if these headers or trailers have one.
+/// Returns the RPC's outcome if these headers or trailers contain a gRPC status.
 fn outcome(headers: &HeaderMap) -> Option<Result<()>> {
-    // tonic panics if `grpc-status-details-bin` is not base64, so it gets only these two.
+    // tonic panics if `grpc-status-details-bin` is not valid base64, so pass it only these two headers.
     let read = [Status::GRPC_STATUS, Status::GRPC_MESSAGE].into_iter();
     let read = read.filter_map(|name| Some((name.clone(), headers.get(name)?.clone())));
     Status::from_header_map(&read.collect()).map(|status| match status.code() {
@@ -238,7 +239,7 @@ fn outcome(headers: &HeaderMap) -> Option<Result<()>> {
     })
 }
 
-/// The error of an HTTP server in front of the member, such as nginx.
+/// Converts an HTTP error from a proxy in front of the member, such as nginx.
 fn of_http(status: StatusCode) -> Error {
     let code = match status.as_u16() {
         429 | 502..=504 => Code::Unavailable,

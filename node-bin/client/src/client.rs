@@ -1,7 +1,7 @@
-//! Calls to a cluster: logs in, chooses a member, fails over to another one, and retries what is safe to retry.
+//! The client's request path: authentication, member selection, failover, and retries where they are safe.
 //!
-//! Invariant: while a member can serve a call, the call does not fail because another one cannot, unless that one may have
-//! applied it.
+//! Invariant: as long as some member can serve a request, it does not fail because of another member, unless that other
+//! member may already have applied it.
 
 use std::{fmt, mem, sync::Arc, time::Duration};
 
@@ -27,20 +27,21 @@ use crate::{
 };
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
-/// A member without a leader refuses a call with this header, and ends its stream.
+/// The require-leader header. A member that has no leader rejects requests that carry it, and closes such streams.
 pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
     HeaderName::from_static("hasleader"),
     HeaderValue::from_static("true"),
 );
-/// A member is left if a caller gives up after it has been silent for this long.
+/// If a request is cancelled after the member has been silent for this long, the client fails over to another member.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
-/// Time for which [`Client::wait_out`] repeats a call. It is enough for several elections.
+/// How long [`Client::wait_out`] keeps retrying. This is long enough for several elections.
 const LEADER_CHANGE_MAX: Duration = Duration::from_secs(30);
-/// Time to wait for a refusal after the head of a stream that may stay quiet. Go's server sends the two together.
+/// How long to wait for a rejection after the headers of a stream that may legitimately stay idle. etcd sends the
+/// headers and the rejection back to back.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
-/// A client of one cluster. Clones share the connection and the login.
+/// A client for one etcd cluster. Clones share the connection and the auth token.
 ///
 /// ```
 /// use node_client::{Client, Config};
@@ -53,21 +54,21 @@ const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 /// }
 /// ```
 ///
-/// # Cancelling
-/// Every call may be dropped at any time, as by `timeout` or `select!`. A write that is dropped may still be applied.
-/// A call that can leave more behind says so.
+/// # Cancellation
+/// Any of the returned futures may be dropped at any time, for example by `timeout` or `select!`. A cancelled write may
+/// still be applied. Methods whose cancellation has other side effects document them.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
     pub(crate) timeout: Duration,
     retry_timeout: Duration,
-    /// Time after which a member that has not answered is left.
+    /// How long one attempt waits for a response before the client fails over to another member.
     pub(crate) attempt_timeout: Duration,
     pub(crate) metadata: HeaderMap,
     namespace: Namespace,
 }
 
-/// Leaves out the password, the token and the headers.
+/// Omits the password, the token and the headers.
 impl fmt::Debug for Client {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Client")
@@ -82,15 +83,16 @@ impl fmt::Debug for Client {
 struct Shared {
     config: Config,
     members: Members,
-    /// Locked during a login. `Some(None)` while authentication is off.
+    /// The auth token, locked while authenticating. `Some(None)` means that authentication is disabled.
     token: Mutex<Option<Option<HeaderValue>>>,
 }
 
-/// An attempt that waits for a member. Pings take far longer to find a member that hangs than callers wait.
+/// A guard that fails over if an attempt is cancelled while the member is silent. Keepalive pings take much longer to
+/// detect a hung member than applications typically wait.
 struct PendingAttempt<'a> {
     members: &'a Members,
     connection: &'a Arc<Connection>,
-    /// When the attempt began, and [`Connection::heard`] at that time. `None` once the attempt has a result.
+    /// The attempt's start time and the value of [`Connection::heard`] at that time. `None` once it has completed.
     since: Option<(Instant, u64)>,
 }
 
@@ -105,24 +107,24 @@ impl Drop for PendingAttempt<'_> {
     }
 }
 
-/// What an attempt sends and waits for.
+/// The type of RPC, which determines what an attempt sends and waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Flow {
-    /// One request, and the whole response.
+    /// Sends one request and waits for the complete response.
     Unary,
-    /// One request, and the first bytes of the response.
+    /// Sends one request and waits for the first bytes of the response stream.
     Stream,
-    /// The first request, and the first bytes of the response.
+    /// Sends the first of several requests and waits for the first bytes of the response stream.
     Duplex,
-    /// The first renewal and its response. The stream stays open.
+    /// Sends the first lease renewal and waits for its response, leaving the stream open.
     KeepAlive,
 }
 
 impl Client {
-    /// Creates a client. It connects with the first call, which needs a tokio runtime.
+    /// Creates a client. It connects lazily on the first request, which must run in a tokio runtime.
     ///
     /// # Errors
-    /// `Endpoint` if one is invalid, or there is none.
+    /// Returns `Endpoint` if an endpoint is invalid or none is configured.
     pub fn new(config: Config) -> Result<Client> {
         Ok(Client {
             timeout: config.timeout,
@@ -138,10 +140,11 @@ impl Client {
         })
     }
 
-    /// A client with the same settings for other endpoints, such as one member. It has a connection of its own.
+    /// Creates a client with the same settings but different endpoints, for example to address one specific member. The
+    /// new client uses its own connection.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Same as [`new`](Self::new).
     pub fn with_endpoints(&self, endpoints: &[String]) -> Result<Client> {
         let mut config = self.shared.config.clone();
         config.endpoints = endpoints.to_vec();
@@ -151,7 +154,7 @@ impl Client {
         })
     }
 
-    /// A clone whose calls may take this long, with all their attempts.
+    /// Returns a clone with a different request timeout. The timeout includes all retries.
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client {
             timeout,
@@ -159,8 +162,8 @@ impl Client {
         }
     }
 
-    /// A clone that begins no further attempt after this time. With a long timeout, it waits for a member that works on
-    /// its call, but not for one that is down.
+    /// Returns a clone that stops retrying once `retry_timeout` has elapsed. Combined with a long request timeout, this
+    /// waits for a member that is working on the request, but not for one that is down.
     #[doc(alias = "retry_timeout")]
     pub fn with_patience(&self, retry_timeout: Duration) -> Client {
         Client {
@@ -169,7 +172,7 @@ impl Client {
         }
     }
 
-    /// A clone that sends these headers with each call.
+    /// Returns a clone that sends these headers with every request.
     pub fn with_metadata(&self, metadata: HeaderMap) -> Client {
         Client {
             metadata,
@@ -177,8 +180,9 @@ impl Client {
         }
     }
 
-    /// A clone that sees only the keys with this prefix, and sees them without it. That holds for all requests, watches,
-    /// locks and elections, but not for the key ranges of roles. An unknown method is refused. Namespaces nest.
+    /// Returns a clone that is confined to the keys under `prefix`, adding and stripping the prefix transparently. This
+    /// applies to all requests, watches, locks and elections, but not to the key ranges in role permissions. Requests
+    /// for unknown methods are rejected. Namespaces can be nested.
     pub fn with_namespace(&self, prefix: impl AsRef<[u8]>) -> Client {
         Client {
             namespace: Namespace([&self.namespace.0, prefix.as_ref()].concat().into()),
@@ -186,19 +190,19 @@ impl Client {
         }
     }
 
-    /// Replaces the endpoints of this client and its clones. Returns whether they differ from the earlier ones.
+    /// Replaces the endpoints of this client and its clones. Returns whether the set of endpoints changed.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Same as [`new`](Self::new).
     pub fn set_endpoints(&self, endpoints: &[String]) -> Result<bool> {
         self.shared.members.replace(endpoints, &self.shared.config)
     }
 
-    /// Sends any request of [`pb`](crate::pb) that has a single response.
+    /// Sends a unary RPC. This accepts any request type from [`pb`](crate::pb) that has a single response.
     ///
     /// # Errors
-    /// `Status` with the cluster's refusal. After `Broken`, `Timeout` or the code `Unavailable`, a write may have been
-    /// applied.
+    /// Returns `Status` if the cluster rejects the request. After `Broken`, `Timeout` or the status code `Unavailable`,
+    /// a write may or may not have been applied.
     pub async fn call<R: Method>(&self, request: R) -> Result<R::Response> {
         decode(
             self.call_encoded(R::PATH, request.encode_to_vec().into())
@@ -206,19 +210,19 @@ impl Client {
         )
     }
 
-    /// As [`call`](Self::call), for encoded messages and any gRPC path.
+    /// Like [`call`](Self::call), but takes an encoded request and an arbitrary gRPC method path.
     ///
     /// # Errors
-    /// The same.
+    /// Same as [`call`](Self::call).
     pub async fn call_encoded(&self, path: &str, request: Bytes) -> Result<Bytes> {
         Ok(self.exchange(path, request, Flow::Unary).await?.1)
     }
 
-    /// Sends a request that has a stream of responses, such as that for a snapshot. The timeout ends when a member has
-    /// accepted it: at its first response, or at the head of a stream that may stay quiet.
+    /// Starts a server-streaming RPC, such as a snapshot download. The timeout applies only until a member accepts the
+    /// request: until the first response or, for a stream that may stay idle, until the response headers.
     ///
     /// # Errors
-    /// As [`call`](Self::call).
+    /// Same as [`call`](Self::call).
     pub async fn stream(&self, path: &str, request: Bytes) -> Result<Responses> {
         Ok(self
             .exchange(path, request, Flow::Stream)
@@ -227,16 +231,17 @@ impl Client {
             .responses)
     }
 
-    /// As [`stream`](Self::stream), for a call with further requests.
+    /// Like [`stream`](Self::stream), but starts a bidirectional streaming RPC.
     ///
     /// # Errors
-    /// As [`call`](Self::call).
+    /// Same as [`call`](Self::call).
     pub async fn duplex(&self, path: &str, first: Bytes) -> Result<Call> {
         Ok(self.exchange(path, first, Flow::Duplex).await?.0)
     }
 
-    /// Repeats an idempotent call after transient errors, because a leader change can lose its proposal. It gives up if no
-    /// member can be reached, so that a wrong endpoint or certificate shows as soon as with any other call.
+    /// Retries an idempotent operation on transient errors, because a leader change can lose its proposal. It gives up
+    /// if no member is reachable, so that a wrong endpoint or certificate is reported as quickly as for any other
+    /// request.
     pub(crate) async fn wait_out<T, F>(&self, call: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -261,12 +266,12 @@ impl Client {
         self.shared.members.count() > 1
     }
 
-    /// Sends further calls to another member.
+    /// Fails over, so that further requests go to another member.
     pub(crate) fn leave(&self, connection: &Arc<Connection>) {
         self.shared.members.leave(connection);
     }
 
-    /// Sends further calls to another member, if the one of this connection is to blame for the error.
+    /// Fails over if the error was caused by this connection's member rather than by the request.
     pub(crate) fn blame(&self, connection: &Arc<Connection>, error: &Error) {
         let has_answered = matches!(error, Error::Status { .. });
         if retry::is_of_member(error) && (self.has_other_members() || !has_answered) {
@@ -274,7 +279,8 @@ impl Client {
         }
     }
 
-    /// Whether the error asks for a new login, and there is a user for that. The next call then logs in.
+    /// Discards the token and returns true if the error calls for re-authentication and a user is configured. The next
+    /// request then authenticates again.
     pub(crate) async fn forget_old_token(&self, text: &str) -> bool {
         let is_old =
             self.shared.config.user.is_some() && OLD_TOKEN.iter().any(|old| text.ends_with(old));
@@ -291,7 +297,7 @@ impl Client {
         flow: Flow,
     ) -> Result<(Call, Bytes)> {
         let (request, mut last) = (self.namespace.request(path, request)?, None);
-        // Boxed, because the space for it would be part of every caller's future.
+        // Boxed to keep this large future from inflating every caller's future.
         let attempts = Box::pin(self.attempts(path, request, flow, &mut last));
         match timeout(self.timeout, attempts).await {
             Ok(Some(outcome)) => outcome,
@@ -299,7 +305,7 @@ impl Client {
         }
     }
 
-    /// Returns `None` when the time for retries is over.
+    /// Runs the retry loop. Returns `None` if the retry timeout elapses.
     async fn attempts(
         &self,
         path: &str,
@@ -328,7 +334,8 @@ impl Client {
                     has_new_token = true;
                     true
                 }
-                // Without a token, a certificate names the user. The next attempt has the new revision.
+                // Without a token, the user is identified by the client certificate, and a retry picks up the new auth
+                // revision.
                 _ if error.says(OLD_REVISION) => {
                     let has = |name| self.metadata.contains_key(name);
                     config.token.is_none() && !has(TOKEN) && !has(AUTHORIZATION)
@@ -340,7 +347,7 @@ impl Client {
             }
             let is_leaderless = error.is_leaderless();
             *last = Some(error);
-            // If no member has a leader, the last attempt may as well wait for one.
+            // If no member has a leader, make one final attempt that waits for one.
             if begun.elapsed() >= self.retry_timeout
                 && !(is_leaderless && mem::take(&mut policy.needs_leader))
             {
@@ -362,7 +369,8 @@ impl Client {
         } = &*self.shared;
         let mut headers = self.metadata.clone();
         headers.extend(token.map(|token| (TOKEN, token)));
-        // A lone member may as well wait for its leader. So may a stream, which would end at each long election.
+        // Don't require a leader if there is no other member to try, or on a bidirectional stream, which every long
+        // election would then close.
         if policy.needs_leader && flow != Flow::Duplex && self.has_other_members() {
             headers.extend([HAS_LEADER]);
         }
@@ -374,7 +382,7 @@ impl Client {
             since: Some((Instant::now(), connection.heard())),
         };
         let exchange = async {
-            // Go's gRPC proxy cancels a stream of renewals as soon as its requests have ended.
+            // etcd's gRPC proxy cancels a keep-alive stream as soon as the client half-closes it.
             let is_renewal = path == LeaseKeepAliveRequest::PATH;
             let first = (&request[..], flow != Flow::Duplex && !is_renewal);
             let mut call = Call::begin(slot, config, (path, headers), first).await?;
@@ -397,7 +405,7 @@ impl Client {
                 call.requests.finish();
             }
             match (response, call.responses.next_encoded().await) {
-                // Go's server counts a cancelled stream as a failure, so the end is awaited.
+                // The end of the stream is awaited above because etcd counts a cancelled stream as a failure.
                 (Some(response), _) if is_renewal => Ok((call, response)),
                 (_, Err(error)) => Err(error),
                 (Some(response), Ok(None)) => Ok((call, response)),
@@ -414,7 +422,7 @@ impl Client {
         outcome.inspect_err(|error| self.blame(&connection, error))
     }
 
-    /// The token for the next attempt. Logs in if there is none.
+    /// Returns the token for the next attempt, authenticating first if necessary.
     async fn token(&self) -> Result<Option<HeaderValue>> {
         let config = &self.shared.config;
         let Some(user) = config.user.as_ref().filter(|_| config.token.is_none()) else {

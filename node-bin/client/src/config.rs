@@ -1,4 +1,4 @@
-//! The settings of a client.
+//! Client configuration.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -9,43 +9,46 @@ use transport_http_tls_core::{Tls, TlsConnector, TlsError, TlsSettings};
 
 use crate::endpoint;
 
-/// Go's server closes a connection that is pinged much more often.
+/// Default and minimum keepalive interval. etcd closes connections that ping much more often than this.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The settings of a [`Client`](crate::Client). Begin with [`Config::new`] and change what you need.
+/// Configuration for a [`Client`](crate::Client). Start with [`Config::new`] and change the fields you need.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Config {
-    /// The members, in the order in which they are tried.
+    /// The member endpoints, in the order in which they are tried.
     pub endpoints: Vec<String>,
-    /// The certificates. Without a CA file, those of the system verify a member.
+    /// TLS settings. If no CA file is set, members are verified against the system's root certificates.
     pub tls: TlsSettings,
-    /// Whether an endpoint without a scheme uses TLS, although `tls` names no certificate.
+    /// Use TLS for endpoints without a scheme, even if `tls` specifies no certificates.
     pub is_secure: bool,
-    /// Who logs in. That is left out while the cluster has authentication turned off.
+    /// The user to authenticate as. It is ignored while authentication is disabled in the cluster.
     pub user: Option<User>,
-    /// A token, in place of a user.
+    /// An auth token to use instead of `user`.
     pub token: Option<HeaderValue>,
-    /// Time for a member to accept a connection and to speak on it; 2 s.
+    /// Timeout for a member to accept a connection and respond on it. Default: 2 s.
     pub dial_timeout: Duration,
-    /// Time for a call with all its attempts; 5 s.
+    /// Timeout for a request, including all retries. Default: 5 s.
     pub timeout: Duration,
-    /// Silence during a call after which a member is pinged; 10 s. Go's server allows no less than 5 s.
+    /// How long a connection with open requests may be silent before the client sends a keepalive ping. Default: 10 s.
+    /// etcd requires at least 5 s.
     pub keepalive_time: Duration,
-    /// Time for the answer to a ping; 10 s.
+    /// Timeout for the response to a keepalive ping. Default: 10 s.
     pub keepalive_timeout: Duration,
-    /// Largest request in bytes; 2 MiB.
+    /// Maximum request size, in bytes. Default: 2 MiB.
     pub request_bytes_max: usize,
-    /// Largest response in bytes; 2 GiB.
+    /// Maximum response size, in bytes. Default: 2 GiB.
     pub response_bytes_max: usize,
-    /// Bytes of a response that a member may send before they are read; 2 MiB, which is also the most.
+    /// The flow-control window: how many unread response bytes a member may send on a stream. The default, 2 MiB, is
+    /// also the maximum.
     pub response_window: u32,
-    /// Opens the connections, in place of TCP and `tls`.
+    /// A custom connector to use instead of TCP and the `tls` settings.
     pub connector: Option<Arc<dyn Connector>>,
 }
 
 impl Config {
-    /// The defaults for these endpoints, such as `"10.0.0.1:2379,10.0.0.2:2379"`.
+    /// Creates the default configuration for a comma-separated list of endpoints, such as
+    /// `"10.0.0.1:2379,10.0.0.2:2379"`.
     pub fn new(endpoints: &str) -> Config {
         Config {
             endpoints: endpoint::split(&[endpoints]),
@@ -64,8 +67,8 @@ impl Config {
         }
     }
 
-    /// Sets the files of `--cacert`, `--cert` and `--key`, and `--insecure-skip-tls-verify`. An empty path counts as none,
-    /// as in scripts with unset variables.
+    /// Applies the values of `--cacert`, `--cert`, `--key` and `--insecure-skip-tls-verify`. An empty path, as produced
+    /// by an unset shell variable, is treated as absent.
     pub fn set_tls_flags(&mut self, files: [&Option<String>; 3], skips_verify: bool) {
         let given = |file: &Option<String>| file.clone().filter(|path| !path.is_empty());
         [
@@ -76,8 +79,8 @@ impl Config {
         self.tls.self_signed = skips_verify;
     }
 
-    /// Sets the times for connecting, between pings and for their answer. As in etcd's flags, 0 means "not set", and pings
-    /// are at least 10 s apart.
+    /// Sets the dial timeout, the keepalive interval and the keepalive timeout, in that order. As with etcd's flags, 0
+    /// means "not set", and the keepalive interval is raised to at least 10 s.
     pub fn set_time_flags(&mut self, given: [Duration; 3]) {
         let times = [
             &mut self.dial_timeout,
@@ -98,7 +101,8 @@ impl Config {
         self.is_secure || tls.self_signed || tls.trusted_ca_file.is_some() || !tls.is_empty()
     }
 
-    /// The TLS settings for a protocol such as `h2`. Go's server refuses gRPC from a client that does not offer it.
+    /// Returns the TLS settings for an ALPN protocol such as `h2`. etcd rejects gRPC from clients that do not offer
+    /// `h2`.
     pub fn tls_for(&self, protocol: &str) -> TlsSettings {
         TlsSettings {
             protocols: vec![protocol.into()],
@@ -106,16 +110,16 @@ impl Config {
         }
     }
 
-    /// A connector for a protocol, with these certificates.
+    /// Creates a TLS connector for an ALPN protocol, using the configured certificates.
     ///
     /// # Errors
-    /// If their files are invalid.
+    /// Fails if the certificate or key files are invalid.
     pub fn tls_connector(&self, protocol: &str) -> Result<TlsConnector, TlsError> {
         Tls::load(self.tls_for(protocol), &SharedRecorder::default()).map(TlsConnector::new)
     }
 }
 
-/// A user of the cluster.
+/// The credentials of an etcd user.
 #[derive(Clone)]
 pub struct User {
     pub(crate) name: String,
@@ -123,7 +127,7 @@ pub struct User {
 }
 
 impl User {
-    /// The user with this name and password.
+    /// Creates credentials from a user name and a password.
     pub fn new(name: impl Into<String>, password: impl Into<String>) -> User {
         User {
             name: name.into(),

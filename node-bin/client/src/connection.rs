@@ -1,7 +1,7 @@
-//! One HTTP/2 connection to a member.
+//! An HTTP/2 connection to one member.
 //!
-//! Invariants: a connection exists only after the member has spoken on it, and ends if the member falls silent during a
-//! call. Streams that nobody reads cannot use up its window.
+//! Invariants: a connection is established only once the member has responded on it, and is closed if the member stops
+//! responding while a request is open. Unread streams cannot exhaust the connection's flow-control window.
 
 use std::{
     io::ErrorKind,
@@ -32,22 +32,23 @@ use transport_http_net::{Connector, PeerUrl};
 
 use crate::{Config, Error, Result};
 
-/// Most bytes that a member may send on a stream before they are read.
+/// Maximum flow-control window per stream, in bytes.
 const STREAM_WINDOW_MAX: u32 = 2 << 20;
-/// Streams of a connection. The largest window of HTTP/2 has room for all of theirs.
+/// Maximum number of streams per connection. Their windows together fit in the largest HTTP/2 connection window.
 const STREAMS_MAX: usize = 1000;
-/// h2 closes a connection at this weight of small frames that nobody has read. The windows bound them already.
+/// h2 closes a connection once its unread small frames exceed this budget. It is set high because flow control already
+/// bounds them.
 const SMALL_FRAMES_BYTES: usize = 1 << 30;
-/// Number of times within the interval of pings that a connection is checked for data.
+/// How many times per keepalive interval the connection is checked for activity.
 const SILENCE_STEPS: u32 = 10;
-/// Time after which the system closes a connection on which nothing is acknowledged.
+/// How long sent data may remain unacknowledged before the kernel closes the connection.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
-    /// Cancelled when calls have left the member because it was silent. Watches then follow them.
+    /// Cancelled when the client has failed over because the member was unresponsive. Watches then move as well.
     pub(crate) abandoned: CancellationToken,
-    /// Set when the member is found without a leader while another member has one. A panic leaves it unset, so
+    /// Set when this member is found to have no leader while another member has one. A panic leaves it unset, so
     /// [`Call`](crate::Call) stays unwind safe.
     pub(crate) cut_off: AssertUnwindSafe<OnceCell<()>>,
     requests: SendRequest<Bytes>,
@@ -55,7 +56,7 @@ pub(crate) struct Connection {
     _driver: AbortOnDropHandle<()>,
 }
 
-/// The place of a call on a connection, until this is dropped.
+/// A reservation for one stream on a connection, released on drop.
 pub(crate) struct StreamSlot {
     pub(crate) connection: Arc<Connection>,
     _counted: Arc<()>,
@@ -63,11 +64,11 @@ pub(crate) struct StreamSlot {
 
 #[derive(Default)]
 struct State {
-    /// Number of times that a call has read data.
+    /// Number of times that any RPC on this connection has received data.
     heard: AtomicU64,
-    /// Each open call has a clone.
+    /// Each open RPC holds a clone, so the reference count tracks their number.
     calls: Arc<()>,
-    /// Why the connection has ended.
+    /// The reason the connection was closed.
     ended: OnceLock<String>,
 }
 
@@ -99,7 +100,7 @@ impl Connection {
     ) -> Result<Connection, String> {
         let io = connector.connect(url, UNACKNOWLEDGED_MAX).await;
         let io = io.map_err(|error| match error.kind() {
-            // Go's words, which scripts and etcd's tests look for.
+            // Use Go's wording, which scripts and etcd's tests match on.
             ErrorKind::ConnectionRefused => "connection refused".into(),
             _ => error.to_string(),
         })?;
@@ -107,7 +108,8 @@ impl Connection {
             .initial_window_size(config.response_window.clamp(1, STREAM_WINDOW_MAX))
             .initial_connection_window_size(i32::MAX as u32)
             .data_frame_budget(SMALL_FRAMES_BYTES)
-            // h2 counts each late frame of a cancelled call, and by default closes the connection after 1024.
+            // h2 counts every frame that arrives for a cancelled stream, and by default closes the connection after
+            // 1024.
             .max_local_error_reset_streams(None)
             .enable_push(false)
             .handshake(io);
@@ -120,7 +122,7 @@ impl Connection {
                 |()| "closed by the member".into(),
             )
         });
-        // The system accepts connections for a process that hangs.
+        // Wait for a ping response, because the kernel accepts connections even for a hung process.
         tokio::select! {
             biased;
             reason = &mut closed => return Err(reason),
@@ -166,7 +168,7 @@ impl Connection {
                 .clamp(1, STREAMS_MAX)
     }
 
-    /// A place for one more call.
+    /// Reserves a stream for one more RPC.
     pub(crate) fn slot(self: &Arc<Self>) -> StreamSlot {
         StreamSlot {
             connection: Arc::clone(self),
@@ -178,12 +180,12 @@ impl Connection {
         self.state.heard.fetch_add(1, Relaxed);
     }
 
-    /// Changes whenever the member sends data.
+    /// Returns a counter that changes whenever data is received from the member.
     pub(crate) fn heard(&self) -> u64 {
         self.state.heard.load(Relaxed)
     }
 
-    /// Sends the head of a request.
+    /// Opens a stream and sends the request headers.
     pub(crate) async fn open(
         &self,
         path: &str,
@@ -191,7 +193,7 @@ impl Connection {
     ) -> Result<(ResponseFuture, SendStream<Bytes>)> {
         let scheme = if self.url.is_https() { "https" } else { "http" };
         let request = |host| Request::post(format!("{scheme}://{host}{path}")).body(());
-        // Only a Unix socket can have a name that no host has.
+        // Only a Unix socket path can be an invalid authority.
         let request = request(self.url.authority()).or_else(|_| request("localhost"));
         let mut request =
             request.map_err(|error| Error::status(Code::Internal, error.to_string()))?;
@@ -206,8 +208,8 @@ impl Connection {
         opened.map_err(|error| self.unsent(&error))
     }
 
-    /// The error of a call that was open. A member tells which calls it has not begun (RFC 9113, section 8.7): h2 reports
-    /// its GOAWAY only to those.
+    /// Classifies the error of an open RPC. A member indicates which streams it has not processed (RFC 9113, section
+    /// 8.7), and h2 reports the GOAWAY only to those streams, so they count as never sent.
     pub(crate) fn failure(&self, error: &h2::Error) -> Error {
         let is_refused = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
         if error.is_remote() && is_refused {
@@ -216,7 +218,7 @@ impl Connection {
         self.broken(error)
     }
 
-    /// The error of a call that the member may have begun.
+    /// Builds the error for an RPC that the member may have started to process.
     pub(crate) fn broken(&self, error: &h2::Error) -> Error {
         let reason = self.state.ended.get().cloned();
         Error::Broken(reason.unwrap_or_else(|| error.to_string()))
@@ -230,7 +232,8 @@ impl Connection {
     }
 }
 
-/// Resolves when the member has not answered a ping. Go's server closes an idle connection that is pinged.
+/// Sends keepalive pings, and resolves when one times out. Pings are sent only while an RPC is open, because etcd
+/// closes idle connections that ping.
 async fn silence(
     mut pings: PingPong,
     state: &State,
@@ -242,7 +245,7 @@ async fn silence(
         mem::replace(&mut heard, now) != now
     };
     loop {
-        // The loop checks often, so the ping follows one interval after the last data.
+        // Check in small steps, so that the ping is sent one interval after the last data arrived.
         let mut silent_steps = 0;
         while silent_steps < SILENCE_STEPS || state.calls() == 0 {
             sleep(interval / SILENCE_STEPS).await;
@@ -254,7 +257,7 @@ async fn silence(
         }
         let mut pong = pin!(pings.ping(Ping::opaque()));
         while timeout(pong_timeout, &mut pong).await.is_err() {
-            // On a slow link, the answer waits behind the data.
+            // On a slow link, the ping response may be queued behind data.
             if !has_heard() {
                 return;
             }

@@ -1,7 +1,8 @@
-//! Locks and leader elections, with fencing. [`contest`] has their rules, so other clients of etcd can take part.
+//! Distributed locks and leader election, with fencing. They follow etcd's protocol (see [`contest`]), so they
+//! interoperate with other etcd clients.
 //!
-//! Invariant: it is a contender's turn only after a read has shown that its key exists and is the oldest, and only while its
-//! lease is certain to exist.
+//! Invariant: a contender holds the lock only after a read has shown that its key exists and is the oldest, and only
+//! while its lease is certain not to have expired.
 
 use std::{
     collections::VecDeque,
@@ -24,13 +25,14 @@ use crate::{
     retry::Backoff,
 };
 
-/// [`Contender::lost`] reads its key this often, because a watch at a member that hangs reports nothing.
+/// How often [`Contender::lost`] re-reads its key, because a watch on a hung member reports nothing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A place in the queue of a lock or an election.
+/// A participant in a lock or an election, either waiting in the queue or holding the lock.
 ///
-/// Dropped before [`turn`](Contender::turn) has returned, it leaves the queue in the background. Dropped later, it keeps the
-/// lock until its lease has ended, because work under the lock may go on. Call [`leave`](Contender::leave) instead.
+/// If it is dropped before [`turn`](Contender::turn) returns, it leaves the queue in the background. If it is dropped
+/// after that, the lock stays held until the lease expires, because work under the lock may still be in progress. Call
+/// [`leave`](Contender::leave) to release the lock promptly.
 #[derive(Debug)]
 #[must_use = "the lock is renewed only until this is dropped; call `leave` to free it"]
 pub struct Contender {
@@ -41,32 +43,32 @@ pub struct Contender {
 }
 
 impl Client {
-    /// Waits for a lock. If this process dies, the lock is free after `ttl` seconds. Cancel-safe: a call that is dropped
-    /// or fails leaves the queue in the background.
+    /// Acquires a lock, waiting until it is free. If this process dies, the lock is released after `ttl` seconds. This
+    /// method is cancel-safe: if it is cancelled or fails, the contender leaves the queue in the background.
     ///
-    /// A name claims all keys below `name/`, as in Go's client. Any key there counts as a contender: `lock("jobs")` waits
-    /// for as long as the plain key `jobs/1` exists, or the lock `jobs/a` is held.
+    /// As in etcd's Go client, a lock uses all keys under `name/`, and any key there counts as a contender. For
+    /// example, `lock("jobs")` waits as long as an ordinary key `jobs/1` exists or the lock `jobs/a` is held.
     ///
     /// # Errors
-    /// As [`contend`](Self::contend) and [`Contender::turn`].
+    /// Same as [`contend`](Self::contend) and [`Contender::turn`].
     pub async fn lock(&self, name: impl Into<Bytes>, ttl: i64) -> Result<Contender> {
         let contender = self.contend(name, Bytes::new(), ttl).await?;
         contender.turn().await?;
         Ok(contender)
     }
 
-    /// Takes a lock if it is free; `None` if another contender holds it or waits for it. It claims `name/` and is
-    /// cancel-safe, as [`lock`](Self::lock).
+    /// Acquires a lock if it is free. Returns `None` if another contender holds it or is waiting for it. Like
+    /// [`lock`](Self::lock), it uses all keys under `name/` and is cancel-safe.
     ///
     /// # Errors
-    /// As [`contend`](Self::contend).
+    /// Same as [`contend`](Self::contend).
     pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: i64) -> Result<Option<Contender>> {
         let name = Bytes::copy_from_slice(name.as_ref());
         let lease = self.contender_lease(ttl).await?;
         let enter = || self.call(Entry::request_if_free(&name, lease.id()));
         let entered = self.wait_out(enter).await?;
         let (was_free, entry) = (entered.succeeded, Entry::read(name, lease.id(), entered));
-        // An attempt whose answer was lost may have created the key.
+        // An earlier attempt whose response was lost may have created the key.
         if !was_free && entry.found.is_none() {
             return lease.revoke().await.map(|()| None);
         }
@@ -74,12 +76,12 @@ impl Client {
         contender.begin_turn().map(|()| Some(contender))
     }
 
-    /// Joins the queue for a lock or an election. Observers see `value` when it is this contender's turn. It claims `name/`
-    /// and is cancel-safe, as [`lock`](Self::lock).
+    /// Joins the queue for a lock or an election. Observers see `value` once this contender becomes the leader. Like
+    /// [`lock`](Self::lock), it uses all keys under `name/` and is cancel-safe.
     ///
     /// # Errors
-    /// As [`call`](Self::call), or `Expired`. While a member can be reached, a step that fails with a
-    /// [transient](Error::is_transient) error is repeated for 30 s. That outlasts a leader change.
+    /// Returns `Expired` or any error of [`call`](Self::call). As long as a member is reachable,
+    /// [transient](Error::is_transient) errors are retried for 30 s, which is long enough to ride out a leader change.
     pub async fn contend(
         &self,
         name: impl Into<Bytes>,
@@ -93,9 +95,10 @@ impl Client {
         Ok(self.contender(lease, entry))
     }
 
-    /// A lease that is revoked if it is dropped. A put that is under way is then either deleted or refused.
+    /// Grants a lease that is revoked on drop. A put that is still in flight is then either rejected or has its key
+    /// deleted.
     async fn contender_lease(&self, ttl: i64) -> Result<Lease> {
-        // A lease whose answer was lost has no key, and expires.
+        // Retrying is harmless: a lease whose grant response was lost has no keys and simply expires.
         let lease = self.wait_out(|| self.lease(ttl)).await?;
         lease.set_revokes_on_drop(true);
         Ok(lease)
@@ -110,7 +113,7 @@ impl Client {
         }
     }
 
-    /// Follows the winners of an election.
+    /// Observes the leader of an election.
     pub fn observe(&self, name: impl Into<Bytes>) -> Observer {
         Observer {
             client: self.clone(),
@@ -122,26 +125,29 @@ impl Client {
 }
 
 impl Contender {
-    /// Its key, which also exists while it waits. After [`turn`](Self::turn), a write that compares the key's creation with
-    /// `rev` is applied only while the lock is held. [`Txn::if_held`](crate::Txn::if_held) is safe at any time.
+    /// Returns the contender's key, which exists even while it is waiting. Once [`turn`](Self::turn) has returned, a
+    /// write that compares the key's create revision with `rev` is applied only while the lock is held.
+    /// [`Txn::if_held`](crate::Txn::if_held) is safe to use at any time.
     pub fn key(&self) -> &LeaderKey {
         &self.own
     }
 
-    /// The conditions under which it holds the lock.
+    /// Returns the comparisons that are true only while this contender holds the lock.
     pub(crate) fn fence(&self) -> impl Iterator<Item = Compare> {
-        // This one reads the whole queue. After the turn it always holds, because new keys are younger.
+        // This comparison reads the whole queue. It can be skipped once the lock is acquired, because later keys always
+        // have a higher create revision.
         let is_first = (!self.has_had_turn.load(Relaxed)).then(|| contest::none_older(&self.own));
         is_first
             .into_iter()
             .chain([created_at(&self.own.key, self.own.rev)])
     }
 
-    /// Waits until no older contender is left, and returns the revision at which that was so. Cancel-safe.
+    /// Waits until this contender acquires the lock or wins the election, that is, until no older contender remains.
+    /// Returns the revision at which this was observed. This method is cancel-safe.
     ///
     /// # Errors
-    /// `Expired` if the lease ends or the key is deleted, or the cluster's refusal. Trouble with members is waited out as
-    /// long as the lease lasts.
+    /// Returns `Expired` if the lease ends or the key is deleted, or the cluster's error if it rejects a request.
+    /// Transient errors are retried for as long as the lease is alive.
     pub async fn turn(&self) -> Result<i64> {
         let waiting = async {
             let mut backoff = Backoff::new();
@@ -162,7 +168,7 @@ impl Contender {
     }
 
     fn begin_turn(&self) -> Result<()> {
-        // After a pause of this process, the answer may be older than the end of the lease.
+        // If this process was paused, the lease may have expired since the response was sent.
         if self.lease.has_ended() {
             return Err(Error::Expired);
         }
@@ -171,7 +177,7 @@ impl Contender {
         Ok(())
     }
 
-    /// Returns the revision if it is this contender's turn. Otherwise waits until that may have changed.
+    /// Returns the revision if this contender is first in the queue. Otherwise waits until the queue may have changed.
     async fn look(&self) -> Result<Option<i64>> {
         match Place::read(self.client.call(Place::request(&self.own)).await?) {
             Place::First(header) => Ok(Some(header.unwrap_or_default().revision)),
@@ -189,12 +195,13 @@ impl Contender {
         }
     }
 
-    /// Resolves when another one may have the lock, because the lease has ended or the key is gone. Cancel-safe.
+    /// Resolves when the lock may have been lost, because the lease has ended or the key is gone. This method is
+    /// cancel-safe.
     ///
-    /// It resolves before the lease expires in the cluster. If another client deletes the key or revokes the lease, it
-    /// resolves afterwards, when the next contender may hold the lock already. That is usually at once. If the member hangs,
-    /// it takes 5 s and the client's timeout. If no member answers, it takes the rest of the lease's time. Guard writes
-    /// with [`Txn::if_held`](crate::Txn::if_held).
+    /// If the lease cannot be renewed, this resolves before the lease expires in the cluster. If another client deletes
+    /// the key or revokes the lease, it resolves only afterwards, by which time the next contender may already hold the
+    /// lock. Detection is usually immediate, but takes 5 s plus the client's timeout if the member hangs, and the rest
+    /// of the lease's TTL if no member responds. Use [`Txn::if_held`](crate::Txn::if_held) to fence writes.
     pub async fn lost(&self) {
         let gone = async {
             let mut backoff = Backoff::new();
@@ -208,7 +215,7 @@ impl Contender {
         }
     }
 
-    /// Returns false if the key is gone. Otherwise waits until that may have changed.
+    /// Returns false if the key is gone. Otherwise waits until it should be checked again.
     async fn watch_own_key(&self) -> Result<bool> {
         let key = self.own.key.clone();
         let found = match self.client.call(range(key.clone())).await {
@@ -232,7 +239,8 @@ impl Contender {
         watched.unwrap_or(Ok(())).map(|()| true)
     }
 
-    /// Whether the lease still has the key. A user who may no longer read the key gets an answer once it is gone.
+    /// Checks whether the key is still attached to the lease. Once the key is gone, this works even for a user who has
+    /// lost permission to read it.
     async fn find_key_in_lease(&self) -> Result<bool> {
         let request = LeaseTimeToLiveRequest {
             id: self.lease.id(),
@@ -249,7 +257,7 @@ impl Contender {
     /// Changes the value that observers see.
     ///
     /// # Errors
-    /// `Expired`, or as [`Client::call`].
+    /// Returns `Expired` or any error of [`Client::call`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<()> {
         let done = self
             .client
@@ -257,17 +265,17 @@ impl Contender {
         done.await?.succeeded.then_some(()).ok_or(Error::Expired)
     }
 
-    /// Frees the lock, resigns, or leaves the queue. If the call is dropped after it has begun, or fails, a task goes on
-    /// trying for the lease's time to live.
+    /// Releases the lock, resigns leadership, or leaves the queue. If this fails or is cancelled after it has started,
+    /// a background task keeps retrying for up to the lease's TTL.
     ///
     /// # Errors
-    /// As [`Client::call`].
+    /// Same as [`Client::call`].
     pub async fn leave(self) -> Result<()> {
         self.lease.revoke().await
     }
 }
 
-/// Waits until a watched key is deleted, or the watch has missed events.
+/// Waits until a watched key is deleted or the watch has missed events.
 async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
     let mut watch = Watch::failing(client, request);
     while let Some((_, events)) = changes(&mut watch).await? {
@@ -281,8 +289,8 @@ async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
     Ok(())
 }
 
-/// The next events; `None` if they are compacted or the cluster has diverged. A watch that is refused is an error: it
-/// would be refused again.
+/// Returns the next events, or `None` if they have been compacted or the cluster has diverged. A rejected watch is an
+/// error, because a retry would be rejected too.
 async fn changes(watch: &mut Watch) -> Result<Option<(ResponseHeader, Vec<Event>)>> {
     match watch.next().await {
         Ok(response) => Ok(Some((response.header.unwrap_or_default(), response.events))),
@@ -292,18 +300,18 @@ async fn changes(watch: &mut Watch) -> Result<Option<(ResponseHeader, Vec<Event>
     }
 }
 
-/// Follows the winners of an election.
+/// Reports the leader of an election as it changes.
 #[derive(Debug)]
 #[must_use = "only `next` observes"]
 pub struct Observer {
     client: Client,
     name: Bytes,
     term: Option<Term>,
-    /// What `next` has returned last.
+    /// The leader that `next` last returned.
     winner: Option<KeyValue>,
 }
 
-/// The time of one winner, or that without a candidate.
+/// The period during which one candidate leads, or during which there is no candidate.
 #[derive(Debug)]
 struct Term {
     watch: Watch,
@@ -312,10 +320,11 @@ struct Term {
 }
 
 impl Observer {
-    /// The current winner, and later each new winner or value. Waits while there is no candidate. Cancel-safe.
+    /// Returns the current leader on the first call. Later calls wait until the leader or its value changes. If there
+    /// is no candidate, this waits for one. This method is cancel-safe.
     ///
     /// # Errors
-    /// As [`Watch::next`]. After a compaction or a restore, it reads the winner again instead of failing.
+    /// Same as [`Watch::next`], except that after a compaction or a restore it re-reads the leader instead of failing.
     pub async fn next(&mut self) -> Result<(ResponseHeader, KeyValue)> {
         loop {
             let (header, winner) = self.read().await?;
@@ -326,7 +335,7 @@ impl Observer {
         }
     }
 
-    /// As [`next`](Self::next), but repeats the winner when the watch has missed events.
+    /// Like [`next`](Self::next), but may return the same leader again after the watch has missed events.
     async fn read(&mut self) -> Result<(ResponseHeader, KeyValue)> {
         loop {
             let Some(term) = &mut self.term else {
@@ -349,7 +358,7 @@ impl Observer {
                 Some((header, event)) if term.is_led && event.r#type() == EventType::Put => {
                     return Ok((header, event.kv.unwrap_or_default()));
                 }
-                // The first candidate, or the end of the term.
+                // Either the first candidate has arrived or the leader is gone.
                 Some(_) => self.term = None,
                 None => match changes(&mut term.watch).await? {
                     Some((header, events)) => {

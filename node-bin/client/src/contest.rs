@@ -1,8 +1,10 @@
-//! The rules of locks and elections, for the server's services and for `etcdctl` (etcd: client/v3/concurrency).
+//! etcd's lock and election protocol, shared by the server's services and `etcdctl` (etcd: client/v3/concurrency).
 //!
-//! Each contender has a key below the name, attached to a lease. The oldest key owns the name; the other contenders
-//! wait until all older keys are deleted. This module builds the requests and reads their responses; the caller sends
-//! them. Invariant: a contender owns the name only at a revision at which its own key exists.
+//! Each contender creates a key under the lock or election name and attaches it to a lease. The contender with the
+//! oldest key owns the name, and every other contender waits until all older keys have been deleted. This module only
+//! builds the requests and interprets the responses; the caller sends them.
+//!
+//! Invariant: a contender owns the name only at revisions at which its own key exists.
 
 use bytes::Bytes;
 use kvstore_pb::{
@@ -19,7 +21,7 @@ use kvstore_pb::{
 
 use crate::operations::{created_at, delete, get, put, range};
 
-/// Result of entering a contest.
+/// The result of joining the queue for a lock or an election.
 pub struct Entry {
     /// The contender's key.
     pub own: LeaderKey,
@@ -32,7 +34,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Creates the key of a lease, or finds the one that it created earlier.
+    /// Builds a transaction that creates the contender's key for `lease`, or reads it if it already exists.
     pub fn request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
         let key = key_of(name, lease);
         TxnRequest {
@@ -42,7 +44,7 @@ impl Entry {
         }
     }
 
-    /// As [`Entry::request`], but creates the key only if the name has no contender.
+    /// Like [`Entry::request`], but creates the key only if there are no contenders yet.
     pub(crate) fn request_if_free(name: &[u8], lease: i64) -> TxnRequest {
         let all = owner(name);
         TxnRequest {
@@ -54,7 +56,7 @@ impl Entry {
         }
     }
 
-    /// Reads the response to [`Entry::request`].
+    /// Interprets the response to [`Entry::request`].
     pub fn read(name: Bytes, lease: i64, response: TxnResponse) -> Entry {
         let header = response.header;
         let mut found = first_keys(response);
@@ -75,18 +77,18 @@ impl Entry {
     }
 }
 
-/// The place of a contender in the queue. The contender asks for it again after each wait.
+/// A contender's position in the queue. The contender checks it again after each wait.
 pub enum Place {
-    /// It owns the name at the revision of this header.
+    /// The contender owns the name as of this header's revision.
     First(Option<ResponseHeader>),
-    /// It must wait until this watch reports a deletion, or ends.
+    /// The contender must wait until this watch reports a deletion or ends.
     Behind(WatchCreateRequest),
-    /// Its key is gone, as after the end of its lease.
+    /// The contender's key is gone, for example because its lease expired.
     Lost,
 }
 
 impl Place {
-    /// Reads the own key and the next older one at the same revision. Changes nothing.
+    /// Builds a read-only transaction that reads the contender's key and its predecessor at the same revision.
     pub fn request(own: &LeaderKey) -> TxnRequest {
         let next_older = RangeRequest {
             max_create_revision: own.rev - 1,
@@ -96,7 +98,7 @@ impl Place {
         while_present(own, get(next_older))
     }
 
-    /// Reads the response to [`Place::request`].
+    /// Interprets the response to [`Place::request`].
     pub fn read(response: TxnResponse) -> Place {
         if !response.succeeded {
             return Place::Lost;
@@ -109,10 +111,10 @@ impl Place {
     }
 }
 
-/// Reads the key that owns a name.
+/// Builds a request that reads the key of the name's current owner.
 pub fn owner(name: &[u8]) -> RangeRequest {
     RangeRequest {
-        // The byte after the slash.
+        // '0' is the byte that follows '/'.
         range_end: [name, b"0"].concat().into(),
         limit: 1,
         sort_order: SortOrder::Ascend as i32,
@@ -121,7 +123,7 @@ pub fn owner(name: &[u8]) -> RangeRequest {
     }
 }
 
-/// The condition that no key of the name is older than this one.
+/// Builds a comparison that is true if no key under the name is older than `own`.
 pub(crate) fn none_older(own: &LeaderKey) -> Compare {
     let all = owner(&own.name);
     Compare {
@@ -131,8 +133,8 @@ pub(crate) fn none_older(own: &LeaderKey) -> Compare {
     }
 }
 
-/// The watch of an observer that has read the [`owner`] with this header: of the leader's key, or without a leader of all
-/// keys, because any of them may become the leader.
+/// Builds the watch for an observer whose read of the [`owner`] returned `header`. It watches the leader's key or, if
+/// there is no leader, all keys under the name, because any of them may become the leader.
 pub fn observation(
     name: &[u8],
     leader: Option<&KeyValue>,
@@ -142,17 +144,18 @@ pub fn observation(
     watch(keys, header)
 }
 
-/// Changes the value of a contender's key. Does not succeed if the key is gone.
+/// Builds a transaction that changes the value of a contender's key. It does not succeed if the key is gone.
 pub fn proclamation(own: &LeaderKey, value: Bytes) -> TxnRequest {
     while_present(own, put(&own.key, own.lease, value))
 }
 
-/// Deletes a contender's key if it still exists.
+/// Builds a transaction that deletes a contender's key if it still exists.
 pub fn withdrawal(own: &LeaderKey) -> TxnRequest {
     while_present(own, delete(own.key.clone()))
 }
 
-/// A key that was deleted and created again has lost its place, so the revision counts too.
+/// Runs `operation` only if the key still has its original create revision. A key that was deleted and recreated has
+/// lost its position in the queue.
 fn while_present(own: &LeaderKey, operation: RequestOp) -> TxnRequest {
     TxnRequest {
         compare: vec![created_at(&own.key, own.rev)],
@@ -161,14 +164,14 @@ fn while_present(own: &LeaderKey, operation: RequestOp) -> TxnRequest {
     }
 }
 
-/// The key for a lease. etcd writes the lease id as a signed hexadecimal number.
+/// Returns the contender key for a lease. etcd formats the lease ID as a signed hexadecimal number.
 fn key_of(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let lease = format!("/{sign}{:x}", lease.unsigned_abs());
     [name, lease.as_bytes()].concat().into()
 }
 
-/// The first key that each operation has read.
+/// Returns the first key that each operation read.
 fn first_keys(response: TxnResponse) -> impl Iterator<Item = Option<KeyValue>> {
     let results = response.responses.into_iter();
     results.map(|result| match result.response {
@@ -177,7 +180,7 @@ fn first_keys(response: TxnResponse) -> impl Iterator<Item = Option<KeyValue>> {
     })
 }
 
-/// Watches keys after the revision at which they were read.
+/// Builds a watch that starts just after the revision at which the keys were read.
 fn watch(keys: RangeRequest, read: Option<ResponseHeader>) -> WatchCreateRequest {
     WatchCreateRequest {
         key: keys.key,

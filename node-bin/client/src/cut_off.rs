@@ -1,6 +1,7 @@
-//! Finds a member that is partitioned from its cluster, for watches that do not require a leader.
+//! Detects a member that is partitioned from its cluster, for watches that do not require a leader.
 //!
-//! Invariant: a member counts as cut off only if it has no leader before and after another member has one.
+//! Invariant: a member is considered partitioned only if it reports no leader both before and after another member
+//! reports one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,21 +10,22 @@ use tokio::time::sleep;
 
 use crate::{Client, client::HAS_LEADER, connection::Connection};
 
-/// Time between two checks, and the timeout of each.
+/// Interval between checks, and the timeout of each check.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Every member answers it without a token, and refuses it if it lacks a required leader.
+/// The RPC used as a probe. Every member serves it without authentication, and rejects it if a leader is required but
+/// absent.
 const PROBE: &str = "/grpc.health.v1.Health/Check";
 
-/// Resolves when the member of a connection is cut off. One caller checks for all that wait.
+/// Resolves when the connection's member is found to be partitioned. Concurrent callers share a single check.
 pub(crate) async fn detect(client: Client, connection: Arc<Connection>) {
-    // Boxed, because the space for it would be part of every caller that waits.
+    // Boxed to keep this large future from inflating the future of every waiting caller.
     let check = || Box::pin(check(&client, &connection));
     connection.cut_off.get_or_init(check).await;
 }
 
 async fn check(client: &Client, connection: &Arc<Connection>) {
     let any = (client.with_timeout(INTERVAL)).with_metadata([HAS_LEADER].into_iter().collect());
-    // The watches may have taken all streams of their connection.
+    // Use a separate connection, because the watches may have used up all the streams on theirs.
     let own = any.with_endpoints(&[connection.url.to_string()]);
     let own = own.map(|own| own.with_patience(Duration::ZERO));
     let mut other_has_leader = false;
@@ -39,7 +41,7 @@ async fn check(client: &Client, connection: &Arc<Connection>) {
         if is_leaderless && other_has_leader {
             return any.leave(connection);
         }
-        // A refusal sends the next attempt to another member.
+        // If a member rejects the probe, the client retries it on another one.
         other_has_leader = is_leaderless && any.call_encoded(PROBE, Bytes::new()).await.is_ok();
     }
 }

@@ -1,10 +1,10 @@
-//! Endpoints as people type them.
+//! Parses endpoints in the forms that users write them.
 
 use std::net::Ipv6Addr;
 
 use transport_http_net::{PeerUrl, UrlError};
 
-/// The endpoints in lists that are separated by commas. Spaces, empty places and brackets around a list do not count.
+/// Splits comma-separated lists into endpoints, ignoring whitespace, empty items and brackets around a list.
 pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
     let given = lists.iter().flat_map(|list| list.as_ref().split(','));
     let given = given.map(|given| {
@@ -20,11 +20,11 @@ pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
     given.map(Into::into).collect()
 }
 
-/// The URL of an endpoint, which may be a Unix socket. Without a scheme it is https if `is_secure`, and without a host it
-/// is this machine.
+/// Parses an endpoint, which may be a Unix socket, into a URL. The scheme defaults to https if `is_secure` is set and
+/// to http otherwise. The host defaults to localhost.
 ///
 /// # Errors
-/// If it has no port, or is malformed.
+/// Fails if the endpoint is malformed or has no port.
 pub fn parse(given: &str, is_secure: bool) -> Result<PeerUrl, UrlError> {
     let given = given.trim().trim_end_matches('/');
     if let Some((scheme, path)) = given.split_once(':')

@@ -1,4 +1,4 @@
-//! Why a call has failed.
+//! The client's error type.
 
 use std::fmt::Display;
 
@@ -6,20 +6,20 @@ use tonic::Code;
 use transport_http_net::UrlError;
 use transport_http_tls_core::TlsError;
 
-/// The result of a call.
+/// The result of a client operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The error of a member that has no leader, for a call that asks for one.
+/// The error that a member without a leader returns for a request that requires one.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
-/// The error for a revision that a member no longer has.
+/// The error for a revision that has been compacted.
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// Why a call has failed. The texts are those of etcd's client where scripts look for them.
+/// An error from a client operation. Messages that scripts are known to match on are the same as in etcd's Go client.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An endpoint is no valid URL, or there is none.
+    /// An endpoint is not a valid URL, or no endpoint was given.
     #[error(transparent)]
     Endpoint(#[from] UrlError),
     /// The certificate files are invalid.
@@ -28,39 +28,40 @@ pub enum Error {
     /// The request did not reach a member.
     #[error("cannot connect to {endpoint}: {reason}")]
     Connect {
-        /// The member.
+        /// The endpoint that could not be reached.
         endpoint: String,
         /// The cause.
         reason: String,
     },
-    /// The cluster refuses the user's name or password.
+    /// The cluster rejected the user name or password.
     #[error("{0}")]
     Login(String),
-    /// The call has ended with this gRPC status.
+    /// The RPC failed with a gRPC status.
     #[error("{message}")]
     Status {
-        /// Its code.
+        /// The status code.
         code: Code,
-        /// Its text, such as `etcdserver: permission denied`.
+        /// The status message, such as `etcdserver: permission denied`.
         message: String,
     },
-    /// The call has broken off. A write may have been applied.
+    /// The RPC was interrupted before it completed. A write may or may not have been applied.
     #[error("the connection to the member was closed: {0}")]
     Broken(String),
-    /// The time for the call is over. A write may have been applied. The source is the error of the last attempt, such
-    /// as a refused certificate. The text ends with it.
+    /// The request timed out. A write may or may not have been applied. The source is the last attempt's error, such as
+    /// a rejected certificate, which is also appended to the message.
     #[error("context deadline exceeded{}", .0.as_ref().map(|last| format!(": {last}")).unwrap_or_default())]
     Timeout(#[source] Option<Box<Error>>),
-    /// The lease of a lock or a candidate has ended, or its key is gone.
+    /// The lease of a lock or an election candidate has ended, or its key has been deleted.
     #[error("session expired")]
     Expired,
-    /// A watch has resumed at another cluster, or at one whose revision went back. Begin again with a new list.
+    /// A watch resumed on a different cluster, or on one whose revision has gone backwards. List the keys again and
+    /// start a new watch.
     #[error("the watch cannot go on: {0}")]
     Diverged(String),
 }
 
 impl Error {
-    /// The error of the last attempt after a [`Timeout`](Error::Timeout), or else this one.
+    /// Returns the last attempt's error for a [`Timeout`](Error::Timeout) that has one, and `self` otherwise.
     pub fn cause(&self) -> &Error {
         match self {
             Error::Timeout(Some(last)) => last,
@@ -68,17 +69,17 @@ impl Error {
         }
     }
 
-    /// Whether the last member that was asked has no leader.
+    /// Whether the last member that was tried had no leader.
     pub fn is_leaderless(&self) -> bool {
         self.cause().says(NO_LEADER)
     }
 
-    /// Whether a read or a watch needs a revision that the cluster no longer has. Begin again with a new list.
+    /// Whether a read or watch needs a revision that has been compacted. To recover, list the keys again.
     pub fn is_compacted(&self) -> bool {
         self.says(COMPACTED)
     }
 
-    /// Whether a later attempt may succeed, because the trouble is with a member or the network.
+    /// Whether the error was caused by a member or the network, so that a later attempt may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Error::Connect { .. } | Error::Broken(_) | Error::Timeout(_) => true,

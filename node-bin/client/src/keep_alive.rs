@@ -1,9 +1,10 @@
-//! A keep-alive stream that stays open between renewals (etcd: client/v3/lease.go).
+//! A lease keep-alive stream that stays open between renewals (etcd: client/v3/lease.go).
 //!
-//! During its graceful shutdown, Go's server refuses new streams for 7 s, but serves those that are open. A client with one
-//! endpoint has no other way to keep a short lease.
+//! During a graceful shutdown, etcd rejects new streams for 7 s but continues to serve open ones. For a client with a
+//! single endpoint, an open stream is the only way to keep a short lease alive through that period.
 //!
-//! Invariant: each request on the stream belongs to a renewal in the queue. So a response never counts for a later renewal.
+//! Invariant: every outstanding request on the stream corresponds to a renewal in the queue, so a response is never
+//! credited to a later renewal.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,12 +20,12 @@ use tokio::{
 
 use crate::{Call, Client, Result, call::decode, client::Flow};
 
-/// Longest wait for the member to end a stream that is dropped.
+/// How long to wait for the member to close a stream after it is dropped.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
-/// Time for which Go's server serves open streams after SIGTERM, with the default election timeout.
+/// How long etcd keeps serving open streams after SIGTERM, with the default election timeout.
 const DRAIN: Duration = Duration::from_secs(7);
 
-/// Time after which a renewal leaves a silent member.
+/// How long a renewal waits for an unresponsive member before failing over.
 fn silence_max(ttl: i64) -> Duration {
     time_to_live(ttl) / 4
 }
@@ -41,31 +42,31 @@ pub(crate) fn time_to_live(ttl: i64) -> Duration {
     Duration::from_secs(ttl.clamp(0, u32::MAX.into()).unsigned_abs())
 }
 
-/// A queue of renewals, which are pipelined on one stream.
+/// A queue of lease renewals that are pipelined on one stream.
 #[derive(Default)]
 pub struct KeepAliveStream {
-    /// The open stream, and how many of the queue's first renewals it has carried.
+    /// The open stream, and how many renewals from the front of the queue have been sent on it.
     open: Option<(Call, usize)>,
     queue: VecDeque<i64>,
 }
 
 impl KeepAliveStream {
-    /// Replaces the queue with renewals of these leases.
+    /// Replaces the queue with renewals for these leases.
     pub fn begin(&mut self, ids: impl Into<VecDeque<i64>>) {
         self.open.take_if(|(_, sent)| *sent > 0);
         self.queue = ids.into();
     }
 
-    /// Whether all renewals have their responses.
+    /// Whether every renewal has received its response.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// Sends the queue, which must not be empty, and returns the next response. A stream that fails is replaced. If it is
-    /// silent, another one is tried beside it (a hedged request).
+    /// Sends the queued renewals and returns the next response. The queue must not be empty. A failed stream is
+    /// replaced. If the stream is unresponsive, a second one is tried in parallel (a hedged request).
     ///
     /// # Errors
-    /// As [`Client::renew`].
+    /// Same as [`Client::renew`].
     pub async fn next(&mut self, client: &Client, ttl: i64) -> Result<LeaseKeepAliveResponse> {
         let request = |&id: &i64| LeaseKeepAliveRequest { id }.encode_to_vec();
         let reopen = || async {
@@ -76,7 +77,7 @@ impl KeepAliveStream {
         let mut renewed = None;
         if let Some((mut call, sent)) = self.open.take() {
             let connection = call.responses.slot.connection.clone();
-            // An error that lasts comes again on the new stream.
+            // Errors are ignored here, because a persistent one will recur on the new stream.
             let renewal = async {
                 for id in self.queue.range(sent..) {
                     call.requests.send(&request(id)).await.ok()?;
@@ -88,7 +89,7 @@ impl KeepAliveStream {
                 sleep(silence_max(ttl).min(client.timeout)).await;
                 client.leave(&connection);
                 let opened = reopen().await;
-                // After a GOAWAY, only the open stream can still renew the lease.
+                // After a GOAWAY, only the stream that is already open can still renew the lease.
                 if opened.is_err() && connection.is_draining() {
                     sleep(DRAIN).await;
                 }
@@ -105,7 +106,7 @@ impl KeepAliveStream {
             None => reopen().await?,
         };
         let response: LeaseKeepAliveResponse = decode(response)?;
-        // Go's gRPC proxy answers in any order.
+        // etcd's gRPC proxy may respond out of order.
         let answered = self.queue.range(..sent).position(|id| *id == response.id);
         self.queue.remove(answered.unwrap_or(0));
         self.open = Some((call, sent - 1));
@@ -113,7 +114,7 @@ impl KeepAliveStream {
     }
 }
 
-/// Go's server counts a cancelled stream as a failure, so a task awaits its end.
+/// Closes the stream gracefully in a background task, because etcd counts a cancelled stream as a failure.
 impl Drop for KeepAliveStream {
     fn drop(&mut self) {
         if let (Some((mut call, _)), Ok(runtime)) = (self.open.take(), Handle::try_current()) {

@@ -1,4 +1,4 @@
-//! Short forms of the most frequent requests for keys. [`Client::call`] takes all others.
+//! Convenience methods for the most common key-value requests. Use [`Client::call`] for everything else.
 
 use bytes::Bytes;
 use kvstore_pb::{
@@ -9,9 +9,9 @@ use kvstore_pb::{
 pub use crate::range::{OPEN_END, prefix, prefix_end};
 use crate::{Client, Lease, Result, Watch};
 
-/// All of these fail as [`Client::call`] does.
+/// These methods return the same errors as [`Client::call`].
 impl Client {
-    /// The calls for one key, which may be borrowed: `client.key(&name).get()`.
+    /// Returns a handle for operations on one key, which may be borrowed: `client.key(&name).get()`.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Key<'_> {
         Key {
             client: self,
@@ -19,7 +19,7 @@ impl Client {
         }
     }
 
-    /// Reads a key. The answer includes every write that has ended before.
+    /// Reads a key. The read is linearizable: it reflects every write that completed before it started.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>> {
         let request = RangeRequest {
             key: key.into(),
@@ -28,7 +28,7 @@ impl Client {
         Ok(self.call(request).await?.kvs.pop())
     }
 
-    /// Reads all keys with a prefix, in their order.
+    /// Reads all keys with a prefix, sorted by key.
     pub async fn get_prefix(&self, begin: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
         let (key, range_end) = prefix(begin.as_ref());
         let request = RangeRequest {
@@ -39,7 +39,7 @@ impl Client {
         Ok(self.call(request).await?.kvs)
     }
 
-    /// Sets a key, and returns the new revision.
+    /// Sets a key and returns the new revision.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64> {
         let request = PutRequest {
             key: key.into(),
@@ -54,7 +54,7 @@ impl Client {
             .revision)
     }
 
-    /// Deletes a key, and returns whether it existed.
+    /// Deletes a key and returns whether it existed.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool> {
         let request = DeleteRangeRequest {
             key: key.into(),
@@ -63,8 +63,8 @@ impl Client {
         Ok(self.call(request).await?.deleted > 0)
     }
 
-    /// Watches all keys with a prefix. The watch sees every change that begins after this has returned. Fails with
-    /// the cause if the member refuses the watch.
+    /// Watches all keys with a prefix. The watch sees every change that starts after this method returns. If the member
+    /// rejects the watch, this fails with the member's reason.
     pub async fn watch_prefix(&self, begin: impl AsRef<[u8]>) -> Result<Watch> {
         let (key, range_end) = prefix(begin.as_ref());
         let request = WatchCreateRequest {
@@ -76,7 +76,7 @@ impl Client {
     }
 }
 
-/// One key of a cluster. Its calls take borrowed values. [`Client::key`] creates it.
+/// A handle to one key, whose methods accept borrowed values. Created by [`Client::key`].
 #[derive(Debug)]
 #[must_use = "only its methods send requests"]
 pub struct Key<'a> {
@@ -84,21 +84,21 @@ pub struct Key<'a> {
     key: Bytes,
 }
 
-/// All of these fail as [`Client::call`] does.
+/// These methods return the same errors as [`Client::call`].
 impl Key<'_> {
-    /// As [`Client::get`].
+    /// Reads the key. See [`Client::get`].
     pub async fn get(&self) -> Result<Option<KeyValue>> {
         self.client.get(self.key.clone()).await
     }
 
-    /// As [`Client::put`].
+    /// Sets the key and returns the new revision. See [`Client::put`].
     pub async fn put(&self, value: impl AsRef<[u8]>) -> Result<i64> {
         self.client
             .put(self.key.clone(), value.as_ref().to_vec())
             .await
     }
 
-    /// Sets the key until the lease ends, and returns the new revision.
+    /// Sets the key, attaches it to a lease, and returns the new revision. The key is deleted when the lease ends.
     pub async fn put_with_lease(&self, value: impl AsRef<[u8]>, lease: &Lease) -> Result<i64> {
         let request = PutRequest {
             key: self.key.clone(),
@@ -110,12 +110,12 @@ impl Key<'_> {
         Ok(header.unwrap_or_default().revision)
     }
 
-    /// As [`Client::delete`].
+    /// Deletes the key and returns whether it existed. See [`Client::delete`].
     pub async fn delete(&self) -> Result<bool> {
         self.client.delete(self.key.clone()).await
     }
 
-    /// As [`Client::watch_prefix`], for this key only.
+    /// Like [`Client::watch_prefix`], but watches only this key.
     pub async fn watch(&self) -> Result<Watch> {
         let request = WatchCreateRequest {
             key: self.key.clone(),

@@ -1,7 +1,7 @@
-//! A lease that is renewed in the background (keep-alive).
+//! Leases that are kept alive in the background.
 //!
-//! Invariant: its time counts from the moment at which a renewal was sent. So it ends here no later than it expires in the
-//! cluster.
+//! Invariant: the TTL is counted from the moment a renewal was sent, so the client considers a lease ended no later
+//! than it expires in the cluster.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -24,38 +24,38 @@ use crate::{
     retry::Backoff,
 };
 
-/// Renewals within the time to live. Each can leave a member that does not answer.
+/// Number of renewals per TTL. Each one is a chance to fail over from an unresponsive member.
 const RENEWALS: u32 = 3;
-/// Longest wait for one member during a revocation in the background.
+/// Maximum time that a background revocation waits for any one member.
 const REVOKE_ATTEMPT_MAX: Duration = Duration::from_secs(5);
 const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
-/// A lease that is renewed until it is dropped. Its keys then remain for the rest of its time, unless it is
-/// [revoked](Lease::revoke).
+/// A lease that is kept alive until it is dropped. After that, its keys remain until the TTL runs out. To delete them
+/// immediately, [revoke](Lease::revoke) the lease instead.
 #[derive(Debug)]
 #[must_use = "it is renewed only until it is dropped"]
 pub struct Lease {
     client: Client,
     id: i64,
     ttl: i64,
-    /// Until when it cannot expire.
+    /// The earliest time at which the lease could expire.
     end: watch::Receiver<Instant>,
     _renewals: AbortOnDropHandle<()>,
     revokes_on_drop: AtomicBool,
-    /// It may be dropped on any thread.
+    /// Kept because the lease may be dropped on a thread outside the runtime.
     runtime: Handle,
 }
 
 impl Client {
-    /// Creates a lease of at least this many seconds, and keeps it alive. If the call is dropped, a lease without keys may
-    /// remain for that time.
+    /// Grants a lease with a TTL of at least `ttl` seconds and keeps it alive. If this method is cancelled, a lease
+    /// without keys may remain until its TTL runs out.
     ///
     /// # Errors
-    /// As [`call`](Self::call), or `Expired` if the answer took longer than the lease lasts.
+    /// Returns any error of [`call`](Self::call), or `Expired` if the response took longer than the lease's TTL.
     pub async fn lease(&self, ttl: i64) -> Result<Lease> {
         let mut asked = Instant::now();
         let granted = self.call(LeaseGrantRequest { ttl, id: 0 }).await?;
-        // Earlier attempts may have taken all of its time, as far as this client can tell.
+        // The client cannot tell when the lease was granted, and retries may have used up its TTL, so renew it now.
         if asked.elapsed() > Lease::interval(granted.ttl) {
             asked = Instant::now();
             if self.renew(granted.id, granted.ttl).await?.ttl <= 0 {
@@ -75,17 +75,19 @@ impl Client {
         })
     }
 
-    /// Renews a lease once. The answer has no `ttl` if the lease has ended. `ttl` is its last known number of seconds, or 0:
-    /// a member that hangs is left in time for the lease.
+    /// Renews a lease once. If the lease has ended, the response's `ttl` is not positive. Pass the last known TTL in
+    /// seconds as `ttl`, or 0 if it is unknown; the client uses it to fail over from a hung member before the lease
+    /// expires.
     ///
     /// # Errors
-    /// As [`call`](Self::call).
+    /// Same as [`call`](Self::call).
     pub async fn renew(&self, id: i64, ttl: i64) -> Result<LeaseKeepAliveResponse> {
         let request = LeaseKeepAliveRequest { id };
         for_renewal(self, ttl).call(request).await
     }
 
-    /// As [`renew`](Self::renew), for a series of renewals. With one endpoint, they share a stream.
+    /// Like [`renew`](Self::renew), but for repeated renewals. If the client has a single endpoint, they share one
+    /// stream.
     #[doc(hidden)]
     pub async fn renew_on(
         &self,
@@ -103,25 +105,26 @@ impl Client {
 }
 
 impl Lease {
-    /// Time between two renewals of a lease of this many seconds.
+    /// Returns the interval between renewals for a lease with a TTL of `ttl` seconds.
     pub fn interval(ttl: i64) -> Duration {
         time_to_live(ttl) / RENEWALS
     }
 
-    /// Its id, for the `lease` of a put.
+    /// Returns the lease ID, for use in the `lease` field of a put.
     pub fn id(&self) -> i64 {
         self.id
     }
 
-    /// Whether it may have ended: it could not be renewed in time, or a renewal did not find it. That is final.
+    /// Whether the lease may have ended, because it could not be renewed in time or a renewal found that it no longer
+    /// exists. Once true, this stays true.
     ///
-    /// This is true before the lease expires in the cluster. A revocation by another client shows only at the next
-    /// renewal: after up to a third of the lease's time, or all of it if no member answers.
+    /// This becomes true before the lease expires in the cluster. A revocation by another client is only noticed at the
+    /// next renewal, which takes up to a third of the TTL, or the full TTL if no member responds.
     pub fn has_ended(&self) -> bool {
         *self.end.borrow() <= Instant::now()
     }
 
-    /// Resolves when it [has ended](Self::has_ended). Cancel-safe.
+    /// Resolves when the lease [has ended](Self::has_ended). This method is cancel-safe.
     pub async fn ended(&self) {
         let mut end = self.end.clone();
         while !self.has_ended() {
@@ -133,11 +136,11 @@ impl Lease {
         }
     }
 
-    /// Ends the lease, and deletes its keys. One that has ended already is no error. If the call is dropped after it has
-    /// begun, or fails, a task goes on trying for the lease's time to live.
+    /// Revokes the lease and deletes its keys. It is not an error if the lease has already ended. If this fails or is
+    /// cancelled after it has started, a background task keeps retrying for up to the lease's TTL.
     ///
     /// # Errors
-    /// As [`Client::call`].
+    /// Same as [`Client::call`].
     pub async fn revoke(self) -> Result<()> {
         self.set_revokes_on_drop(true);
         revoke(&self.client, self.id).await?;
@@ -153,7 +156,7 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         if *self.revokes_on_drop.get_mut() {
-            // After this time the lease has expired, unless a new leader has extended it.
+            // By then the lease will have expired anyway, unless a new leader has extended it.
             let limit = time_to_live(self.ttl).max(self.client.timeout.min(REVOKE_ATTEMPT_MAX));
             let revocation = keep_revoking(self.client.clone(), self.id, self.ttl);
             self.runtime
@@ -162,7 +165,7 @@ impl Drop for Lease {
     }
 }
 
-/// Tries until the lease is gone, or the user is refused.
+/// Retries until the lease is gone, or until authentication fails or permission is denied.
 async fn keep_revoking(mut client: Client, id: i64, ttl: i64) {
     client.attempt_timeout = Lease::interval(ttl).min(REVOKE_ATTEMPT_MAX);
     let mut backoff = Backoff::new();
@@ -197,7 +200,7 @@ async fn revoke(client: &Client, id: i64) -> Result<()> {
 
 async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {
     let mut stream = KeepAliveStream::default();
-    // The first renewal opens the stream, so it comes early. A lock that is held for a moment still needs none.
+    // With a single endpoint, renew early to get the stream open, but not so early that a briefly held lock needs it.
     let mut pause = Lease::interval(ttl) / if client.has_other_members() { 1 } else { 8 };
     loop {
         let (until, mut backoff) = (*end.borrow(), Backoff::new());
@@ -212,7 +215,7 @@ async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<In
             }
         };
         match timeout_at(until, renewal).await {
-            // After a pause of this process, an answer may come after the end.
+            // If this process was paused, the response may arrive after the deadline.
             Ok((asked, renewed)) if renewed > 0 && Instant::now() < until => {
                 (ttl, pause) = (renewed, Lease::interval(renewed));
                 end.send_replace(asked + time_to_live(ttl));

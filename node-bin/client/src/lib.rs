@@ -16,7 +16,7 @@ pub mod keep_alive;
 pub mod keys;
 mod lease;
 mod members;
-// For the gRPC proxy. Other programs call `Client::with_namespace`.
+// Public for the gRPC proxy. Other programs should use `Client::with_namespace`.
 #[doc(hidden)]
 pub mod namespace;
 mod operations;

@@ -1,6 +1,6 @@
-//! The members that a client knows, and its connection to one of them.
+//! The client's endpoint list and its current connection to one of the members.
 //!
-//! Invariant: after a connection has been left, the next member is dialled first.
+//! Invariant: after a failover, the next member in the list is dialed first.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,25 +15,25 @@ use crate::{
     endpoint,
 };
 
-/// If a member has not spoken after this time, the next one is dialled beside it.
+/// If a member has not responded within this time, the next one is dialed in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// Shortest time between two rounds of dialling, however many calls fail.
+/// Minimum time between two rounds of dialing, no matter how many requests fail.
 const DIAL_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) struct Members {
     state: Mutex<State>,
-    /// Locked while members are dialled, so that all calls wait for the same connection.
+    /// Locked while dialing, so that concurrent requests wait for the same connection.
     dialler: tokio::sync::Mutex<Dialler>,
 }
 
 struct Dialler {
-    /// Loading certificates takes as long as a call, so that waits for their first use.
+    /// Created on first use, because loading certificates takes about as long as a request.
     connector: Option<Arc<dyn Connector>>,
     last: Option<Instant>,
 }
 
 struct State {
-    /// Never empty. The first one is dialled first.
+    /// The endpoints in dialing order. Never empty.
     urls: Vec<PeerUrl>,
     open: Option<Arc<Connection>>,
 }
@@ -65,7 +65,7 @@ impl Members {
         self.state.lock().urls.len()
     }
 
-    /// Returns whether they differ from the earlier ones. Calls that are open go on.
+    /// Replaces the endpoints and returns whether they changed. Open RPCs are not affected.
     pub(crate) fn replace(&self, endpoints: &[String], config: &Config) -> Result<bool> {
         let urls = urls(endpoints, config)?;
         let state = &mut *self.state.lock();
@@ -77,7 +77,7 @@ impl Members {
         Ok(true)
     }
 
-    /// New calls go to the next member, unless they do so already.
+    /// Fails over from `connection` to the next member, unless that has already happened.
     pub(crate) fn leave(&self, connection: &Arc<Connection>) {
         let state = &mut *self.state.lock();
         let left = state.open.take_if(|open| Arc::ptr_eq(open, connection));
@@ -87,7 +87,7 @@ impl Members {
         }
     }
 
-    /// [Leaves](Self::leave) a silent member, and moves its watches too if there is another one.
+    /// [Fails over](Self::leave) from an unresponsive member. If there is another member, watches move too.
     pub(crate) fn abandon(&self, connection: &Arc<Connection>) {
         self.leave(connection);
         if self.count() > 1 {
@@ -95,7 +95,7 @@ impl Members {
         }
     }
 
-    /// A place on the open connection, or on a new one to the first member that speaks.
+    /// Reserves a stream on the current connection, or on a new connection to the first member that responds.
     pub(crate) async fn slot(&self, config: &Config) -> Result<StreamSlot> {
         if let Some(slot) = self.free_slot() {
             return Ok(slot);
@@ -139,7 +139,7 @@ fn urls(endpoints: &[String], config: &Config) -> Result<Vec<PeerUrl>, UrlError>
     given.iter().map(url).collect()
 }
 
-/// Dials members one after the other until one speaks. If none does, this returns the error of the last one.
+/// Dials the members in order, with staggered starts, until one responds. If none does, returns the last error.
 async fn dial_first(
     connector: &dyn Connector,
     urls: &[PeerUrl],

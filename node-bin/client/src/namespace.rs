@@ -1,7 +1,7 @@
-//! Puts a prefix before each key on its way to the cluster, and takes it off on the way back (etcd:
+//! Key namespacing: adds a prefix to every key in a request and strips it from every key in a response (etcd:
 //! client/v3/namespace).
 //!
-//! Invariant: no request for keys reaches one without the prefix, and no response names one.
+//! Invariant: no key-value request can reach a key outside the prefix, and no response mentions one.
 
 use bytes::Bytes;
 use kvstore_pb::{
@@ -18,12 +18,13 @@ use crate::{
     range::{OPEN_END, prefix_end},
 };
 
-/// Changes an encoded message.
+/// Rewrites the keys in an encoded message.
 type Rewrite = fn(&Namespace, Bytes) -> Result<Bytes, prost::DecodeError>;
-/// For the requests of a method, and for its responses.
+/// The rewrites for a method's requests and for its responses.
 type Rewrites = (Option<Rewrite>, Option<Rewrite>);
 
-/// Reads the table of methods. A message with keys that lacks [`Keys`] does not compile.
+/// Generates `rewrites_of` from the method table. A message that has keys but does not implement [`Keys`] is a compile
+/// error.
 macro_rules! rewrites {
     (Neither $q:ident $a:ident) => { (None, None) };
     (Request $q:ident $a:ident) => { (Some(rewrite::<$q>), None) };
@@ -42,12 +43,13 @@ macro_rules! rewrites {
 
 kvstore_pb::with_method_table!(rewrites);
 
-/// The prefix of all keys; empty for none.
+/// A key prefix. An empty prefix means no namespace.
 #[derive(Clone, Default)]
 pub struct Namespace(pub Bytes);
 
 impl Namespace {
-    /// A request as the cluster gets it. An unknown method is refused, because it may have keys.
+    /// Adds the prefix to the keys in a request. Unknown methods are rejected, because their requests might contain
+    /// keys.
     pub fn request(&self, path: &str, request: Bytes) -> Result<Bytes> {
         match self.rewrites(path)?.0 {
             Some(rewrite) => rewrite(self, request).map_err(|error| {
@@ -60,7 +62,7 @@ impl Namespace {
         }
     }
 
-    /// A response as the client gets it.
+    /// Strips the prefix from the keys in a response.
     pub fn response(&self, path: &str, response: Bytes) -> Result<Bytes> {
         match self.rewrites(path)?.1 {
             Some(rewrite) => rewrite(self, response).map_err(Error::malformed),
@@ -68,7 +70,7 @@ impl Namespace {
         }
     }
 
-    /// Whether the responses of this method are translated.
+    /// Whether this method's responses need to be rewritten.
     pub fn changes_responses(&self, path: &str) -> bool {
         !matches!(self.rewrites(path), Ok((_, None)))
     }
@@ -83,12 +85,12 @@ impl Namespace {
         })
     }
 
-    /// Puts the prefix before a key.
+    /// Prepends the prefix to a key.
     pub fn add(&self, key: &mut Bytes) {
         *key = [&self.0[..], key].concat().into();
     }
 
-    /// A request without a key stays as it is, so that the member refuses it.
+    /// Adds the prefix to a key range. An empty key is left unchanged, so that the member still rejects the request.
     fn add_to_range(&self, key: &mut Bytes, end: &mut Bytes) {
         if self.0.is_empty() || key.is_empty() {
             return;
@@ -125,7 +127,7 @@ fn rewrite<M: Keys>(namespace: &Namespace, message: Bytes) -> Result<Bytes, pros
     Ok(message.encode_to_vec().into())
 }
 
-/// A message with keys. A request gets the prefix, and a response loses it.
+/// A message that contains keys. The prefix is added to requests and stripped from responses.
 pub trait Keys: Message + Default {
     /// Adds or removes the prefix.
     fn translate(&mut self, namespace: &Namespace);
@@ -147,7 +149,7 @@ keys! { |namespace, it|
     PutRequest => namespace.add_to_range(&mut it.key, &mut Bytes::new()),
     DeleteRangeRequest => namespace.add_to_range(&mut it.key, &mut it.range_end),
     WatchCreateRequest => {
-        // For a watch, a member reads an empty key as the first one.
+        // In a watch, the member interprets an empty key as the smallest possible key.
         if it.key.is_empty() {
             it.key = OPEN_END.into();
         }

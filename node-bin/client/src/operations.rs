@@ -1,4 +1,4 @@
-//! The conditions and operations of transactions, for single keys.
+//! Builders for transaction comparisons and operations on single keys.
 
 use bytes::Bytes;
 use kvstore_pb::etcdserverpb::{
@@ -14,7 +14,7 @@ pub(crate) fn range(key: Bytes) -> RangeRequest {
     }
 }
 
-/// Revision 0 stands for a key that does not exist.
+/// Compares a key's create revision. Revision 0 matches a key that does not exist.
 pub(crate) fn created_at(key: &Bytes, revision: i64) -> Compare {
     equal(
         key.clone(),

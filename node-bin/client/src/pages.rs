@@ -1,6 +1,6 @@
-//! Pagination and list-and-watch: lists that are read in pages, and the watch that follows a list.
+//! Paginated listing, and the list-and-watch pattern built on it.
 //!
-//! Invariant: all pages of a list are from one revision, and its watch begins with the next one.
+//! Invariant: all pages of a list are read at the same revision, and the watch starts at the next one.
 
 use kvstore_pb::{
     etcdserverpb::{RangeRequest, WatchCreateRequest},
@@ -9,10 +9,10 @@ use kvstore_pb::{
 
 use crate::{Client, Result, Watch, range};
 
-/// Keys in a page of [`Client::list_and_watch`].
+/// Page size that [`Client::list_and_watch`] uses, in keys.
 const PAGE_KEYS: u32 = 1000;
 
-/// The keys with a prefix, as they were when the first page was read. [`Client::pages`] creates it.
+/// A paginated list of the keys with a prefix, as of the revision of the first page. Created by [`Client::pages`].
 #[derive(Debug)]
 #[must_use = "only `next` reads keys"]
 pub struct Pages {
@@ -23,7 +23,8 @@ pub struct Pages {
 }
 
 impl Client {
-    /// Lists the keys with a prefix in their order, `page_keys` at a time. 0 means all at once.
+    /// Lists the keys with a prefix in sorted order, `page_keys` at a time. A page size of 0 returns all keys in one
+    /// page.
     pub fn pages(&self, prefix: impl AsRef<[u8]>, page_keys: u32) -> Pages {
         let (key, range_end) = range::prefix(prefix.as_ref());
         Pages {
@@ -38,13 +39,15 @@ impl Client {
         }
     }
 
-    /// Reads all keys with a prefix, in pages, and watches them from the next revision. No change is missed or seen twice.
+    /// Lists all keys with a prefix, using pagination, and then watches them from the next revision. No change is
+    /// missed or seen twice.
     ///
-    /// An idle watch gets a response without events at the server's `--watch-progress-notify-interval`, 10 minutes by
-    /// default. It resumes from there, so only a compaction of a later revision can make it fail.
+    /// An idle watch receives a progress notification (a response without events) at the server's
+    /// `--watch-progress-notify-interval`, which defaults to 10 minutes. The watch resumes from the last notification,
+    /// so only a compaction past that revision can make it fail.
     ///
     /// # Errors
-    /// As [`Pages::next`] and [`watch_prefix`](Self::watch_prefix).
+    /// Same as [`Pages::next`] and [`watch_prefix`](Self::watch_prefix).
     pub async fn list_and_watch(&self, prefix: impl AsRef<[u8]>) -> Result<(Vec<KeyValue>, Watch)> {
         let (key, range_end) = range::prefix(prefix.as_ref());
         let (mut pages, mut all) = (self.pages(prefix, PAGE_KEYS), Vec::new());
@@ -63,11 +66,11 @@ impl Client {
 }
 
 impl Pages {
-    /// The next page, which is never empty; `None` after the last one. Cancel-safe.
+    /// Returns the next page, or `None` after the last one. Pages are never empty. This method is cancel-safe.
     ///
     /// # Errors
-    /// As [`Client::call`]; the next call asks for the same page. If the list's revision
-    /// [is compacted](crate::Error::is_compacted), begin a new list.
+    /// Same as [`Client::call`]. After an error, the next call requests the same page again. If the list's revision
+    /// [has been compacted](crate::Error::is_compacted), start a new list.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>> {
         if !self.has_more {
             return Ok(None);

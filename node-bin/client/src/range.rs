@@ -1,17 +1,17 @@
-//! The ranges of keys with a prefix.
+//! Key ranges for prefix queries.
 
 use bytes::Bytes;
 
-/// As the end of a range, it includes all further keys. As its begin, it is the first key.
+/// As a range end, this means "no upper bound". As a range start, it is the smallest possible key.
 pub const OPEN_END: &[u8] = b"\0";
 
-/// The begin and the end of the range of all keys with this prefix.
+/// Returns the start and end of the range that contains all keys with this prefix.
 pub fn prefix(prefix: &[u8]) -> (Bytes, Bytes) {
     let begin = if prefix.is_empty() { OPEN_END } else { prefix };
     (Bytes::copy_from_slice(begin), prefix_end(prefix))
 }
 
-/// The end of the keys that begin with `prefix`.
+/// Returns the exclusive end of the range that contains all keys with this prefix.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let last = prefix.iter().rposition(|byte| *byte < 0xff);
     last.map_or(OPEN_END.into(), |last| {

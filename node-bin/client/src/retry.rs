@@ -1,6 +1,7 @@
-//! Retries with backoff: which calls are idempotent, which errors allow a retry, and how soon (etcd: client/v3/retry.go).
+//! Retry policy: which requests are idempotent, which errors can be retried, and the backoff between attempts (etcd:
+//! client/v3/retry.go).
 //!
-//! Invariant: a request that changes something is repeated only if it is certain that it was not applied.
+//! Invariant: a write is retried only if it is certain that it was not applied.
 
 use std::time::Duration;
 
@@ -17,28 +18,29 @@ use tokio::time::sleep;
 
 use crate::{Error, error::NO_LEADER};
 
-/// First and longest pause between two attempts.
+/// Initial and maximum backoff between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// A larger transaction counts as a write. Decoded, it could take 150 times its size.
+/// A transaction larger than this is treated as a write without being inspected, because decoding it could take 150
+/// times its size in memory.
 const DECODED_BYTES_MAX: usize = 64 << 10;
 
 const FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
-/// The error for a call that was under way while users or roles were changed.
+/// The error for a request that was in flight while users or roles were modified.
 pub(crate) const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
-/// Errors after which a user has to log in again.
+/// Errors that require the client to authenticate again.
 pub(crate) const OLD_TOKEN: [&str; 3] = [
     "etcdserver: invalid auth token",
     OLD_REVISION,
     "etcdserver: user name is empty",
 ];
 
-/// When a request may be retried, and where.
+/// Determines whether a request may be retried, and which members can serve it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RetryPolicy {
-    /// Whether it does no harm to apply it twice.
+    /// Whether the request can safely be applied twice.
     pub(crate) is_idempotent: bool,
-    /// Whether a member without a leader cannot answer it.
+    /// Whether the member needs a leader to serve the request.
     pub(crate) needs_leader: bool,
 }
 
@@ -57,10 +59,10 @@ impl RetryPolicy {
 
     pub(crate) fn of(path: &str, request: &Bytes) -> RetryPolicy {
         fn read<Q: Message + Default>(request: &Bytes) -> Q {
-            // A member refuses a malformed request.
+            // The member will reject a malformed request anyway.
             Q::decode(request.clone()).unwrap_or_default()
         }
-        // An unknown method may change anything.
+        // Assume that an unknown method is a write.
         match Properties::of(path).map_or(Effect::Write, |method| method.effect) {
             Effect::Write => RetryPolicy::WRITE,
             Effect::LocalWrite => RetryPolicy {
@@ -93,11 +95,12 @@ impl RetryPolicy {
         RetryPolicy::read(needs_leader)
     }
 
-    /// Whether the request is sent again after this error. `has_others` says whether there is another member to ask.
+    /// Whether to retry the request after this error. `has_others` is true if there is another member to try.
     pub(crate) fn repeats_after(self, error: &Error, has_others: bool) -> bool {
         match error {
             Error::Connect { .. } => true,
-            // A member checks both before it looks at the request.
+            // A member checks for both of these conditions before it processes the request, so even a write can be
+            // retried.
             _ if error.says(FOR_LEARNER) => has_others,
             _ if error.says(NO_LEADER) => true,
             _ => self.is_idempotent && error.is_transient(),
@@ -105,12 +108,12 @@ impl RetryPolicy {
     }
 }
 
-/// Whether other calls should go to another member after this error.
+/// Whether this error is specific to the member, so that the client should fail over.
 pub(crate) fn is_of_member(error: &Error) -> bool {
     error.is_transient() || error.says(FOR_LEARNER)
 }
 
-/// The pauses between attempts. They double.
+/// Exponential backoff: the delay doubles after each attempt.
 pub(crate) struct Backoff(Duration);
 
 impl Backoff {

@@ -1,4 +1,4 @@
-//! Builds the usual transactions. [`Client::call`] takes a `TxnRequest` for all others.
+//! A builder for common transactions. For anything else, pass a `TxnRequest` to [`Client::call`].
 
 use bytes::Bytes;
 use kvstore_pb::{
@@ -15,8 +15,8 @@ use crate::{
     operations::{self, created_at, equal},
 };
 
-/// Conditions and operations that the cluster applies as one step. The operations run if all conditions hold. Otherwise
-/// those after [`otherwise`](Self::otherwise) run.
+/// A transaction: conditions and operations that the cluster evaluates atomically. The operations run if all conditions
+/// hold. If not, the operations added after [`otherwise`](Self::otherwise) run instead.
 ///
 /// ```
 /// # async fn example(client: node_client::Client) -> node_client::Result<()> {
@@ -35,7 +35,7 @@ pub struct Txn {
     is_after_otherwise: bool,
 }
 
-/// What a [`Txn`] has done.
+/// The result of a [`Txn`].
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "a condition may have failed; look at `succeeded`"]
@@ -44,12 +44,12 @@ pub struct TxnOutcome {
     pub succeeded: bool,
     /// The revision after the transaction.
     pub revision: i64,
-    /// The result of each `get` that has run, in their order.
+    /// The result of each `get` that ran, in order.
     pub found: Vec<Option<KeyValue>>,
 }
 
 impl Client {
-    /// Begins a transaction.
+    /// Starts building a transaction.
     pub fn txn(&self) -> Txn {
         Txn {
             client: self.clone(),
@@ -71,14 +71,14 @@ impl Txn {
         self.require(equal(copied(key), CompareTarget::Value, value))
     }
 
-    /// Requires that the key has not been written or deleted since this read of it.
+    /// Requires that the key has not been modified or deleted since `read` was read.
     pub fn if_unchanged(self, read: &KeyValue) -> Txn {
         let revision = TargetUnion::ModRevision(read.mod_revision);
         self.require(equal(read.key.clone(), CompareTarget::Mod, revision))
     }
 
-    /// Requires that a contender holds its lock (fencing). That is false while it waits, and after it has lost the lock.
-    /// The lock must be of the same namespace.
+    /// Requires that a contender holds its lock (fencing). The condition is false while the contender is waiting and
+    /// after it has lost the lock. The lock must belong to the same namespace as the transaction.
     pub fn if_held(mut self, lock: &Contender) -> Txn {
         self.request.compare.extend(lock.fence());
         self
@@ -109,7 +109,7 @@ impl Txn {
         self.run(operations::delete(copied(key)))
     }
 
-    /// The operations that follow run only if a condition fails.
+    /// Switches to the else branch: operations added after this run only if a condition fails.
     pub fn otherwise(mut self) -> Txn {
         self.is_after_otherwise = true;
         self
@@ -118,7 +118,7 @@ impl Txn {
     /// Sends the transaction.
     ///
     /// # Errors
-    /// As [`Client::call`]. A condition that fails is no error.
+    /// Same as [`Client::call`]. A failed condition is not an error.
     pub async fn commit(self) -> Result<TxnOutcome> {
         let response = self.client.call(self.request).await?;
         let results = response.responses.into_iter();

@@ -1,7 +1,8 @@
-//! A watch that resumes at another member when its own ends, hangs or loses its leader.
+//! A watch that resumes on another member when its current member shuts down, hangs or loses its leader.
 //!
-//! Invariants: each event is returned once and in order, and the events of a revision together. A watch fails as diverged
-//! only on proof: another cluster ID, or a linearizable read below a revision that it has seen.
+//! Invariants: each event is returned exactly once and in order, and all events of a revision are returned together. A
+//! watch reports divergence only when it has proof: a different cluster ID, or a linearizable read that returns a lower
+//! revision than the watch has already seen.
 
 use std::{
     fmt,
@@ -31,30 +32,31 @@ use crate::{
     retry::Backoff,
 };
 
-/// A stream that ends sooner counts as a failed attempt.
+/// A stream that closes sooner than this counts as a failed attempt, so the backoff keeps growing.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The changes of a key or a range. Dropping it ends the watch.
+/// A watch on a key or a range of keys. Dropping it cancels the watch.
 ///
-/// As a [`Stream`], it has the results of [`next`](Self::next), and ends after an error that is not
-/// [transient](Error::is_transient). A watch that the member cancels is always such an error.
+/// As a [`Stream`], it yields the results of [`next`](Self::next) and terminates after the first error that is not
+/// [transient](Error::is_transient). Cancellation by the member is always such an error.
 ///
 /// # After a restore
-/// A watch fails with [`Error::Diverged`] if it resumes at a cluster with another ID, or with a lower revision than it has
-/// seen. It cannot detect a restored cluster that has the same ID and has reached that revision again, or a restore behind
-/// a proxy that keeps the stream open. It then misses events. Restore with `--bump-revision` and `--mark-compacted`, so
-/// that every watch fails.
+/// A watch fails with [`Error::Diverged`] if it resumes on a cluster with a different ID, or with a lower revision than
+/// it has already seen. It cannot detect a restore if the restored cluster has the same ID and has already reached that
+/// revision again, or if a proxy keeps the stream open. In those cases it misses events. Restore with `--bump-revision`
+/// and `--mark-compacted` to make every watch fail instead.
 #[must_use = "the watch ends when this is dropped"]
 pub struct Watch {
     client: Client,
-    /// Begins with the first revision that was not returned.
+    /// The request to resume with. It starts at the first revision that has not been returned yet.
     request: WatchCreateRequest,
-    /// A task, because an attempt holds locks of the client, and the caller may stop polling at any time.
+    /// The attempt in progress. It runs as a task because it holds the client's locks, and the caller may stop polling
+    /// at any time.
     opening: Option<AbortOnDropHandle<Result<(OpenWatch, WatchResponse)>>>,
     open: Option<OpenWatch>,
-    /// The member's answer to the last request for the watch, or its `canceled` response.
+    /// The member's response to the most recent create request, or its `canceled` response.
     created: WatchResponse,
-    /// Whether `next` is still to return the `canceled` response, before it fails.
+    /// Whether `next` has yet to return the `canceled` response before it starts failing.
     returns_canceled: bool,
     /// Whether the `Stream` has ended.
     has_failed: bool,
@@ -62,28 +64,29 @@ pub struct Watch {
     backoff: Option<Backoff>,
     /// The header with the highest revision so far.
     seen: Option<ResponseHeader>,
-    /// The text of `Error::Diverged`. It is kept, because the proof is gone once the cluster has caught up.
+    /// The message for `Error::Diverged`. It is stored because the evidence disappears once the cluster catches up.
     divergence: Option<String>,
     resumes_as_go: bool,
 }
 
-/// The watch at one member.
+/// An open watch stream to one member.
 struct OpenWatch {
     call: Call,
     begun: Instant,
     abandoned: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The first parts of a response that comes in fragments.
+    /// The fragments received so far of a fragmented response.
     fragments: Option<WatchResponse>,
-    /// Ends when the member is cut off. `None` if the watch requires a leader, because the member then ends it.
+    /// A task that finishes when the member is found to be partitioned. `None` if the watch requires a leader, because
+    /// the member then closes the stream itself.
     cut_off: Option<AbortOnDropHandle<()>>,
 }
 
 impl Watch {
-    /// Prepares a watch with any options. It begins with the first call of [`created`](Self::created) or
+    /// Creates a watch with arbitrary options. It starts lazily, on the first call to [`created`](Self::created) or
     /// [`next`](Self::next).
     ///
-    /// If the member refuses or cancels it, `next` returns that `canceled` response once, with its `compact_revision` or
-    /// `cancel_reason`. Later calls fail.
+    /// If the member rejects or cancels the watch, `next` returns the `canceled` response once, including its
+    /// `compact_revision` or `cancel_reason`. Later calls return an error.
     pub fn new(client: &Client, request: WatchCreateRequest) -> Watch {
         Watch {
             returns_canceled: true,
@@ -91,16 +94,17 @@ impl Watch {
         }
     }
 
-    /// Makes the watch resume as that of Go's client does, for a program that stands in for it. The watch never fails as
-    /// [`Diverged`](Error::Diverged), and does not follow the client's calls to another member.
+    /// Makes the watch resume the way etcd's Go client does, for drop-in replacements of tools built on that client.
+    /// The watch never fails with [`Diverged`](Error::Diverged), and does not move when the client's other requests
+    /// fail over.
     #[doc(hidden)]
     pub fn resume_as_go(mut self) -> Watch {
         self.resumes_as_go = true;
         self
     }
 
-    /// As [`new`](Self::new), but it also begins and stays at a member while the whole cluster has no leader. For the
-    /// gRPC proxy, which cannot log in again to open it anew.
+    /// Like [`new`](Self::new), but the watch can be created and stays open even while the whole cluster has no leader.
+    /// This is for the gRPC proxy, which cannot re-authenticate to reopen the watch.
     #[doc(hidden)]
     pub fn without_leader(client: &Client, request: WatchCreateRequest) -> Watch {
         Watch {
@@ -109,10 +113,10 @@ impl Watch {
         }
     }
 
-    /// A watch that returns no `canceled` response, and fails at once.
+    /// Creates a watch that fails immediately when cancelled, instead of returning the `canceled` response first.
     pub(crate) fn failing(client: &Client, request: WatchCreateRequest) -> Watch {
         let mut client = client.clone();
-        // Otherwise a member that is cut off would keep the watch, and tell it nothing.
+        // Require a leader, or a partitioned member would keep the watch open without ever sending events.
         client.metadata.extend([HAS_LEADER]);
         Watch {
             client,
@@ -129,7 +133,7 @@ impl Watch {
         }
     }
 
-    /// A [failing](Self::failing) watch that a member has accepted.
+    /// Creates a [failing](Self::failing) watch and waits until a member has accepted it.
     pub(crate) async fn start(client: &Client, request: WatchCreateRequest) -> Result<Watch> {
         let mut watch = Watch::failing(client, request);
         match watch.created().await? {
@@ -138,28 +142,30 @@ impl Watch {
         }
     }
 
-    /// The first revision whose events have not been returned; 0 until a watch of coming changes is created.
+    /// Returns the first revision whose events have not been returned yet. For a watch without a start revision, this
+    /// is 0 until the watch has been created.
     pub fn next_revision(&self) -> i64 {
         self.request.start_revision
     }
 
-    /// Waits until a member has the watch, and returns its answer. That is `canceled` if the member refuses. Cancel-safe.
+    /// Waits until a member has created the watch, and returns the member's response. The response is marked `canceled`
+    /// if the member rejected the watch. This method is cancel-safe.
     ///
     /// # Errors
-    /// If no member has answered within the client's timeout.
+    /// Fails if no member responds within the client's timeout.
     pub async fn created(&mut self) -> Result<&WatchResponse> {
         poll_fn(|cx| self.poll_created(cx)).await?;
         Ok(&self.created)
     }
 
-    /// The next events, or a report of progress. Cancel-safe.
+    /// Returns the next batch of events or a progress notification. This method is cancel-safe.
     ///
     /// # Errors
-    /// If no member has taken the watch within the client's timeout. After a [transient](Error::is_transient) error, the
-    /// next call tries again and misses nothing.
+    /// Fails if no member accepts the watch within the client's timeout. After a [transient](Error::is_transient)
+    /// error, the next call tries again without missing any events.
     ///
-    /// If the next revision [is compacted](Error::is_compacted), the cluster has [diverged](Error::Diverged), or the member
-    /// has canceled the watch for another reason. That is final.
+    /// Fails permanently if the next revision [has been compacted](Error::is_compacted), the cluster has
+    /// [diverged](Error::Diverged), or the member has cancelled the watch for another reason.
     pub async fn next(&mut self) -> Result<WatchResponse> {
         let response = poll_fn(|cx| self.poll_response(cx)).await?;
         match response.canceled && !std::mem::take(&mut self.returns_canceled) {
@@ -168,16 +174,18 @@ impl Watch {
         }
     }
 
-    /// Asks for a report of progress: a response without events. A member that is behind leaves it out.
+    /// Requests a progress notification, which is a response without events. The member does not send one if it is
+    /// still catching up.
     pub fn report_progress(&mut self) {
         if let Some(open) = &mut self.open {
             let request = encoded(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-            // If it would have to wait, the member has enough of them.
+            // If sending would block, the member already has progress requests pending.
             let _ = open.call.requests.send(&request).now_or_never();
         }
     }
 
-    /// Closes the stream to the member, and so frees what it has buffered. The next call goes on where the watch was.
+    /// Closes the stream to the member, releasing any buffered responses. The next call resumes where the watch left
+    /// off.
     pub fn pause(&mut self) {
         (self.opening, self.open) = (None, None);
     }
@@ -217,7 +225,7 @@ impl Watch {
         Poll::Ready(Ok(()))
     }
 
-    /// The next response. A `canceled` one is repeated for ever.
+    /// Polls for the next response. Once the watch is cancelled, this keeps returning the `canceled` response.
     fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchResponse>> {
         loop {
             ready!(self.poll_created(cx))?;
@@ -227,7 +235,7 @@ impl Watch {
             let Some(open) = &mut self.open else {
                 continue;
             };
-            // The future has no state of its own, and h2 and the task keep the waker.
+            // It is safe to recreate this future on each poll: it holds no state, and h2 and the task keep the waker.
             let next = pin!(open.next()).poll(cx);
             let Poll::Ready(next) = next else {
                 if self.resumes_as_go || open.abandoned.poll_unpin(cx).is_pending() {
@@ -255,9 +263,9 @@ impl Watch {
         }
     }
 
-    /// Notes a revision that the cluster has reached.
+    /// Records a revision that the cluster is known to have reached.
     pub(crate) fn see(&mut self, header: Option<ResponseHeader>) {
-        // Go's gRPC proxy makes up headers without a cluster ID, and their revision may be a future one.
+        // etcd's gRPC proxy synthesizes headers that have no cluster ID and may carry a future revision.
         let real = header.filter(|header| header.cluster_id != 0);
         let both = self.seen.into_iter().chain(real);
         self.seen = both.max_by_key(|header| header.revision);
@@ -302,7 +310,7 @@ impl fmt::Debug for Watch {
 }
 
 impl OpenWatch {
-    /// Sends the request after a pause, and returns the member's answer too.
+    /// Waits for `pause`, then creates the watch. Returns the open watch and the member's response.
     async fn open(
         client: &Client,
         request: WatchCreateRequest,
@@ -343,7 +351,7 @@ impl OpenWatch {
         }
     }
 
-    /// The next whole response. Cancel-safe.
+    /// Returns the next response, reassembling fragments. This method is cancel-safe.
     async fn next(&mut self) -> Result<WatchResponse> {
         loop {
             let response: Option<WatchResponse> = tokio::select! {
@@ -367,14 +375,15 @@ impl OpenWatch {
     }
 }
 
-/// Fails if the cluster that has answered `now` cannot be the one that was `seen`. The user may read the watched `key`.
+/// Fails if the cluster that returned `now` cannot share its history with the one that returned `seen`. The check reads
+/// the watched `key`, because the user is known to have permission for it.
 async fn check_history(
     client: &Client,
     key: Bytes,
     seen: ResponseHeader,
     mut now: ResponseHeader,
 ) -> Result<()> {
-    // The member may only lag. A linearizable read has the revision of the cluster.
+    // The member may just be lagging. A linearizable read returns the cluster's current revision.
     if now.revision < seen.revision {
         let read = RangeRequest {
             key: if key.is_empty() { OPEN_END.into() } else { key },
@@ -398,12 +407,13 @@ async fn check_history(
     Ok(())
 }
 
-/// The error for a `canceled` response.
+/// Converts a `canceled` response to an error.
 fn cause(canceled: &WatchResponse) -> Error {
     match (canceled.compact_revision, &*canceled.cancel_reason) {
         (0, "") => Error::status(Code::Aborted, "the member has canceled the watch"),
         (0, reason) => {
-            // The response has no field for the code. A member writes its refusal as grpc-go prints a status.
+            // The response has no field for the status code, but members format the reason the way grpc-go prints a
+            // status.
             let is_named =
                 |code: &Code| reason.starts_with(&format!("rpc error: code = {code:?} "));
             let refusals = [

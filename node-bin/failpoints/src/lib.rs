@@ -1,7 +1,8 @@
-//! A part of the server `node-bin`: failpoints, with the names and the protocol of etcd's gofail. A test sets them in the
-//! variable `GOFAIL_FAILPOINTS`, or over HTTP at the address in `GOFAIL_HTTP`.
+//! Failpoints for the `node-bin` server, with the same names and control protocol as etcd's gofail. Tests set them
+//! through the `GOFAIL_FAILPOINTS` environment variable, or over HTTP at the address in `GOFAIL_HTTP`.
 //!
-//! Invariant: a process that a failpoint ends writes nothing more, and first sends the HTTP answers that are under way.
+//! Invariant: when a failpoint terminates the process, in-flight responses to failpoint requests are sent first, and no
+//! shutdown code writes any more data.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +18,7 @@ use transport_core::failpoint;
 pub use self::listener::Listener;
 use self::terms::{Action, Terms};
 
-/// All points.
+/// The names of all failpoints.
 const NAMES: [&str; 36] = [
     "afterCommit",
     "afterStartDBTxn",
@@ -56,28 +57,28 @@ const NAMES: [&str; 36] = [
     "snapDBDirSyncError",
     "snapDBRenameBeforeDirSync",
 ];
-/// Longest delay of a panic until the HTTP answers are sent.
+/// How long a `panic` action waits for in-flight HTTP responses to be sent.
 const ANSWERS_MAX: Duration = Duration::from_secs(1);
 
 static FAILPOINTS: LazyLock<Failpoints> = LazyLock::new(Failpoints::default);
 
-/// Why the failpoints cannot be used.
+/// An error from setting up failpoints.
 #[derive(Debug, thiserror::Error)]
 pub enum FailpointError {
-    /// A name is unknown, or its terms are invalid.
+    /// A failpoint name is unknown, or its terms are invalid.
     #[error("GOFAIL_FAILPOINTS: {0}")]
     Invalid(String),
-    /// Nothing can listen at the address.
+    /// The HTTP listener could not be started.
     #[error("listening at {address}, the address in GOFAIL_HTTP: {source}")]
     Listen {
         /// The address.
         address: String,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
-/// Why a point cannot be set.
+/// An error from setting a failpoint.
 #[derive(Debug, thiserror::Error)]
 enum SetError {
     #[error("there is no failpoint {0:?}")]
@@ -90,7 +91,8 @@ enum SetError {
     Off(String),
 }
 
-/// Reads the variables, and sets what they ask for. The failpoints can be changed until the listener is dropped.
+/// Installs the failpoint handler and applies the environment variables. Failpoints can be changed over HTTP until the
+/// returned listener is dropped.
 pub fn start() -> Result<Option<Listener>, FailpointError> {
     failpoint::install(&*FAILPOINTS);
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
@@ -107,17 +109,17 @@ pub fn start() -> Result<Option<Listener>, FailpointError> {
     }
 }
 
-/// As [`failpoint!`], for a task: while it waits, its thread serves others.
+/// An async version of [`failpoint!`], whose `sleep` action does not block the thread.
 pub async fn reached(name: &'static str) {
     if let Action::Sleep(time) = FAILPOINTS.run(name) {
         tokio::time::sleep(time).await;
     }
 }
 
-/// The points with their terms.
+/// All failpoints and their current terms.
 struct Failpoints {
     points: BTreeMap<&'static str, Mutex<Option<Terms>>>,
-    /// Number of HTTP answers that are under way.
+    /// Number of HTTP responses in flight.
     answers: Mutex<usize>,
     answered: Condvar,
 }
@@ -148,7 +150,7 @@ impl failpoint::Failpoints for Failpoints {
 }
 
 impl Failpoints {
-    /// Runs the terms of a point, but leaves it to the caller to wait or to fail.
+    /// Evaluates a failpoint's terms. Sleeping and failing are left to the caller.
     fn run(&self, name: &'static str) -> Action {
         let mut terms = self.points[name].lock();
         let action = terms.as_mut().map_or(Action::Nothing, Terms::next);
@@ -166,13 +168,13 @@ impl Failpoints {
         let is_answering = |answers: &mut usize| *answers > 0;
         self.answered
             .wait_while_for(&mut answers, is_answering, ANSWERS_MAX);
-        // The log writes a fatal line before it returns.
+        // The logger writes fatal lines synchronously.
         tracing::error!(fatal = true, name, "failpoint panic");
-        // Unlike `exit`, this runs no destructor.
+        // Unlike `exit`, this runs no destructors.
         std::process::abort()
     }
 
-    /// Sets the terms of a point, or switches it off. Returns false if it was off.
+    /// Sets a failpoint's terms, or disables it. Returns whether it was enabled before.
     fn set(&self, name: &str, terms: Option<Terms>) -> Result<bool, SetError> {
         let point = self.points.get(name);
         let point = point.ok_or_else(|| SetError::Unknown(name.into()))?;
@@ -186,7 +188,7 @@ impl Failpoints {
         self.set(name, Some(terms)).map(drop)
     }
 
-    /// Sets points from a list such as `raftBeforeSave=panic;beforeCommit=sleep(10)`.
+    /// Sets failpoints from a list such as `raftBeforeSave=panic;beforeCommit=sleep(10)`.
     fn set_all(&self, list: &str) -> Result<(), SetError> {
         let points = list.split(';').filter(|point| !point.is_empty());
         for point in points {
@@ -198,7 +200,7 @@ impl Failpoints {
         Ok(())
     }
 
-    /// Answers an HTTP request (gofail: runtime/http.go).
+    /// Handles an HTTP request (gofail: runtime/http.go).
     fn answer(&self, method: &Method, path: &str, body: &str) -> (StatusCode, String) {
         let name = path.strip_prefix('/').unwrap_or(path);
         let refused = |why: SetError| (StatusCode::BAD_REQUEST, format!("{why}\n"));
@@ -227,7 +229,7 @@ impl Failpoints {
         }
     }
 
-    /// Answers `GET /NAME` and `GET /NAME/count`.
+    /// Handles `GET /NAME` and `GET /NAME/count`.
     fn answer_about(&self, path: &str) -> (StatusCode, String) {
         let counted = path.strip_suffix("/count");
         let Some(point) = self.points.get(counted.unwrap_or(path)) else {

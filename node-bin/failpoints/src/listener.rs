@@ -1,4 +1,5 @@
-//! Answers HTTP requests about failpoints on a thread of its own, also while points block all others.
+//! The HTTP endpoint for controlling failpoints. It runs on a dedicated thread, so it keeps responding even when
+//! failpoints block every other thread.
 
 use std::{
     convert::Infallible,
@@ -25,22 +26,22 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Failpoints;
 
-/// Largest body of a request, in bytes.
+/// Maximum size of a request body, in bytes.
 const BODY_MAX: usize = 64 << 10;
 const CONNECTIONS_MAX: usize = 64;
-/// Longest time for a connection, which carries one request.
+/// Timeout for a connection, which carries a single request.
 const CONNECTION_MAX: Duration = Duration::from_secs(5);
-/// Delay after a connection could not be accepted.
+/// Delay before retrying after an accept error.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
-/// The running listener. It ends when dropped.
+/// A handle to the running listener. Dropping it stops the listener.
 pub struct Listener {
     stop: Option<DropGuard>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Listener {
-    /// Listens at an address such as `127.0.0.1:22381`.
+    /// Starts listening on an address such as `127.0.0.1:22381`.
     pub(super) fn start(address: &str, failpoints: &'static Failpoints) -> io::Result<Listener> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -85,7 +86,7 @@ async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::R
     }
 }
 
-/// Serves one request. The process does not panic before the answer is sent.
+/// Serves one request. A `panic` action waits until the response has been sent.
 async fn serve(stream: TcpStream, failpoints: &'static Failpoints) {
     let answering = OnceLock::new();
     let service = service_fn(|request: Request<Incoming>| {
@@ -96,7 +97,7 @@ async fn serve(stream: TcpStream, failpoints: &'static Failpoints) {
     let connection = server
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    // The client may be gone.
+    // The client may have disconnected.
     let _ = connection.await;
 }
 
@@ -117,7 +118,7 @@ async fn respond(
     Ok(build_response(status, TEXT, text))
 }
 
-/// An answer that is under way.
+/// A guard that counts an HTTP response as in flight.
 struct Answering(&'static Failpoints);
 
 impl Answering {

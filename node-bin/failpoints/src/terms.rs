@@ -1,21 +1,22 @@
-//! The terms of a failpoint, such as `2*sleep("1s")->50.0%panic` (gofail: runtime/terms.go).
+//! Failpoint terms: gofail's syntax for conditions and actions, such as `2*sleep("1s")->50.0%panic` (gofail:
+//! runtime/terms.go).
 //!
-//! Each time the point is reached, the first term whose conditions are met runs.
+//! Each time a failpoint is reached, the first term whose conditions are met runs.
 
 use std::time::Duration;
 
 use node_go::duration;
 use serde_json::{Deserializer, Value};
 
-/// What happens at a point.
+/// What happens when a failpoint is triggered.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Action {
     Nothing,
-    /// Ends the process.
+    /// Aborts the process.
     Panic,
     Print,
     Sleep(Duration),
-    /// Makes the step fail with this text, if it can fail.
+    /// Makes the operation fail with this error message, if the failpoint supports errors.
     Fail(String),
 }
 
@@ -37,12 +38,12 @@ struct Term {
 enum Condition {
     /// Met with this probability.
     Chance(f64),
-    /// Met so many times.
+    /// Met this many more times.
     Times(u64),
 }
 
 impl Terms {
-    /// Parses terms; `None` if they are invalid.
+    /// Parses a list of terms. Returns `None` if it is invalid.
     pub(crate) fn parse(text: &str) -> Option<Terms> {
         let (mut terms, mut rest) = (Vec::new(), text);
         loop {
@@ -60,7 +61,7 @@ impl Terms {
         })
     }
 
-    /// The text from which they were parsed.
+    /// The string that the terms were parsed from.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
@@ -70,7 +71,7 @@ impl Terms {
         self.runs
     }
 
-    /// Selects what happens now.
+    /// Evaluates the terms and returns the action to take.
     pub(crate) fn next(&mut self) -> Action {
         let mut terms = self.terms.iter_mut();
         match terms.find_map(|term| term.is_due().then(|| term.action.clone())) {
@@ -96,14 +97,14 @@ impl Term {
     }
 }
 
-/// Parses the first term. Also returns the text after it.
+/// Parses the first term, returning it and the remaining input.
 fn term(text: &str) -> Option<(Term, &str)> {
     let (mut conditions, mut rest) = (Vec::new(), text);
     while rest.starts_with(|first: char| first.is_ascii_digit()) {
         let end = rest.find(|next: char| !next.is_ascii_digit() && next != '.')?;
         let (number, after) = rest.split_at(end);
         let condition = match after.strip_prefix('%') {
-            // gofail refuses `50%`.
+            // gofail rejects a percentage without a decimal point, such as `50%`.
             Some(_) if !number.contains('.') => return None,
             Some(_) => Condition::Chance(number.parse::<f64>().ok()? / 100.0),
             None => Condition::Times(number.parse().ok()?),
@@ -125,13 +126,13 @@ fn term(text: &str) -> Option<(Term, &str)> {
     Some((Term { conditions, action }, rest))
 }
 
-/// Parses a value in brackets, if there is one. Also returns the text after it.
+/// Parses an optional value in parentheses, returning it and the remaining input.
 fn value(text: &str) -> Option<(Value, &str)> {
     let Some(inner) = text.strip_prefix('(') else {
         return Some((Value::Null, text));
     };
     let end = if inner.starts_with('"') {
-        // The text may contain brackets.
+        // The string may itself contain parentheses.
         let mut texts = Deserializer::from_str(inner).into_iter::<String>();
         texts.next()?.ok()?;
         texts.byte_offset()

@@ -1,70 +1,71 @@
-//! A part of the server `node-bin`: the fields and methods of etcd's messages, for the JSON gateway and the log.
+//! Descriptors for etcd's protobuf messages and RPC methods, which the `node-bin` server uses for its JSON gateway and
+//! for logging.
 //!
-//! The tables are generated. Field names are those of the .proto files.
+//! The tables are generated, and use the field names from the .proto files.
 
 #![forbid(unsafe_code)]
 
 pub mod generated;
 pub mod text;
 
-/// A message type with its fields by number.
+/// A message type, described by its fields in field-number order.
 #[derive(Debug)]
 pub struct Message(pub &'static [Field]);
 
 /// A field of a message.
 #[derive(Clone, Copy, Debug)]
 pub struct Field {
-    /// Its number on the wire.
+    /// The field number.
     pub number: u32,
-    /// Its name.
+    /// The field name.
     pub name: &'static str,
-    /// Type of its value.
+    /// The field's type.
     pub kind: Kind,
-    /// Whether it is repeated.
+    /// Whether the field is repeated.
     pub is_repeated: bool,
-    /// The `oneof` it belongs to.
+    /// The `oneof` that the field belongs to, if any.
     pub one_of: Option<&'static str>,
 }
 
-/// The type of a field, or of the elements of a list.
+/// The type of a field or, for a repeated field, of its elements.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
     /// `true` or `false`.
     Bool,
-    /// A string of digits in JSON.
+    /// A signed 64-bit integer, represented in JSON as a decimal string.
     Int64,
-    /// A number in JSON.
+    /// An unsigned 32-bit integer, represented in JSON as a number.
     Uint32,
-    /// A string of digits in JSON.
+    /// An unsigned 64-bit integer, represented in JSON as a decimal string.
     Uint64,
-    /// Text.
+    /// A string.
     String,
-    /// Base64 in JSON.
+    /// Bytes, represented in JSON as a base64 string.
     Bytes,
-    /// A name in JSON.
+    /// An enum, represented in JSON by the name of its value.
     Enum(&'static Enum),
-    /// An object in JSON.
+    /// A nested message, represented in JSON as an object.
     Message(&'static Message),
 }
 
-/// The numbers of an enum and their names.
+/// An enum type, described by the numbers and names of its values.
 #[derive(Debug)]
 pub struct Enum(pub &'static [(i32, &'static str)]);
 
-/// A method of a service.
+/// An RPC method.
 #[derive(Debug)]
 pub struct Method {
-    /// Its gRPC path.
+    /// The gRPC method path.
     pub path: &'static str,
     /// Whether requests or responses are streamed.
     pub is_streaming: bool,
-    /// Type of its requests.
+    /// The request type.
     pub request: &'static Message,
-    /// Type of its responses.
+    /// The response type.
     pub response: &'static Message,
 }
 
-/// A method whose requests and responses are not streamed.
+/// Describes a unary method.
 pub const fn method(
     path: &'static str,
     request: &'static Message,
@@ -79,7 +80,7 @@ pub const fn method(
 }
 
 impl Method {
-    /// The same method with streams.
+    /// Marks the method as streaming.
     pub const fn streaming(self) -> Method {
         Method {
             is_streaming: true,
@@ -88,7 +89,7 @@ impl Method {
     }
 }
 
-/// A field that is neither repeated nor part of a `oneof`.
+/// Describes a field that is neither repeated nor part of a `oneof`.
 pub const fn field(number: u32, name: &'static str, kind: Kind) -> Field {
     Field {
         number,
@@ -100,7 +101,7 @@ pub const fn field(number: u32, name: &'static str, kind: Kind) -> Field {
 }
 
 impl Field {
-    /// The same field as a list.
+    /// Marks the field as repeated.
     pub const fn repeated(self) -> Field {
         Field {
             is_repeated: true,
@@ -108,7 +109,7 @@ impl Field {
         }
     }
 
-    /// The same field as part of a `oneof`.
+    /// Marks the field as part of a `oneof`.
     pub const fn one_of(self, group: &'static str) -> Field {
         Field {
             one_of: Some(group),
@@ -116,7 +117,7 @@ impl Field {
         }
     }
 
-    /// Whether `name` is the field's name in JSON: as in the .proto file or in lower camel case.
+    /// Whether `name` refers to this field in JSON, which accepts both the .proto name and its lower camel case form.
     pub fn is_called(&self, name: &str) -> bool {
         self.name == name || (self.name.contains('_') && camel_case(self.name).eq(name.chars()))
     }
@@ -135,13 +136,13 @@ fn camel_case(name: &str) -> impl Iterator<Item = char> {
 }
 
 impl Enum {
-    /// The number of a value.
+    /// Looks up a value's number by name.
     pub fn number(&self, name: &str) -> Option<i32> {
         let value = self.0.iter().find(|(_, known)| *known == name);
         value.map(|(number, _)| *number)
     }
 
-    /// The name of a value.
+    /// Looks up a value's name by number.
     pub fn name(&self, number: i32) -> Option<&'static str> {
         let value = self.0.iter().find(|(known, _)| *known == number);
         value.map(|(_, name)| *name)

@@ -1,6 +1,6 @@
-//! Protobuf messages as text for the log, in the form of Go's etcd: `key:"foo" value_size:3`.
+//! Formats protobuf messages for logging, in the same style as etcd: `key:"foo" value_size:3`.
 //!
-//! Invariant: values, passwords and tokens are never shown, only their sizes, and a text has a limited length.
+//! Invariant: values, passwords and tokens are always replaced by their sizes, and the output length is bounded.
 
 use std::fmt::Write;
 
@@ -8,18 +8,18 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use super::{Field, Kind, Message, generated::api};
 
-/// Length at which a text ends. The last value can exceed it a little, because of escapes.
+/// Length at which the output is truncated. The last value may run past it, for example because of escape sequences.
 const TEXT_MAX: usize = 4096;
-/// Ends a text that is not complete.
+/// Marks truncated output.
 const CUT: &str = "...";
 
-/// The request of a gRPC method.
+/// Formats an encoded request for the gRPC method at `path`.
 pub fn request(path: &str, message: &[u8]) -> String {
     let method = api::METHODS.iter().find(|method| method.path == path);
     method.map_or_else(String::new, |method| text(method.request, message))
 }
 
-/// The request in a log entry.
+/// Formats the request contained in a Raft log entry.
 pub fn entry(data: &[u8]) -> String {
     text(api::ENTRY, data)
 }
@@ -33,8 +33,8 @@ fn text(message: &Message, bytes: &[u8]) -> String {
     text
 }
 
-/// Writes each field with a space after it, the header first. Returns `None` if the text is full or the bytes end within
-/// a field.
+/// Writes each field followed by a space, with the `header` field first. Returns `None` if the output limit is reached
+/// or the input ends in the middle of a field.
 fn fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> {
     let begin = text.len();
     while !bytes.is_empty() {
@@ -73,7 +73,7 @@ fn fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> 
     Some(())
 }
 
-/// Whether a field holds data of users, or a secret.
+/// Whether a field holds user data or a secret.
 fn is_secret(name: &str) -> bool {
     // `Val` and `PrevValue` belong to v2 requests.
     ["value", "Val", "PrevValue"].contains(&name)
@@ -118,7 +118,7 @@ fn value_field(field: &Field, mut value: &[u8], text: &mut String) -> Option<()>
     Some(())
 }
 
-/// Escapes bytes as Go's protobuf text does.
+/// Escapes bytes the way Go's protobuf text format does.
 fn quote(bytes: &[u8], text: &mut String) {
     for byte in bytes {
         match byte {
