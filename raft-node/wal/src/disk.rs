@@ -1,7 +1,7 @@
-//! File operations of the WAL and the snapshot files, as traits.
+//! The file system abstraction used by the WAL and the snapshot files.
 //!
-//! [`RealDisk`] is the operating system's file system, and [`Unsynced`] skips its syncs. Tests use
-//! `fault::FaultDisk`, which loses power and fails on request.
+//! [`RealDisk`] is the operating system's file system, and [`Unsynced`] wraps a disk to skip its syncs. Tests use
+//! `fault::FaultDisk`, which simulates power loss and I/O errors.
 
 use std::{
     fmt, io,
@@ -16,16 +16,16 @@ mod unsynced;
 pub use real::RealDisk;
 pub use unsynced::Unsynced;
 
-/// A file system, reduced to what a log needs. Errors are the operating system's.
+/// The subset of file system operations that a log needs. Errors are passed through from the operating system.
 ///
-/// When a method returns, later reads see its effect. The effect is durable only after [`DiskFile::sync_data`] for
-/// the content of a file, and after [`Disk::sync_dir`] for names.
+/// The effect of a method is visible to reads as soon as it returns. File contents are durable only after
+/// [`DiskFile::sync_data`], and directory entries only after [`Disk::sync_dir`].
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
-    /// Creates a directory and its missing parents with mode 0700, and makes their names durable. The directory may
-    /// exist.
+    /// Creates a directory and any missing parents with mode 0700, and makes their directory entries durable. Succeeds
+    /// if the directory already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Creates an empty file with mode 0600, or empties an existing one. Opens it for reading and writing.
+    /// Creates a file with mode 0600, or truncates an existing one, and opens it for reading and writing.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
 
     /// Opens an existing file.
@@ -40,28 +40,28 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Removes a directory and everything in it.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// The names in a directory, ascending, without those that are not UTF-8.
+    /// Lists the names in a directory in ascending order, skipping any that are not valid UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Whether a file or directory exists at this path.
+    /// Returns whether a file or directory exists at this path.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
 /// How [`Disk::open`] opens a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reading only.
+    /// Read-only.
     Read,
-    /// Reading and writing.
+    /// Read and write.
     ReadWrite,
 }
 
-/// An open file, without a cursor: each call has an offset.
+/// An open file. It has no cursor, so every read and write takes an offset.
 pub trait DiskFile: fmt::Debug + Send + Sync {
-    /// Length in bytes.
+    /// Returns the file's length in bytes.
     fn size(&self) -> io::Result<u64>;
 
     /// Reads up to `buf.len()` bytes at `offset`; returns 0 at the end of the file.
@@ -70,28 +70,28 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Writes all of `bytes` at `offset`. Extends the file if needed.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Reserves space for `size` bytes and extends the file to that length. The new part reads as zeros. Where the
-    /// file system cannot reserve space, only the length changes.
+    /// Preallocates `size` bytes and extends the file to that length. The new part reads as zeros. If the file system
+    /// does not support preallocation, only the length changes.
     fn allocate(&self, size: u64) -> io::Result<()>;
 
     /// Truncates the file to `size` bytes.
     fn truncate(&self, size: u64) -> io::Result<()>;
 
-    /// Makes content and length durable (fdatasync).
+    /// Makes the file's contents and length durable (fdatasync).
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Takes the exclusive lock of the file, which is held until this handle is dropped. Returns false if another
-    /// handle holds it, in this process or elsewhere.
+    /// Takes an exclusive lock on the file, which is held until this handle is dropped. Returns false if another handle
+    /// holds the lock, in this process or another.
     fn try_lock(&self) -> io::Result<bool>;
 
-    /// Device and inode, or another pair that no other open file has. By default `None`: a log then notices a file that
-    /// is deleted, but not one that is replaced.
+    /// Returns the device and inode numbers, or any other pair that is unique among open files. With the default,
+    /// `None`, the log can detect that a file was deleted but not that it was replaced.
     fn identity(&self) -> io::Result<Option<(u64, u64)>> {
         Ok(None)
     }
 }
 
-/// A failed operation, with the file or directory.
+/// A failed operation, with the path that it was operating on.
 #[derive(Debug)]
 pub(crate) struct DiskError {
     pub action: &'static str,
@@ -99,7 +99,7 @@ pub(crate) struct DiskError {
     pub source: io::Error,
 }
 
-/// Says what was being done when an operation failed, and to what.
+/// Adds the operation and the path to an I/O error.
 pub(crate) trait During<T> {
     fn during(self, action: &'static str, path: impl AsRef<Path>) -> Result<T, DiskError>;
 }
@@ -114,15 +114,15 @@ impl<T> During<T> for io::Result<T> {
     }
 }
 
-/// Largest number of zeros that are written between two syncs.
+/// Maximum number of zero bytes written between two syncs.
 pub(crate) const ZERO_STEP_BYTES: usize = 1 << 20;
 
-/// Zeros for one write. Linux keeps what is written at once in one piece of its cache, and counts the whole piece as
-/// written when a part of it changes. In small pieces a sync is also faster, by about 7 %. A write past the
-/// cache (`O_DIRECT`) takes as long, so the log does not use it.
+/// The buffer for one zero-fill write. Linux caches the data from a single write in one folio, and treats the entire
+/// folio as dirty when any part of it changes. Small writes avoid that, and also make syncs about 7% faster. Direct I/O
+/// (`O_DIRECT`) is no faster, so the log does not use it.
 static ZEROS: [u8; 4096] = [0; 4096];
 
-/// Whether an error says that the disk is full or a quota is used up.
+/// Returns whether an error means that the disk is full or a quota is exhausted.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -130,10 +130,11 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Whether it is proved that `path` no longer names the open segment `file`, or that it was emptied. Any other error of the disk proves nothing.
+/// Returns true if `path` provably no longer refers to the open segment `file`, or if the file was truncated. Other I/O
+/// errors are inconclusive and return false.
 pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool {
     use io::ErrorKind::{NotADirectory, NotFound};
-    // A write after a truncation leaves zeros before it.
+    // If the file was written to after being truncated, it now starts with zeros.
     let mut head = [0; 8];
     if read_full(file, &mut head, 0).is_ok() && head == [0; 8] {
         return true;
@@ -150,7 +151,7 @@ pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool
 pub(crate) fn zero_fill(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
     let mut offset = from;
     while offset < to {
-        // Writes end at multiples of their size, so that each changes one page of the cache.
+        // Align writes to the buffer size, so that each one dirties a single page of the page cache.
         let step = (ZEROS.len() as u64 - offset % ZEROS.len() as u64).min(to - offset);
         // `step` is at most the length of `ZEROS`, so it fits.
         file.write_at(&ZEROS[..step as usize], offset)?;
@@ -159,7 +160,7 @@ pub(crate) fn zero_fill(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<(
     Ok(())
 }
 
-/// Reads until `buf` is full or the file ends. Returns the number of bytes.
+/// Reads until `buf` is full or the end of the file is reached. Returns the number of bytes read.
 pub(crate) fn read_full(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buf.len() {
@@ -171,7 +172,7 @@ pub(crate) fn read_full(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io:
     Ok(filled)
 }
 
-/// The directory of `path`; `.` for a bare name.
+/// Returns the parent directory of `path`, or `.` for a bare file name.
 pub(crate) fn parent(path: &Path) -> PathBuf {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir.to_path_buf(),

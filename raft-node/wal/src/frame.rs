@@ -1,10 +1,13 @@
-//! Encodes and decodes the frames and records of a WAL segment. Pure; decoding a record never allocates.
+//! Encoding and decoding of the frames and records in a WAL segment. This module does no I/O, and decoding a record
+//! never allocates.
 //!
-//! A frame is an 8-byte little-endian length, a protobuf record {1 type, 2 crc, 3 data}, and zeros up to the next
-//! multiple of 8. With padding, the top byte of the length is `0x80 | padding`. The crc is the CRC-32C of the data of
-//! all records since the start of the log. Fields are written as in etcd up to 3.6, zeros included, so that equal
-//! entries have equal bytes. Our crc records begin with a field of our own, {4 tag}, which etcd skips (see `mark`).
-//! etcd: server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
+//! A frame consists of an 8-byte little-endian length, a protobuf record {1 type, 2 crc, 3 data}, and zero padding up
+//! to the next multiple of 8. If there is padding, the top byte of the length is `0x80 | padding`. The CRC is the
+//! running CRC-32C over the data of all records since the start of the log.
+//!
+//! Fields are written as etcd writes them up to version 3.6, including zero values, so the same entry produces the same
+//! bytes. CRC records written by this crate start with an extra field, {4 tag}, which etcd skips (see `mark`). etcd:
+//! server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
 
 use std::ops::Range;
 
@@ -15,21 +18,21 @@ use super::{Metadata, WalSnapshot};
 
 pub(crate) const LENGTH_BYTES: usize = 8;
 
-/// Size of a tag. Its field fills one word, so a torn write keeps all of it or nothing.
+/// Size of a tag. The encoded field fills exactly one word, so a torn write keeps either all of it or none.
 pub(crate) const TAG_BYTES: usize = 6;
-/// Key and length of the field with the tag.
+/// The protobuf key and length of the tag field.
 const TAG_HEAD: [u8; 2] = [4 << 3 | 2, TAG_BYTES as u8];
 
-/// What tells a sync mark from the bytes of a value.
+/// A secret value that distinguishes a real sync mark from look-alike bytes in an entry's payload.
 pub(crate) type Tag = [u8; TAG_BYTES];
 
-/// Largest size of a frame without its record's data.
+/// Maximum size of a frame, excluding its record's data.
 pub(crate) const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + 2 + 6 + 11 + 7;
 
-/// Largest size of an encoded entry without its payload.
+/// Maximum size of an encoded entry, excluding its payload.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 4 * 11;
 
-/// The type of a record, with its number on disk.
+/// The record type. The discriminant is the value stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum RecordType {
@@ -48,7 +51,7 @@ impl RecordType {
     }
 }
 
-/// Appends a record with `pieces` as its data, and updates the running crc.
+/// Appends a record whose data is the concatenation of `pieces`, and updates the running CRC.
 fn put_record(out: &mut Vec<u8>, crc: &mut u32, kind: RecordType, pieces: &[&[u8]]) {
     let mut data_len = 0;
     for piece in pieces {
@@ -77,7 +80,7 @@ fn padding_of(record_len: u64) -> u64 {
     (8 - record_len % 8) % 8
 }
 
-/// Appends a record of the running crc. It is the first record of a segment, and elsewhere a sync mark.
+/// Appends a record holding the running CRC. Every segment starts with one; anywhere else, it is a sync mark.
 pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32, tag: Option<Tag>) {
     let fields = Fields::new([RecordType::Crc as u64, u64::from(crc)]);
     match tag {
@@ -86,12 +89,12 @@ pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32, tag: Option<Tag>) {
     }
 }
 
-/// The tag with which a record begins.
+/// Returns the tag at the start of a record, if there is one.
 pub(crate) fn tag_of(record: &[u8]) -> Option<Tag> {
     record.strip_prefix(&TAG_HEAD)?.first_chunk().copied()
 }
 
-/// Whether `bytes` begin with exactly what [`put_crc`] writes for some crc and tag.
+/// Returns whether `bytes` starts with exactly what [`put_crc`] would write for some CRC and tag.
 pub(crate) fn begins_with_crc(bytes: &[u8]) -> bool {
     let tag = bytes.get(LENGTH_BYTES..).and_then(tag_of);
     let at = LENGTH_BYTES + tag.map_or(0, |tag| TAG_HEAD.len() + tag.len());
@@ -140,14 +143,14 @@ pub(crate) fn encode_metadata(metadata: &Metadata) -> Vec<u8> {
     fields.bytes().to_vec()
 }
 
-/// The first fields of a message, encoded on the stack: at most four of 1 + 10 bytes.
+/// The leading fields of a message, encoded on the stack. It holds up to four fields of 1 + 10 bytes each.
 struct Fields {
     bytes: [u8; 44],
     len: usize,
 }
 
 impl Fields {
-    /// The fields 1, 2, … with these numbers.
+    /// Encodes `numbers` as the varint fields 1, 2, and so on.
     #[inline]
     fn new<const N: usize>(numbers: [u64; N]) -> Self {
         let mut fields = Fields {
@@ -193,7 +196,7 @@ pub(crate) enum Length {
     Zero,
     /// Sizes of the record and its padding, in bytes.
     Frame { record: u64, padding: u64 },
-    /// No writer writes such a length.
+    /// A length that no writer produces.
     Invalid,
 }
 
@@ -212,7 +215,7 @@ pub(crate) fn decode_length(bytes: [u8; LENGTH_BYTES]) -> Length {
     Length::Frame { record, padding }
 }
 
-/// A decoded record; `data` is a range of the input.
+/// A decoded record. `data` is a range within the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) kind: u64,
@@ -249,19 +252,19 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Option<Record> {
     Some(record)
 }
 
-/// Why the first bytes of a record do not say how long it is.
+/// The reason why a record's length cannot be determined from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unclear {
     /// The input is too short.
     Short,
-    /// No record starts like this.
+    /// The bytes are not the start of a valid record.
     Bad,
 }
 
-/// Computes the length of a record from its first bytes: type, crc, and the length of its data. Every etcd writes the
-/// fields in this order.
+/// Computes a record's length from its leading fields: type, CRC and data length. Every etcd version writes them in
+/// this order.
 ///
-/// A damaged length field of the frame does not match this value.
+/// Comparing the result with the frame's length field detects corruption of that field.
 pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, Unclear> {
     let mut at = 0;
     if bytes.first() == TAG_HEAD.first() {
@@ -277,7 +280,7 @@ pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, Unclear> {
     (at as u64).checked_add(data).ok_or(Unclear::Bad)
 }
 
-/// The size of the frame with which `bytes` begin, if its length field and the first bytes of its record agree.
+/// Returns the size of the frame at the start of `bytes`, if its length field agrees with its record's leading fields.
 pub(crate) fn frame_len(bytes: &[u8]) -> Option<u64> {
     let (length, rest) = bytes.split_first_chunk()?;
     let Length::Frame { record, padding } = decode_length(*length) else {
@@ -286,7 +289,7 @@ pub(crate) fn frame_len(bytes: &[u8]) -> Option<u64> {
     (record_len(rest) == Ok(record)).then_some(LENGTH_BYTES as u64 + record + padding)
 }
 
-/// The number in the field at `at`, which must have this key.
+/// Decodes the varint field at `at`, which must have this key.
 fn field(bytes: &[u8], at: &mut usize, key: u8) -> Result<u64, Unclear> {
     match bytes.get(*at) {
         None => return Err(Unclear::Short),
@@ -302,7 +305,7 @@ fn field(bytes: &[u8], at: &mut usize, key: u8) -> Result<u64, Unclear> {
     varint(bytes, at).ok_or(unclear)
 }
 
-/// Decodes a varint. Moves `at` only if the varint is complete.
+/// Decodes a varint. Advances `at` only if the varint is complete.
 fn varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
     let mut rest = bytes.get(*at..)?;
     let value = prost::decode_length_delimiter(&mut rest).ok()?;

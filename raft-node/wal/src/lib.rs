@@ -1,10 +1,11 @@
 #![doc = include_str!("../README.md")]
-//! # The format
+//! # On-disk format
 //!
-//! A log is a directory of segments `%016x-%016x.wal` (sequence number, index of the next entry).
+//! A log is a directory of segment files named `%016x-%016x.wal`, after the segment's sequence number and the index of
+//! the next entry at the time the segment was created.
 //!
-//! Invariants: [`Wal::open`] finds everything that [`Wal::sync`] made durable. After a failed write or sync, the log
-//! refuses further writes. Only the last segment may end in a torn write. etcd: server/storage/wal.
+//! Invariants: [`Wal::open`] recovers everything that [`Wal::sync`] made durable. After a failed write or sync, the log
+//! rejects further writes. Only the last segment may end in a torn write. etcd: server/storage/wal.
 
 #![forbid(unsafe_code)]
 
@@ -40,36 +41,36 @@ pub use writer::Wal;
 /// etcd's segment size: 64 MB.
 pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 
-/// Segments to keep: etcd's default for `--max-wals`.
+/// Default number of segments to retain, matching etcd's `--max-wals`.
 pub const SEGMENTS_MAX: usize = 5;
 
-/// What to do about a member whose files are damaged.
+/// Recovery advice, appended to error messages about a member's damaged files.
 #[doc(hidden)]
 pub const WAY_OUT: &str = "if the other members have a quorum, remove this member from the cluster and add it \
     again; otherwise restore a backup";
 
-/// Shortest time between two equal warnings about a slow disk.
+/// Minimum interval between repeated warnings about a slow disk.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The owner of a log; stored at the start of every segment (etcd: etcdserverpb.Metadata).
+/// Identifies the member that owns a log. It is stored at the start of every segment (etcd: etcdserverpb.Metadata).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
-    /// The member.
+    /// The member ID.
     pub node_id: MemberId,
-    /// Its cluster.
+    /// The cluster ID.
     pub cluster_id: ClusterId,
 }
 
-/// The log's record of a snapshot that was taken or received (etcd: walpb.Snapshot).
+/// The WAL record for a snapshot that was taken or received (etcd: walpb.Snapshot).
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct WalSnapshot {
-    /// Last entry in the snapshot.
+    /// Index of the last entry in the snapshot.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     /// Term of that entry.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Configuration at `index`. Required if `index` is above 0; missing in logs of etcd 3.4.
+    /// The configuration at `index`. Required if `index` is above 0, but absent from logs written by etcd 3.4.
     #[prost(message, optional, tag = "3")]
     pub conf_state: Option<ConfState>,
 }
@@ -84,15 +85,15 @@ impl From<SnapshotMetadata> for WalSnapshot {
     }
 }
 
-/// Options of a [`Wal`].
+/// Options for a [`Wal`].
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// Size of a new segment, in bytes. A larger batch makes a larger segment, and a disk that is almost full a smaller
-    /// one.
+    /// Size of a new segment, in bytes. A segment is made larger to fit an oversized batch, and smaller if the disk is
+    /// nearly full.
     pub segment_bytes: u64,
-    /// Largest number of segments to keep; 0 keeps all. Only released segments are removed, the oldest first.
+    /// Number of segments to retain; 0 retains all. Only released segments are removed, oldest first.
     pub segments_max: usize,
-    /// Which thread prepares the next segment.
+    /// Which thread preallocates the next segment.
     pub prepare: Prepare,
     /// Metric handles.
     pub metrics: WalMetrics,
@@ -112,60 +113,60 @@ impl Default for WalOptions {
 /// Which thread creates, truncates and removes segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prepare {
-    /// A background thread, in small steps.
+    /// A background thread, which works in small steps.
     Background,
-    /// The caller's thread. All operations then happen in a fixed order, for tests.
+    /// The caller's thread. This makes the order of operations deterministic, which is useful in tests.
     Inline,
 }
 
-/// The contents of a log that was opened.
+/// The contents recovered when a log is opened.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Replay {
     /// The owner of the log.
     pub metadata: Metadata,
-    /// The last hard state; all zeros if none was written.
+    /// The last hard state, or all zeros if none was written.
     pub hard_state: HardState,
-    /// Entries after the start snapshot, without gaps. Those above `hard_state.commit` may still be replaced.
+    /// The contiguous entries after the start snapshot. Those above `hard_state.commit` may still be overwritten.
     pub entries: Vec<Entry>,
-    /// Snapshot records of all segments that were read, in order.
+    /// The snapshot records from all segments that were read, in order.
     pub snapshots: Vec<WalSnapshot>,
     /// The torn write that was removed, if there was one.
     pub repaired: Option<Repair>,
 }
 
-/// A torn write that [`Wal::open`] moved from the end of the last segment to a `.broken` file. It was never
+/// A torn write that [`Wal::open`] moved from the end of the last segment to a `.broken` file. Its contents were never
 /// acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {
     /// The segment.
     pub file: PathBuf,
-    /// End of the valid records, in bytes.
+    /// Byte offset of the end of the valid records.
     pub offset: u64,
     /// What was wrong with the next record.
     pub reason: &'static str,
 }
 
-/// Why the log cannot be created, opened or written.
+/// An error creating, opening or writing the log.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WalError {
-    /// The file system failed.
+    /// A file system operation failed.
     #[error("wal: {action} {}: {source}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    /// The disk is full. Nothing was written, and the call can be repeated.
+    /// The disk is full. Nothing was written, and the operation can be retried.
     #[error("wal: no space for another segment in {}", dir.display())]
     Full {
         /// The log's directory.
         dir: PathBuf,
     },
-    /// [`Wal::create`] found a log, or other files that it must not remove.
+    /// [`Wal::create`] found an existing log, or other files that it must not remove.
     #[error("wal: {} is not empty", dir.display())]
     Exists {
         /// The directory.
@@ -185,7 +186,7 @@ pub enum WalError {
         /// The last segment before the gap.
         file: PathBuf,
     },
-    /// The path of an open segment no longer names it, so no start would find what is written.
+    /// An open segment was deleted, moved or replaced, so data written to it would not be found after a restart.
     #[error(
         "wal: {} was deleted, moved or replaced while the member ran; if it was moved, move it back before the next \
          start; {WAY_OUT}", file.display()
@@ -200,12 +201,12 @@ pub enum WalError {
         /// The segment.
         file: PathBuf,
     },
-    /// The content is invalid, and not because of a crash. Nothing was changed.
+    /// The log is corrupt in a way that a crash cannot explain. No file was modified.
     #[error("wal: {} is corrupt at offset {offset}: {reason}; {WAY_OUT}", file.display())]
     Corrupt {
         /// The segment.
         file: PathBuf,
-        /// Position of the frame, in bytes.
+        /// Byte offset of the frame.
         offset: u64,
         /// What is wrong with the frame.
         reason: String,
@@ -218,7 +219,7 @@ pub enum WalError {
         /// Term of the start snapshot.
         term: u64,
     },
-    /// The log records the start snapshot with another term.
+    /// The log's record of the start snapshot has a different term.
     #[error("wal: the snapshot at index {index} has term {found} in the log, not {term}")]
     SnapshotMismatch {
         /// Index of the start snapshot.
@@ -228,23 +229,23 @@ pub enum WalError {
         /// Term in the log.
         found: u64,
     },
-    /// A snapshot from the leader has replaced the log after the start snapshot, because its entries were not the
-    /// cluster's. Only that snapshot or a newer one can be the start.
+    /// The entries after the start snapshot conflicted with the leader's log, and were replaced by a snapshot from the
+    /// leader. Replay must start from that snapshot or a newer one.
     #[error(
         "wal: the log after index {start} was replaced by the snapshot at index {index}, term {term}"
     )]
     Replaced {
         /// Index of the start snapshot.
         start: u64,
-        /// Index of the snapshot that is needed.
+        /// Index of the required snapshot.
         index: u64,
-        /// Term of the snapshot that is needed.
+        /// Term of the required snapshot.
         term: u64,
     },
     /// The records would make the log unreadable. Nothing was written.
     #[error("wal: refused to write: {0}")]
     Refused(String),
-    /// An earlier write or sync failed. The log must be opened again to find out what is on disk.
+    /// An earlier write or sync failed. The log must be reopened to determine what reached the disk.
     #[error("wal: an earlier write failed; the log must be reopened")]
     Failed,
 }

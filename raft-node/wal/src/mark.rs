@@ -1,19 +1,23 @@
-//! Sync marks: the first write after a sync begins with one. A mark is a crc record, which every etcd accepts anywhere
-//! in a segment.
+//! Sync marks, which let recovery distinguish lost durable data from a torn write.
 //!
-//! Behind a hole the frames are unknown, so the search for marks also looks into the values of clients. Therefore a mark
-//! has a tag: the sum of its offset and a random key. The crc record at offset 0 holds the key of its segment. No client
-//! learns it, and in a copy of the segment each mark is at another offset.
+//! The first write after each sync starts with a mark. A mark is a CRC record, which every etcd version accepts
+//! anywhere in a segment.
 //!
-//! Invariant: in a segment with a key, only the writer can make a mark. Earlier releases wrote marks without a tag. Those
-//! count only where the valid records have one, and the writer leaves such a segment at once.
+//! Frame boundaries are unknown after a hole, so the search for marks also scans client data. To prevent forgery, each
+//! mark carries a tag: the sum of its offset and a random per-segment key, which is stored in the CRC record at
+//! offset 0. Clients never learn the key. If a client stores a copy of the segment as a value, the copied marks are at
+//! the wrong offsets and do not match.
+//!
+//! Invariant: in a segment with a key, only the writer can produce a mark. Earlier releases wrote untagged marks. Those
+//! are trusted only if the segment's valid records include one, and the writer starts a new segment rather than
+//! appending to such a segment.
 
 use crate::frame::{self, LENGTH_BYTES, TAG_BYTES, Tag};
 
-/// Largest size of a mark with its frame.
+/// Maximum size of a mark, including its frame.
 pub(crate) const MARK_BYTES: usize = 24;
 
-/// How the marks of one segment look. The default is a segment of Go etcd, which has none.
+/// The mark format of one segment. The default describes a segment written by etcd, which has no marks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Marks {
     key: Option<Tag>,
@@ -21,7 +25,7 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
-    /// The marks of a new segment.
+    /// Generates a random key for a new segment.
     pub(crate) fn random() -> Marks {
         Marks {
             key: Some(rand::random()),
@@ -29,7 +33,7 @@ impl Marks {
         }
     }
 
-    /// Notes the tag of the valid crc record at `offset`.
+    /// Records the tag of the valid CRC record at `offset`.
     pub(crate) fn note(&mut self, offset: u64, tag: Option<Tag>) {
         match offset {
             0 => self.key = tag,
@@ -37,17 +41,17 @@ impl Marks {
         }
     }
 
-    /// Whether the segment has a key, and all its marks have tags.
+    /// Returns whether the segment has a key and all of its marks are tagged.
     pub(crate) fn are_tagged(&self) -> bool {
         self.key.is_some() && !self.has_untagged
     }
 
-    /// Appends the crc record that belongs at `offset` of the segment.
+    /// Appends a CRC record, tagged for `offset` in the segment.
     pub(crate) fn put(&self, out: &mut Vec<u8>, crc: u32, offset: u64) {
         frame::put_crc(out, crc, self.tag(offset));
     }
 
-    /// Whether `bytes`, which are at `offset` of the segment, begin with a mark.
+    /// Returns whether `bytes`, located at `offset` in the segment, starts with a mark.
     pub(crate) fn is_at(&self, bytes: &[u8], offset: u64) -> bool {
         let tag = bytes.get(LENGTH_BYTES..).and_then(frame::tag_of);
         let counts = match tag {

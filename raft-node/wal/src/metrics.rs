@@ -1,4 +1,4 @@
-//! The metrics of the WAL and of snapshot files, with etcd's names.
+//! WAL and snapshot file metrics, which use etcd's names.
 
 use transport_core::metrics::{Buckets, Gauge, Histogram, Metric, SharedRecorder};
 
@@ -24,12 +24,12 @@ transport_core::declare_metrics! {
         "The file is small, so a long time means a slow disk.";
 }
 
-/// The metrics of the log and of snapshot files, with their buckets and help texts.
+/// Returns the WAL and snapshot file metrics, with their buckets and help texts.
 pub fn declared_metrics() -> Vec<Metric> {
     ALL.to_vec()
 }
 
-/// Metric handles of a [`super::Wal`]; the default records nothing.
+/// Metric handles for a [`super::Wal`]. The default records nothing.
 #[derive(Clone, Debug)]
 pub struct WalMetrics {
     pub(crate) fsync_seconds: Histogram,

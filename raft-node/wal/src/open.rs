@@ -1,7 +1,7 @@
 //! Creates a WAL, or opens and replays one.
 //!
-//! Invariant: [`Wal::create`] leaves a complete log or none. [`Wal::open`] validates everything before it writes, and
-//! returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`.
+//! Invariant: [`Wal::create`] is atomic, leaving either a complete log or none. [`Wal::open`] validates everything
+//! before it writes, and returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,7 +22,8 @@ use super::{
 use crate::disk::{Access, Disk, During};
 
 impl Wal {
-    /// Creates a durable log in `dir`, which must be empty or missing. It may be a mount point or a link to a directory.
+    /// Creates a durable log in `dir`, which must be empty or absent. `dir` may be a mount point or a symbolic link to
+    /// a directory.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -37,7 +38,7 @@ impl Wal {
             });
         }
         remove_temporaries(&*disk, dir)?;
-        // Go etcd builds a log beside `dir`, and may have been interrupted.
+        // etcd builds a new log in a sibling directory, which an interrupted run may have left behind.
         let beside = with_suffix(dir, ".tmp");
         if disk.exists(&beside).during("look for", &beside)? {
             disk.remove_dir(&beside).during("remove", beside)?;
@@ -73,10 +74,11 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Opens the log and replays it from `start`, a snapshot that the log records; `None` is the beginning.
+    /// Opens the log and replays it from `start`, which must be a snapshot recorded in the log. `None` replays from the
+    /// beginning.
     ///
-    /// Moves a torn write at the end to a `.broken` file. Makes everything durable that it returns, including unsynced
-    /// data of an earlier process. An error leaves the log unchanged, unless a write has failed.
+    /// A torn write at the end is moved to a `.broken` file. Everything returned is durable, including data that the
+    /// previous process had not synced. On error, the log is unchanged unless the error came from a write.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -89,7 +91,7 @@ impl Wal {
         Ok((wal, replay))
     }
 
-    /// As [`Wal::open`], but changes nothing. The contents may not be durable before [`Wal::repair`].
+    /// Like [`Wal::open`], but modifies nothing. The contents may not be durable until [`Wal::repair`] is called.
     pub fn open_unrepaired(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -137,7 +139,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Whether a directory with this name in it still counts as empty. File systems create `lost+found` and hidden files.
+/// Returns whether this name is ignored when checking that a directory is empty. Some file systems create `lost+found`
+/// and hidden files on their own.
 fn is_ignored(name: &str) -> bool {
     name.ends_with(".tmp") || name == "lost+found" || name.starts_with('.')
 }

@@ -1,7 +1,9 @@
 //! Preallocates the next WAL segment, and truncates and removes old ones.
 //!
-//! The next segment is filled with zeros as far as the writer asks for, in steps that leave most of the disk's time to
-//! the log. Invariant: at most one prepared segment exists, named `%016x.tmp` after its sequence number. etcd:
+//! The next segment is zero-filled as far as the writer requests, in small steps that leave most of the disk's time to
+//! the log.
+//!
+//! Invariant: at most one preallocated segment exists, named `%016x.tmp` after its sequence number. etcd:
 //! server/storage/wal/file_pipeline.go.
 
 use std::{
@@ -21,29 +23,30 @@ use parking_lot::Mutex;
 use super::{Prepare, WalError, zeros::ZeroStep};
 use crate::disk::{Disk, DiskError, DiskFile, During, ZERO_STEP_BYTES, is_full, zero_fill};
 
-/// Shortest pause between two steps: 64 MB take at least 0.7 s.
+/// Minimum pause between two steps. At this pace, filling 64 MB takes at least 0.7 s.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// A pause is this many times as long as the step before it.
+/// The ratio of each pause to the duration of the preceding step.
 const PAUSE_PER_STEP: u32 = 4;
 
-/// On a disk that is almost full, segments become smaller, but not smaller than this.
+/// Minimum segment size when segments are shrunk because the disk is nearly full.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// Longest queue of jobs; a further job blocks the caller. A new segment makes one job, a release one per segment.
+/// Capacity of the job queue, which blocks the caller when full. Each new segment adds one job, as does each released
+/// segment.
 const JOBS_MAX: usize = 64;
 
-/// The file of a segment that has no name yet. All of it reads as zeros.
+/// A preallocated segment file that does not have its final name yet. It reads as all zeros.
 #[derive(Debug)]
 pub(super) struct Spare {
     pub path: PathBuf,
     pub file: Arc<dyn DiskFile>,
     pub size: u64,
-    /// The zeros are written up to here. The rest is only reserved, and slower to sync.
+    /// End of the zero-filled part. The rest is only preallocated, which makes it slower to sync.
     pub filled: u64,
 }
 
 impl Spare {
-    /// Creates the file of segment `seq`, with `size` bytes or fewer if the disk is almost full.
+    /// Creates the file for segment `seq` with `size` bytes, or fewer if the disk is nearly full.
     pub(crate) fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -62,7 +65,7 @@ impl Spare {
             })
         };
         create().inspect_err(|_| {
-            // The file may not exist. If it stays, the next attempt truncates it.
+            // Ignore errors: the file may not exist, and the next attempt truncates any leftover.
             let _ = disk.remove(&path);
         })
     }
@@ -79,7 +82,7 @@ impl Spare {
     }
 }
 
-/// Reserves `size` bytes for a file, or fewer if the disk is almost full. Returns the size of the file.
+/// Preallocates `size` bytes for a file, or fewer if the disk is nearly full. Returns the resulting size.
 fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
     let mut reserved = size;
     while let Err(error) = file.allocate(reserved) {
@@ -87,11 +90,11 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
         if !is_full(&error) || reserved < 2 * SEGMENT_BYTES_MIN {
             return Err(error);
         }
-        // Frees what was reserved before the error.
+        // Free any space that was allocated before the error.
         file.truncate(0)?;
     }
     if reserved < size {
-        // The other half is for the database, which grows with the log.
+        // Leave half of the space for the database, which grows along with the log.
         reserved /= 2;
         file.truncate(reserved)?;
     }
@@ -99,20 +102,21 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
 }
 
 enum Job {
-    /// More of the next segment is wanted.
+    /// Zero-fill more of the next segment.
     Fill,
     Tidy(Tidy),
 }
 
-/// What happens to a segment that is full or released.
+/// A cleanup operation on a full or released segment.
 pub(super) enum Tidy {
-    /// Truncates it to this length.
+    /// Truncates the segment to this length.
     Trim(PathBuf, Arc<dyn DiskFile>, u64),
     Remove(PathBuf),
 }
 
 impl Tidy {
-    /// A failure costs only disk space: zeros after the records count as the end.
+    /// Runs the operation. A failure only wastes disk space, because readers treat trailing zeros as the end of the
+    /// segment.
     pub(crate) fn run(self, disk: &dyn Disk) {
         let (path, result) = match &self {
             Tidy::Trim(path, file, used) => (path, file.truncate(*used)),
@@ -124,22 +128,22 @@ impl Tidy {
     }
 }
 
-/// Runs the jobs, in the caller's thread or in one of its own (see [`Prepare`]).
+/// Runs preallocation and cleanup jobs, on the caller's thread or a background thread (see [`Prepare`]).
 #[derive(Debug)]
 pub(super) struct Preparer {
     shared: Arc<Shared>,
     thread: Option<(SyncSender<Job>, JoinHandle<()>)>,
 }
 
-/// What the writer shares with the thread.
+/// State shared between the writer and the background thread.
 #[derive(Debug)]
 struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
-    /// Bytes of the next segment that should be filled; 0 while it should not exist.
+    /// Number of bytes of the next segment to zero-fill, or 0 if the segment should not exist yet.
     wanted: AtomicU64,
-    /// Locked during a step.
+    /// Held for the duration of each step.
     next: Mutex<Next>,
 }
 
@@ -148,7 +152,7 @@ struct Shared {
 struct Next {
     seq: u64,
     spare: Option<Spare>,
-    /// Whether the thread has given up. The writer tries again when it needs the segment.
+    /// Whether the background thread has given up after an error. The writer retries when it needs the segment.
     has_failed: bool,
 }
 
@@ -185,20 +189,20 @@ impl Preparer {
         Ok(Preparer { shared, thread })
     }
 
-    /// Asks for the next segment, with at least `bytes` of zeros. Never waits.
+    /// Requests that the next segment be prepared with at least `bytes` of zeros. Never blocks.
     pub(crate) fn prepare(&self, bytes: u64) {
         if let Some((jobs, _)) = &self.thread
             && bytes > self.shared.wanted.load(Relaxed)
         {
             let wanted = bytes.next_multiple_of(ZERO_STEP_BYTES as u64);
             self.shared.wanted.store(wanted, Relaxed);
-            // If the queue is full, its jobs wake the thread.
+            // If the queue is full, the queued jobs will wake the thread anyway.
             let _ = jobs.try_send(Job::Fill);
         }
     }
 
-    /// Returns the next segment as far as it is prepared, or a new one of `size` bytes. Waits for at most one step of
-    /// the thread. After an error, the call can be repeated.
+    /// Returns the next segment, however much of it is prepared, or creates one of `size` bytes. Waits for at most one
+    /// background step. It is safe to retry after an error.
     pub(crate) fn take(&self, size: u64) -> Result<Spare, DiskError> {
         let Shared { disk, dir, .. } = &*self.shared;
         self.shared.wanted.store(0, Relaxed);
@@ -212,13 +216,13 @@ impl Preparer {
         Ok(spare)
     }
 
-    /// Removes the next segment, if there is one. Waits for at most one step of the thread.
+    /// Removes the preallocated segment, if there is one. Waits for at most one background step.
     pub(crate) fn discard(&self) {
         self.shared.wanted.store(0, Relaxed);
         self.shared.remove_spare(&mut self.shared.next.lock());
     }
 
-    /// Truncates or removes a segment, possibly later.
+    /// Truncates or removes a segment, possibly in the background.
     pub(crate) fn tidy(&self, work: Tidy) -> Result<(), WalError> {
         match &self.thread {
             None => work.run(&*self.shared.disk),
@@ -230,21 +234,21 @@ impl Preparer {
 
 impl Drop for Preparer {
     fn drop(&mut self) {
-        // It contains only zeros, and the next start makes a new one.
+        // The preallocated segment holds only zeros, and a new one is created after a restart.
         self.discard();
         if let Some((jobs, handle)) = self.thread.take() {
             drop(jobs);
-            // The log is being closed, so a panic there needs no handling.
+            // The log is closing, so a panic in the thread can be ignored.
             let _ = handle.join();
         }
     }
 }
 
 impl Shared {
-    /// Returns when the sender is dropped and all jobs are done.
+    /// Runs jobs until the sender is dropped and the queue is empty.
     fn run(&self, queue: &Receiver<Job>) {
         let mut step = ZeroStep::up_to(ZERO_STEP_BYTES as u64);
-        // The end of the pause after a step.
+        // When the pause after the last step ends.
         let mut due: Option<Instant> = None;
         loop {
             let job = match due {
@@ -265,7 +269,7 @@ impl Shared {
         }
     }
 
-    /// Creates the next segment or fills a part of it. Returns false if no more is wanted.
+    /// Creates the next segment or zero-fills part of it. Returns false if there is nothing left to do.
     fn step(&self, step: &mut ZeroStep) -> bool {
         let next = &mut *self.next.lock();
         let wanted = self.wanted.load(Relaxed);

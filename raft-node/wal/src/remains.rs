@@ -1,7 +1,8 @@
-//! What lies behind the valid records of the last segment: the remains of a torn write, or records behind a hole.
+//! Handling of data after the last valid record, which is either a torn write or records that follow a hole.
 //!
-//! A power loss may keep any sectors of the writes since the last sync, so intact records behind a gap prove nothing.
-//! A sync mark does (see `mark`). Go etcd writes none; in its logs only the state machine can show a hole.
+//! A power loss may persist any subset of the sectors written since the last sync, so intact records after a gap do not
+//! prove that durable data was lost. A sync mark after the gap does prove it (see `mark`). etcd writes no marks, so a
+//! hole in its logs can only be detected by comparing with the state machine.
 //!
 //! Invariant: everything before a sync mark was durable before the mark was written.
 
@@ -16,12 +17,13 @@ use crate::disk::{
     Disk, DiskError, During, ZERO_STEP_BYTES, is_full, parent, read_full, zero_fill,
 };
 
-/// Returns the end of the data behind the valid records, which end at `offset`. That is `offset` if only zeros follow.
+/// Returns the end of any data after the valid records, which end at `offset`. Returns `offset` if only zeros follow.
 ///
 /// # Errors
-/// `Corrupt` if there is a sync mark: the missing records were durable, and may have been acknowledged.
+/// Returns `Corrupt` if that data contains a sync mark, because the missing records were durable and may have been
+/// acknowledged.
 pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u64, WalError> {
-    // The chunks overlap, so that one of them contains each mark completely.
+    // Chunks overlap, so that every mark lies entirely within one of them.
     let mut chunk = vec![0; ZERO_STEP_BYTES + MARK_BYTES];
     let zeros = chunk.clone();
     let (mut at, mut end, mut from) = (offset, offset, offset);
@@ -29,12 +31,12 @@ pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u6
         let read = read_full(&*segment.file, &mut chunk, at).during("read", &segment.path)?;
         let bytes = &chunk[..read];
         if at == offset {
-            // If the head of the torn frame is intact, its value need not be searched.
+            // If the torn frame's header is intact, skip its payload.
             from += frame::frame_len(bytes).unwrap_or(0);
         }
         if bytes != &zeros[..read] {
             let mut places = (from.max(at)..at + read as u64).step_by(8);
-            // A place lies within the chunk, so the difference fits.
+            // The offset lies within the chunk, so the cast cannot truncate.
             let is_mark = |place: &u64| marks.is_at(&bytes[(place - at) as usize..], *place);
             if let Some(mark) = places.find(is_mark) {
                 return Err(WalError::Corrupt {
@@ -56,8 +58,8 @@ pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u6
     }
 }
 
-/// Moves the remains of a torn write to `<segment>.<offset>.broken`. Zeros replace them, so that new records cannot mix
-/// with them. The caller must sync the segment.
+/// Moves a torn write to `<segment>.<offset>.broken` and overwrites it with zeros, so that it cannot mix with new
+/// records. The caller must sync the segment.
 pub(super) fn set_aside(
     disk: &dyn Disk,
     segment: &Segment,
@@ -80,9 +82,10 @@ pub(super) fn set_aside(
     };
     match copy() {
         Ok(()) => tracing::info!(path = %aside.display(), "kept the torn end of the WAL"),
-        // The remains were never acknowledged, and a member must start on a full disk.
+        // Losing the copy is acceptable: the data was never acknowledged, and a member must be able to start on a full
+        // disk.
         Err(error) if is_full(&error.source) => {
-            // The file may not exist. If it stays, the next start removes it.
+            // Ignore errors: the file may not exist, and any leftover is removed at the next startup.
             let _ = disk.remove(&temporary);
             tracing::warn!(path = %aside.display(), "no space to keep the torn end of the WAL");
         }

@@ -1,25 +1,25 @@
-//! Cleans up after an earlier process, once all checks of a start have passed.
+//! WAL repair: cleans up after the previous process, once all startup checks have passed.
 //!
-//! Invariant: a repair can be interrupted and repeated. etcd: server/storage/wal/repair.go.
+//! Invariant: an interrupted repair can safely be run again. etcd: server/storage/wal/repair.go.
 
 use std::{io::ErrorKind, ops::Range, path::Path};
 
 use super::{Repair, remains, segment::Segment};
 use crate::disk::{Disk, DiskError, During, parent};
 
-/// The end of the last segment as an earlier process has left it.
+/// The tail of the last segment, as the previous process left it.
 #[derive(Debug)]
 pub(super) struct Unrepaired {
-    /// The valid records from the last sync mark on.
+    /// The valid records since the last sync mark, which may not be durable.
     pub unsure: Range<u64>,
-    /// The data behind them.
+    /// Any data after the valid records.
     pub remains: Range<u64>,
     pub torn: Option<Repair>,
 }
 
 impl Unrepaired {
-    /// Prepares the log for appending and makes all of it durable. The earlier process may have ended before a sync, or
-    /// left temporary files.
+    /// Prepares the log for appending and makes all of it durable. The previous process may have exited before a sync
+    /// or left temporary files.
     pub(crate) fn repair(
         self,
         disk: &dyn Disk,
@@ -34,8 +34,8 @@ impl Unrepaired {
         if !self.remains.is_empty() {
             remains::set_aside(disk, last, self.remains)?;
         }
-        // If an fdatasync has failed, these records may be clean in the page cache but missing on disk. Only a new
-        // write makes the next sync store them.
+        // After a failed fdatasync, these records may be clean in the page cache but missing on disk. Rewriting them is
+        // the only way to make the next sync persist them.
         last.each_block(self.unsure, |block, at| {
             file.write_at(block, at).during("write", path)
         })?;
@@ -44,14 +44,14 @@ impl Unrepaired {
     }
 }
 
-/// Makes the names in `dir` durable, and its own name.
+/// Syncs `dir` and its parent, which makes both its entries and the directory itself durable.
 fn sync_names(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
     disk.sync_dir(dir).during("sync", dir)?;
     sync_above(disk, &parent(dir))
 }
 
-/// Makes the names in `dir` durable, and all names on the way to it. The user or a start that has failed may have created
-/// them without a sync. A power loss would then take the whole log.
+/// Syncs `dir` and all of its ancestors. The user or a failed startup may have created them without a sync, in which
+/// case a power loss could take the entire log with it.
 pub(super) fn sync_path(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
     disk.sync_dir(dir).during("sync", dir)?;
     // The last ancestor of a relative path is the working directory.
@@ -67,13 +67,14 @@ pub(super) fn sync_path(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
 fn sync_above(disk: &dyn Disk, above: &Path) -> Result<(), DiskError> {
     use ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
     match disk.sync_dir(above) {
-        // The directory above a mount point may be closed to this user. Then no member has created anything in it.
+        // The directory above a mount point may be inaccessible to this user. If so, the member cannot have created
+        // anything in it.
         Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(()),
         synced => synced.during("sync", above),
     }
 }
 
-/// Removes temporary files of an earlier process: our next segment, or `0.tmp` and `1.tmp` of Go etcd.
+/// Removes temporary files left by the previous process: a preallocated segment, or etcd's `0.tmp` and `1.tmp`.
 pub(super) fn remove_temporaries(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
     for name in disk.list(dir).during("list", dir)? {
         if name.ends_with(".tmp") {

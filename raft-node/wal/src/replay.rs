@@ -1,6 +1,6 @@
-//! WAL replay: [`scan`] checks the chain of records over all segments, and [`LogView`] builds the log from them.
+//! WAL replay: [`scan`] verifies the CRC chain across all segments, and [`LogView`] rebuilds the log from the records.
 //!
-//! Nothing here writes. Invariant: all records are valid, or the error names the file and offset. etcd:
+//! This module never writes. Invariant: either all records are valid, or the error gives the file and offset. etcd:
 //! server/storage/wal/wal.go, `ReadAll`, `ValidSnapshotEntries`, `Verify`.
 
 use std::path::Path;
@@ -21,19 +21,19 @@ use super::{
 };
 use crate::disk::{Access, Disk};
 
-/// Smaller payloads are copied, because a slice keeps the whole read buffer in memory. A larger one keeps at most 64
-/// times its own size.
+/// Payloads below this size are copied, because a slice keeps the entire read buffer alive. A larger payload retains at
+/// most 64 times its own size.
 const COPY_BELOW_BYTES: usize = 16 << 10;
 
-/// Whether the directory contains a log.
+/// Returns whether the directory contains a log.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     Ok(!segment::list(disk, dir)?.is_empty())
 }
 
-/// The log's records of committed snapshots, in order. A snapshot file without such a record must not be used.
+/// Returns the log's records of committed snapshots, in order. A snapshot file without a record must not be used.
 pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
     let names = segment::list(disk, dir)?;
-    // A removal of old segments may have been interrupted. Segments before the gap are not needed.
+    // An interrupted purge may have left a gap. The segments before it are not needed.
     let first = names
         .windows(2)
         .rposition(|pair| pair[0].seq.checked_add(1) != Some(pair[1].seq))
@@ -54,8 +54,8 @@ pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalErr
     Ok(found)
 }
 
-/// Turns damage into [`WalError::Locked`] if another process has the log open. A log that grows while it is read without
-/// its lock seems to have a hole.
+/// Turns a corruption error into [`WalError::Locked`] if another process has the log open. A log that is read without
+/// its lock while it grows can appear to have a hole.
 fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
     let lock = || {
         let names = segment::list(disk, dir)?;
@@ -69,7 +69,7 @@ fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
     }
 }
 
-/// Checks the log from `start` on without changing it; `None` is the beginning. Returns the last hard state.
+/// Verifies the log from `start`, or from the beginning if `None`, without modifying it. Returns the last hard state.
 pub fn verify(
     disk: &dyn Disk,
     dir: &Path,
@@ -78,7 +78,7 @@ pub fn verify(
     Ok(read(disk, dir, start)?.hard_state)
 }
 
-/// As [`verify`], but returns the entries after `start`.
+/// Like [`verify`], but returns the entries after `start`.
 pub fn entries(
     disk: &dyn Disk,
     dir: &Path,
@@ -99,20 +99,20 @@ fn read(disk: &dyn Disk, dir: &Path, start: Option<WalSnapshot>) -> Result<LogVi
     Ok(log)
 }
 
-/// The end of the last segment.
+/// The state at the end of the last segment.
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) crc: u32,
     pub(crate) marks: Marks,
-    /// Position of the last sync mark; 0 if there is none.
+    /// Offset of the last sync mark, or 0 if there is none.
     pub(crate) synced: u64,
     /// End of the valid records.
     pub(crate) offset: u64,
-    /// End of the data behind them.
+    /// End of any data after the valid records.
     pub(crate) end: u64,
     pub(crate) torn: Option<Repair>,
     pub(crate) metadata: Metadata,
-    /// The bytes of the metadata record, which all segments must repeat.
+    /// The raw metadata record, which must be identical in all segments.
     pub(crate) raw_metadata: Bytes,
 }
 
@@ -150,11 +150,11 @@ fn scan_segment(
     loop {
         let record = match reader.next()? {
             Step::End { offset, torn } => {
-                // The head is synced before a segment gets its name, so this is not a torn write.
+                // The header is synced before a segment gets its final name, so this cannot be a torn write.
                 let Some((metadata, raw_metadata)) = metadata.filter(|_| number >= 2) else {
                     return Err(reader.corrupt(offset, "the segment has no head"));
                 };
-                // The head of the next segment shows whether an earlier one is complete.
+                // For earlier segments, the CRC in the next segment's header shows whether they are complete.
                 let end = match last {
                     true => remains::measure(segment, reader.marks, offset)?,
                     false => offset,
@@ -200,7 +200,7 @@ fn scan_segment(
                     metadata = Some((decoded, Bytes::copy_from_slice(&data)));
                 }),
             },
-            // The crc does not cover the type, and one flipped bit turns a sync mark into this.
+            // The CRC does not cover the type, and a single bit flip turns a sync mark into this record.
             (3.., RecordType::Snapshot) if data.is_empty() => {
                 Err("an empty snapshot record".into())
             }
@@ -211,7 +211,7 @@ fn scan_segment(
     }
 }
 
-/// Whether raft may write `next` after `state`.
+/// Returns whether `next` is a valid successor to the hard state `state`.
 pub(crate) fn follows(state: &HardState, next: &HardState) -> bool {
     next.term >= state.term && next.commit >= state.commit
 }
@@ -244,15 +244,15 @@ pub(crate) fn decode_entry(data: Bytes) -> Result<Entry, String> {
     raftpb::decode_entry(data).map_err(|e| format!("not an entry: {e}"))
 }
 
-/// Builds the log after a start snapshot from its records.
+/// Rebuilds the log that follows a start snapshot from WAL records.
 pub(crate) struct LogView {
     start: WalSnapshot,
     found_start: bool,
-    /// The term of a record that has the start's index but another term.
+    /// The term of a snapshot record that has the start snapshot's index but a different term.
     mismatch: Option<u64>,
-    /// Term of the entry at the start's index, so far.
+    /// Term of the latest entry seen at the start snapshot's index.
     term_at_start: Option<u64>,
-    /// A snapshot that is followed by entries, while the log before it has a gap.
+    /// A later snapshot from which the entries continue, if there is a gap in the log before it.
     beyond: Option<WalSnapshot>,
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
@@ -285,8 +285,8 @@ impl LogView {
         }
     }
 
-    /// The crc does not cover the type of a record. If a damaged type turns an entry into a state or the other way
-    /// round, the values are impossible for raft.
+    /// Applies a hard state record. The CRC does not cover the record type, but if corruption turns an entry into a
+    /// hard state or vice versa, the result has values that raft cannot produce.
     fn state(&mut self, state: HardState) -> Result<(), String> {
         if !follows(&self.hard_state, &state) {
             return Err("a hard state goes back in term or commit".into());
@@ -295,7 +295,7 @@ impl LogView {
         Ok(())
     }
 
-    /// Each entry removes all entries from its index on, even if that is before the start.
+    /// Applies an entry record. It replaces all entries from its index on, even if that index precedes the start.
     fn entry(&mut self, mut entry: Entry) -> Result<(), String> {
         if entry.term == 0 || EntryType::try_from(entry.entry_type).is_err() {
             return Err(format!("entry {} is not one of raft's", entry.index));
@@ -346,8 +346,8 @@ impl LogView {
                 self.mismatch = Some(snapshot.term);
             } else {
                 self.found_start = true;
-                // A snapshot from the leader replaces a log that differs. Later entries of that log must not return.
-                // (Go etcd's reader returns them.)
+                // A snapshot from the leader replaces a conflicting log, so that log's later entries must be discarded.
+                // (etcd's reader returns them.)
                 if self.term_at_start.is_some_and(|term| term != snapshot.term) {
                     self.entries.clear();
                 }
@@ -361,7 +361,7 @@ impl LogView {
         self.start.index + self.entries.len() as u64
     }
 
-    /// Whether the log can be used from its start snapshot. Call it after the last record.
+    /// Checks that the log is usable from its start snapshot. Call this after the last record.
     pub(crate) fn check(&self) -> Result<(), WalError> {
         let (index, term) = (self.start.index, self.start.term);
         match (self.mismatch, self.replaced_by()) {
@@ -376,8 +376,8 @@ impl LogView {
         }
     }
 
-    /// The newest committed snapshot after the start that does not match the entries. The leader sent it to replace
-    /// the log, so the entries before it are not the cluster's.
+    /// Returns the newest committed snapshot after the start that conflicts with the entries. The leader sent it to
+    /// replace the log, so the entries before it are not part of the cluster's history.
     fn replaced_by(&self) -> Option<&WalSnapshot> {
         let term_at = |index: u64| {
             let at = index.checked_sub(self.start.index + 1)?;

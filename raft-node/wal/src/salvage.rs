@@ -1,10 +1,10 @@
-//! Reads what is left of a damaged WAL, for `etcdutl repair`.
+//! Salvages the readable parts of a damaged WAL, for `etcdutl repair`.
 //!
-//! A *run* is a sequence of records with an unbroken crc. After a bad spot, the crc that the next frame names begins a
-//! new run.
+//! A *run* is a sequence of records with an unbroken CRC chain. After a damaged region, a new run starts from the CRC
+//! stored in the next frame.
 //!
-//! Invariant: an entry counts as committed only if a hard state in its own run says so. Across a bad spot, a lost record
-//! may have replaced it. Nothing here writes, and the time is in proportion to the files.
+//! Invariant: an entry is considered committed only if a hard state in the same run commits it, because a record lost
+//! in a damaged region may have replaced the entry. This module never writes, and runs in time linear in the file size.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,44 +25,44 @@ use super::{
 };
 use crate::disk::{Access, Disk, DiskFile, During, read_full};
 
-/// Size of a read after a larger one has failed, and of a search for data.
+/// Block size for retrying a failed read and for locating the end of the data.
 const BLOCK_BYTES: usize = 4096;
-/// Records up to this size are decoded without a look at their first bytes. They may lack empty fields.
+/// Records up to this size are decoded without checking their leading fields, because they may omit empty fields.
 const SMALL_BYTES: u64 = 16;
 
-/// What can be read of a log.
+/// The salvaged contents of a log.
 #[derive(Debug, Default)]
 pub struct LogRemains {
     /// Number of segment files.
     pub segments: usize,
-    /// The member that wrote it.
+    /// The member that wrote the log.
     pub owner: Option<Metadata>,
     /// The entries that are known to be committed, by index. There may be gaps.
     pub committed: BTreeMap<u64, Entry>,
-    /// The last entries, which no hard state covers. They have no gap.
+    /// The contiguous entries at the end of the log that no hard state commits.
     pub uncommitted: VecDeque<Entry>,
-    /// The highest index that any record names as committed.
+    /// The highest commit index found in any record.
     pub commit: u64,
-    /// The records of snapshots.
+    /// The snapshot records.
     pub snapshots: Vec<WalSnapshot>,
-    /// Each flaw, with the path where it was found.
+    /// The problems found, each with its path.
     pub flaws: Vec<(PathBuf, Flaw)>,
 }
 
-/// Damage in a segment.
+/// A problem found in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// The segment before it is missing, or has lost its end.
+    /// The preceding segment is missing or truncated.
     Detached,
-    /// It has no valid record.
+    /// The segment has no valid record.
     Empty,
     /// These bytes are unusable, and more records follow.
     Hole(Range<usize>),
     /// The bytes from this offset on are unusable.
     End(usize),
-    /// It was written by another member.
+    /// The segment was written by another member.
     Foreign,
-    /// It has a record that raft cannot have written there.
+    /// The segment has a record that raft could not have written at that position.
     Impossible,
 }
 
@@ -79,10 +79,11 @@ impl fmt::Display for Flaw {
     }
 }
 
-/// Reads all segments in `dir`, which may be missing. `progress` gets the number of bytes after each.
+/// Reads all segments in `dir`, which need not exist. `progress` is called with the size of each segment after it is
+/// read.
 ///
 /// # Errors
-/// A file cannot be opened. Bad sectors count as damage.
+/// Fails if a file cannot be opened. Bad sectors are reported as flaws rather than errors.
 pub fn read(
     disk: &dyn Disk,
     dir: &Path,
@@ -91,8 +92,9 @@ pub fn read(
     read_with_applied(disk, dir, 0, progress)
 }
 
-/// Like [`read`], beside a database that has `applied` this index. Damage before that entry is no torn write, so the
-/// records after it count without marks too. Go's server writes none, also in a segment of ours.
+/// Like [`read`], for a log whose database has applied the entries up to `applied`. Damage before that entry cannot be
+/// a torn write, so the records after the damage are accepted even without sync marks. This matters because etcd writes
+/// no marks, even when it appends to a segment that this crate created.
 pub fn read_with_applied(
     disk: &dyn Disk,
     dir: &Path,
@@ -113,7 +115,7 @@ pub fn read_with_applied(
     Ok(reader.finish(dir))
 }
 
-/// Whether a member has the log open. It holds the lock of the last segment, which needs a handle for writing.
+/// Returns whether a member has the log open, by testing the last segment's lock. This requires write access.
 pub fn is_in_use(disk: &dyn Disk, dir: &Path) -> bool {
     let names = segment::list(disk, dir).unwrap_or_default();
     let last = &names[names.len().saturating_sub(1)..];
@@ -121,7 +123,7 @@ pub fn is_in_use(disk: &dyn Disk, dir: &Path) -> bool {
     (last.iter()).any(|last| matches!(last.lock(), Err(WalError::Locked { .. })))
 }
 
-/// The member that the head of the newest readable segment names.
+/// Returns the member named in the header of the newest readable segment.
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Option<Metadata>, WalError> {
     for name in segment::list(disk, dir)?.into_iter().rev() {
         let path = dir.join(name.to_string());
@@ -139,7 +141,7 @@ fn owner_in(runs: &[Run]) -> Option<Metadata> {
     owners.find_map(|(_, data)| decode_metadata(data).ok())
 }
 
-/// The bytes of a file, with zeros for what the disk cannot read.
+/// Reads a file, substituting zeros for unreadable blocks.
 fn content(file: &dyn DiskFile, size: usize) -> Bytes {
     let mut bytes = vec![0; size];
     if read_full(file, &mut bytes, 0).is_err() {
@@ -152,18 +154,19 @@ fn content(file: &dyn DiskFile, size: usize) -> Bytes {
     bytes.into()
 }
 
-/// Records of one segment with an unbroken crc.
+/// A sequence of records within one segment that has an unbroken CRC chain.
 struct Run {
     place: Range<usize>,
-    /// The crc before the first record, and after the last.
+    /// The running CRC before the first record and after the last.
     crcs: (u32, u32),
     records: Vec<(RecordType, Bytes)>,
-    /// Whether it may be bytes of a value: its segment has tagged marks, and none lies in it or just before it.
+    /// Whether the run could be part of an entry's payload: the segment has tagged marks, but there is none in or
+    /// immediately before the run.
     lacks_mark: bool,
 }
 
-/// The first and the last run of a segment, and the end of its data. Runs between them are left out: they may be bytes
-/// of a value, or of a page that belongs elsewhere.
+/// Returns the first and last runs of a segment, and the end of its data. Runs in between are omitted, because they may
+/// be part of an entry's payload or of a misdirected page.
 fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     let mut blocks = bytes.chunks(BLOCK_BYTES);
     let last = blocks.rposition(|block| block != &[0; BLOCK_BYTES][..block.len()]);
@@ -209,7 +212,8 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     (runs, end)
 }
 
-/// The type, crc and data of the record whose frame is at `at`, and the offset of the next frame. The crc is not checked.
+/// Returns the type, CRC and data of the record framed at `at`, and the offset of the next frame. The CRC is not
+/// verified.
 fn frame_at(bytes: &Bytes, at: usize) -> Option<(RecordType, u32, Bytes, usize)> {
     let (length, rest) = bytes.get(at..)?.split_first_chunk()?;
     let Length::Frame { record, padding } = frame::decode_length(*length) else {
@@ -229,16 +233,17 @@ fn frame_at(bytes: &Bytes, at: usize) -> Option<(RecordType, u32, Bytes, usize)>
 #[derive(Default)]
 struct Reader {
     log: LogRemains,
-    /// The number of the last segment, and the crc at its end if that is sound.
+    /// The previous segment's sequence number, and its final CRC if its end is intact.
     before: Option<(u64, Option<u32>)>,
     /// The last hard state of this run.
     state: HardState,
-    /// The lowest index at which two runs name different entries as committed.
+    /// The lowest index at which two runs commit different entries.
     disputed: Option<u64>,
 }
 
 impl Reader {
-    /// Only the last segment may end in a torn write, and so within a value: after the entry `torn_from`.
+    /// Reads one segment. `torn_from` is set only for the last segment, which may end in a torn write after that index.
+    /// Data following a torn write may be part of an entry's payload.
     fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, torn_from: Option<u64>) {
         self.log.segments += 1;
         let (mut runs, end) = runs(bytes);
@@ -289,7 +294,8 @@ impl Reader {
         self.state = HardState::default();
     }
 
-    /// `None` if the record is impossible. The crc does not cover its type.
+    /// Applies a record, or returns `None` if it is implausible. This check is needed because the CRC does not cover
+    /// the type.
     fn record(&mut self, kind: RecordType, data: Bytes) -> Option<()> {
         match kind {
             RecordType::Entry => self.entry(decode_entry(data).ok()?),
@@ -315,7 +321,7 @@ impl Reader {
         while open.back().is_some_and(|last| last.index >= entry.index) {
             open.pop_back();
         }
-        // A snapshot has replaced them.
+        // A gap or a lower term means that a snapshot has replaced the uncommitted entries.
         if (open.back()).is_some_and(|last| last.index + 1 < entry.index || last.term > entry.term)
         {
             open.clear();
@@ -330,7 +336,7 @@ impl Reader {
         if !follows(&self.state, &state) || state.term < last.map_or(1, |(_, term)| term) {
             return None;
         }
-        // The state belongs to a snapshot that replaces them.
+        // This hard state belongs to a snapshot that replaces the uncommitted entries.
         if last.is_some_and(|(index, _)| index < state.commit) {
             open.clear();
         }
@@ -363,7 +369,7 @@ impl Reader {
             log.uncommitted.clear();
             log.flaws.push((dir.into(), Flaw::Impossible));
         }
-        // Go's server may write the hard state of a received snapshot before its record.
+        // etcd may write the hard state for a received snapshot before the snapshot record.
         let contradicts = |snapshot: &&WalSnapshot| {
             let entry = log.committed.get(&snapshot.index);
             entry.is_some_and(|entry| entry.term != snapshot.term)

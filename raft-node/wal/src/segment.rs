@@ -1,14 +1,14 @@
-//! WAL segment files: their names, and a reader for their frames.
+//! WAL segment files: naming, and reading their frames.
 //!
-//! The reader tells a torn write from corruption. A torn write is the last frame of the last segment, in one of these
-//! states:
+//! The reader distinguishes a torn write from corruption. An invalid frame is a torn write only if it is the last frame
+//! of the last segment and one of the following holds:
 //!
 //! * One of its 512-byte sectors was never written and still reads as zeros.
 //! * Its end was never written, and only zeros follow.
 //! * The file ends within the frame.
 //!
-//! Everything else is corruption, and so is such a frame before a sync mark (see `remains`).
-//! etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
+//! Any other invalid frame is corruption, as is an apparently torn frame that is followed by a sync mark (see
+//! `remains`). etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
 
 use std::{
     fmt,
@@ -26,16 +26,17 @@ use super::{
 };
 use crate::disk::{Access, Disk, DiskError, DiskFile, During, read_full};
 
-/// A disk writes a sector completely or not at all; etcd assumes the same.
+/// Sector writes are assumed to be atomic, as they are in etcd.
 pub(crate) const SECTOR_BYTES: usize = 512;
 
-/// Size of a read, in bytes. Payloads are slices of it, so each may keep this much memory in use.
+/// Size of each read, in bytes. Payloads are slices of the read buffer, so each one may retain this much memory.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Largest size of a record's fields before its data.
+/// Maximum size of the fields that precede a record's data.
 const PREFIX_BYTES_MAX: usize = 32;
 
-/// `%016x-%016x.wal`: sequence number, and index of the next entry when the segment began.
+/// A segment file name, `%016x-%016x.wal`: the sequence number, and the index of the next entry when the segment was
+/// created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(crate) seq: u64,
@@ -112,7 +113,7 @@ pub(crate) fn open(
     names.iter().map(open).collect()
 }
 
-/// The segments of a directory, in order; empty if the directory is missing.
+/// Lists the segments in a directory, in order. Returns an empty list if the directory does not exist.
 pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
     if !disk.exists(dir).during("look for", dir)? {
         return Ok(Vec::new());
@@ -126,7 +127,7 @@ pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalE
     Ok(segments)
 }
 
-/// Position in `names` of the first segment that is needed to replay all entries after `index`.
+/// Returns the position in `names` of the first segment needed to replay all entries after `index`.
 pub(crate) fn select(names: &[SegmentName], dir: &Path, index: u64) -> Result<usize, WalError> {
     let first = names
         .iter()
@@ -145,7 +146,7 @@ pub(crate) fn select(names: &[SegmentName], dir: &Path, index: u64) -> Result<us
     Ok(first)
 }
 
-/// A record with a valid crc. For a crc record, the caller must compare the crc.
+/// A record whose CRC was verified, except that the caller must verify CRC records itself.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) kind: RecordType,
@@ -170,16 +171,16 @@ pub(crate) struct SegmentReader<'a> {
     segment: &'a Segment,
     size: u64,
     last: bool,
-    /// Running crc. The caller sets it after a crc record.
+    /// The running CRC. The caller sets it after a CRC record.
     pub(crate) crc: u32,
-    /// What the records so far say about sync marks.
+    /// The sync mark format, as determined from the records read so far.
     pub(crate) marks: Marks,
     window: BytesMut,
     offset: u64,
 }
 
 impl<'a> SegmentReader<'a> {
-    /// `last` says whether this is the last segment, which may end in a torn write.
+    /// Creates a reader. `last` indicates the last segment, which may end in a torn write.
     pub(crate) fn new(segment: &'a Segment, last: bool, crc: u32) -> Result<Self, DiskError> {
         Ok(SegmentReader {
             segment,
@@ -202,7 +203,7 @@ impl<'a> SegmentReader<'a> {
 
     pub(crate) fn next(&mut self) -> Result<Step, WalError> {
         if !self.fill(LENGTH_BYTES)? {
-            // The unused space of a segment may end anywhere, and a crash can undo its removal.
+            // A segment's unused space can have any length, and a crash can undo the truncation that removed it.
             return if self.window.iter().all(|byte| *byte == 0) {
                 Ok(self.end(None))
             } else {
@@ -223,7 +224,7 @@ impl<'a> SegmentReader<'a> {
         if record + padding > left {
             return self.beyond_the_end(record, left);
         }
-        // Not larger than the file, so it fits.
+        // The frame is no larger than the file, so the casts cannot truncate.
         let (record, padding) = (record as usize, padding as usize);
         let frame_len = LENGTH_BYTES + record + padding;
         if !self.fill(frame_len)? {
@@ -250,7 +251,7 @@ impl<'a> SegmentReader<'a> {
         }))
     }
 
-    /// Decodes the record in `body`, if it is valid and continues the running crc.
+    /// Decodes the record in `body`, if it is valid and continues the CRC chain.
     fn checked(&self, body: &[u8]) -> Option<(frame::Record, RecordType)> {
         let record = frame::decode_record(body)?;
         let kind = RecordType::from_number(record.kind)?;
@@ -287,10 +288,10 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    /// Handles a frame that extends beyond the file: it is torn, or its length is damaged.
+    /// Handles a frame that extends past the end of the file, which means that it is torn or its length is corrupt.
     fn beyond_the_end(&mut self, record: u64, left: u64) -> Result<Step, WalError> {
         const REASON: &str = "a frame goes on after the end of the file";
-        // One chunk is enough: the first bytes of a torn frame identify it.
+        // One chunk is enough, because a torn frame can be recognized from its first bytes.
         let look = left.min(CHUNK_BYTES as u64) as usize;
         if !self.fill(LENGTH_BYTES + look)? {
             return self.torn("the file became shorter while it was read");
@@ -306,7 +307,7 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    /// Looks for a part of this frame that was never written, in the first `body` bytes after its length.
+    /// Looks for an unwritten part of the current frame within the first `body` bytes after its length field.
     fn never_written(
         &mut self,
         record: u64,
@@ -326,7 +327,7 @@ impl<'a> SegmentReader<'a> {
         Ok(None)
     }
 
-    /// Whether this frame has a damaged length field but a valid record.
+    /// Returns whether the current frame has a corrupt length field but a valid record.
     fn length_is_damaged(&mut self, record: u64) -> Result<bool, WalError> {
         match self.record_here()? {
             Some(said) if said as u64 != record => {
@@ -337,8 +338,8 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    /// The length of this record according to its own first bytes, if the file is long enough. The record is then in
-    /// the window.
+    /// Returns the current record's length according to its leading fields, and loads the record into the window.
+    /// Returns `None` if those fields are invalid or the file is too short.
     fn record_here(&mut self) -> Result<Option<usize>, WalError> {
         let left = self.size - self.offset - LENGTH_BYTES as u64;
         let look = left.min(PREFIX_BYTES_MAX as u64) as usize;
@@ -353,7 +354,7 @@ impl<'a> SegmentReader<'a> {
         Ok(self.fill(LENGTH_BYTES + record)?.then_some(record))
     }
 
-    /// Whether the file contains only zeros from `offset` on.
+    /// Returns whether the file contains only zeros from `offset` on.
     fn is_unused_from(&self, mut offset: u64) -> Result<bool, WalError> {
         let mut block = vec![0; CHUNK_BYTES];
         loop {
@@ -369,8 +370,8 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    /// Whether a valid record follows a length of zero in the same sector. Then the length field has lost its only
-    /// set bit; unused space does not look like that.
+    /// Returns whether a zero length field is followed by a valid record in the same sector. That never happens in
+    /// unused space, so it means that the length field has lost its only set bit.
     fn whole_record_follows(&mut self) -> Result<bool, WalError> {
         let body = self.offset + LENGTH_BYTES as u64;
         if body.is_multiple_of(SECTOR_BYTES as u64) {
@@ -379,7 +380,7 @@ impl<'a> SegmentReader<'a> {
         self.length_is_damaged(0)
     }
 
-    /// Reads until the window has at least `need` bytes. Returns false if the file ends before.
+    /// Reads until the window has at least `need` bytes. Returns false if the file ends first.
     fn fill(&mut self, need: usize) -> Result<bool, WalError> {
         let have = self.window.len();
         if have >= need {
@@ -402,8 +403,8 @@ impl<'a> SegmentReader<'a> {
     }
 }
 
-/// Whether one of the sectors in `bytes` contains only zeros. `bytes` starts at `offset` of the file, and may start
-/// and end within a sector.
+/// Returns whether any sector in `bytes` contains only zeros. `bytes` is located at `offset` in the file, and may start
+/// and end in the middle of a sector.
 fn has_empty_sector(bytes: &[u8], offset: u64) -> bool {
     let first = SECTOR_BYTES - (offset % SECTOR_BYTES as u64) as usize;
     let (head, rest) = bytes.split_at(first.min(bytes.len()));

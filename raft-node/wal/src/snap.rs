@@ -1,8 +1,10 @@
-//! Snapshot files in etcd's format: `%016x-%016x.snap` (term, index), and beside them the received databases,
-//! `%016x.snap.db` (index).
+//! Snapshot files in etcd's format. Snapshots are named `%016x-%016x.snap` (term, index), and databases received from
+//! the leader are stored alongside them as `%016x.snap.db` (index).
 //!
-//! A `.snap` file holds {1 crc32c, 2 raftpb.Snapshot bytes}. Invariant: a file gets its `.snap` name only when it is
-//! complete and durable. etcd: server/etcdserver/api/snap/snapshotter.go, db.go.
+//! A `.snap` file holds the protobuf message {1 crc32c, 2 raftpb.Snapshot bytes}.
+//!
+//! Invariant: a file gets its final name only once it is complete and durable. etcd:
+//! server/etcdserver/api/snap/snapshotter.go, db.go.
 
 use std::{
     io,
@@ -24,20 +26,20 @@ use crate::{
     metrics::{SNAP_FSYNC, SNAP_MARSHALLING, SNAP_SAVE},
 };
 
-/// Snapshot files to keep: etcd's default for `--max-snapshots`.
+/// Default number of snapshot files to retain, matching etcd's `--max-snapshots`.
 pub const SNAPSHOTS_MAX: usize = 5;
 
 /// Prefix of incomplete files, as in etcd.
 const TEMPORARY: &str = "tmp";
 
-/// Why a snapshot cannot be saved or loaded.
+/// An error saving or loading a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapError {
-    /// The file system failed.
+    /// A file system operation failed.
     #[error("snap: {action} {}: {source}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -55,7 +57,7 @@ pub enum SnapError {
 }
 
 impl SnapError {
-    /// Whether the disk is full. An incomplete file never gets its final name, so the call may be repeated.
+    /// Returns whether the disk is full. An incomplete file never gets its final name, so the operation can be retried.
     pub fn is_full(&self) -> bool {
         matches!(self, SnapError::Io { source, .. } if is_full(source))
     }
@@ -71,7 +73,7 @@ impl From<DiskError> for SnapError {
     }
 }
 
-/// Saves, finds and removes the snapshot files of one directory (etcd: `member/snap`).
+/// Saves, finds and removes the snapshot files in one directory (etcd: `member/snap`).
 #[derive(Clone, Debug)]
 pub struct Snapshotter {
     disk: Arc<dyn Disk>,
@@ -89,7 +91,7 @@ struct SnapFile {
 }
 
 impl Snapshotter {
-    /// The directory must exist.
+    /// Creates a snapshotter for `dir`, which must exist.
     pub fn new(disk: Arc<dyn Disk>, dir: impl Into<PathBuf>, metrics: SnapMetrics) -> Self {
         Snapshotter {
             disk,
@@ -98,9 +100,9 @@ impl Snapshotter {
         }
     }
 
-    /// Writes the `.snap` file; it is durable on return. An empty snapshot, at index 0, is not written.
+    /// Writes the `.snap` file and makes it durable. An empty snapshot (index 0) is not written.
     ///
-    /// Record the snapshot in the log afterwards, so that every recorded snapshot has a file.
+    /// Record the snapshot in the WAL only after this returns, so that every recorded snapshot has a file.
     pub fn save(&self, snapshot: &Snapshot) -> Result<(), SnapError> {
         let (term, index) = position(snapshot);
         if index == 0 {
@@ -123,7 +125,7 @@ impl Snapshotter {
         let written = self.write(&temporary, &bytes);
         let saved = written.and_then(|done| rename(done).during("rename to", &target));
         saved.inspect_err(|_| {
-            // If this fails, `remove_temporaries` removes the file at the next start.
+            // If this fails, `remove_temporaries` removes the file at the next startup.
             let _ = self.disk.remove(&temporary);
         })?;
         self.disk.sync_dir(&self.dir).during("sync", &self.dir)?;
@@ -141,8 +143,8 @@ impl Snapshotter {
         synced.during("sync", path)
     }
 
-    /// The newest snapshot among `recorded`, the result of [`crate::snapshots`]. Also returns the names of invalid
-    /// files, for [`mark_broken`](Snapshotter::mark_broken).
+    /// Returns the newest valid snapshot that appears in `recorded`, the result of [`crate::snapshots`]. Also returns
+    /// the names of invalid files, to pass to [`mark_broken`](Snapshotter::mark_broken).
     pub fn find_newest(
         &self,
         recorded: &[WalSnapshot],
@@ -167,7 +169,7 @@ impl Snapshotter {
         Ok((None, broken))
     }
 
-    /// Renames files to `.broken`.
+    /// Renames these files by appending `.broken`.
     pub fn mark_broken(&self, names: &[String]) -> Result<(), SnapError> {
         for name in names {
             let aside = self.dir.join(format!("{name}.broken"));
@@ -178,12 +180,12 @@ impl Snapshotter {
         Ok(())
     }
 
-    /// Path of the `.snap` file at this position.
+    /// Returns the path of the `.snap` file for this term and index.
     pub fn path(&self, term: u64, index: u64) -> PathBuf {
         self.dir.join(format!("{term:016x}-{index:016x}.snap"))
     }
 
-    /// Removes databases of snapshots before `index`. Call it when the snapshot at `index` is installed.
+    /// Removes the database files of snapshots before `index`. Call this once the snapshot at `index` is installed.
     pub fn release_dbs(&self, index: u64) -> Result<(), SnapError> {
         for name in self.names(".snap.db")? {
             if index_of(&name).is_some_and(|of| of < index) {
@@ -193,14 +195,14 @@ impl Snapshotter {
         Ok(())
     }
 
-    /// Removes the oldest `.snap` files until at most `max` are left; 0 keeps all. Databases stay: the oldest one may be
-    /// in use by an installation.
+    /// Removes the oldest `.snap` files until at most `max` remain; 0 retains all. Database files are not removed,
+    /// because the oldest one may be in the middle of being installed.
     pub fn purge(&self, max: usize) -> Result<(), SnapError> {
         self.purge_up_to(u64::MAX, max)
     }
 
-    /// As [`purge`](Snapshotter::purge), but ignores snapshots after `index`: the log may not record them yet, and
-    /// then a start needs an older one.
+    /// Like [`purge`](Snapshotter::purge), but ignores snapshots after `index`. The WAL may not have recorded those
+    /// yet, in which case recovery needs an older one.
     pub fn purge_up_to(&self, index: u64, max: usize) -> Result<(), SnapError> {
         if max == 0 {
             return Ok(());
@@ -213,8 +215,8 @@ impl Snapshotter {
         Ok(())
     }
 
-    /// Removes incomplete files of an earlier process: `tmp…`, and `db.tmp…` of a defragmentation. Call it at the
-    /// start, before any snapshot is received.
+    /// Removes incomplete files left by the previous process: `tmp…`, and `db.tmp…` from a defragmentation. Call this
+    /// at startup, before any snapshot is received.
     pub fn remove_temporaries(&self) -> Result<(), SnapError> {
         for name in self.list()? {
             if name.starts_with(TEMPORARY) || name.starts_with("db.tmp") {
@@ -237,7 +239,7 @@ impl Snapshotter {
         self.disk.list(&self.dir).during("list", &self.dir)
     }
 
-    /// Complete files with this suffix, ascending.
+    /// Lists the complete files with this suffix, in ascending order.
     fn names(&self, suffix: &str) -> Result<Vec<String>, DiskError> {
         let mut names = self.list()?;
         names.retain(|name| name.ends_with(suffix) && !name.starts_with(TEMPORARY));
@@ -270,14 +272,14 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Snapshot, SnapError> {
     decode_snapshot(file.data).map_err(|_| broken("its content is not a snapshot"))
 }
 
-/// The index in the name of a snapshot file or a received database.
+/// Parses the index from the name of a snapshot file or a received database.
 fn index_of(name: &str) -> Option<u64> {
     let (position, _) = name.split_once(".snap")?;
     let index = position.rsplit('-').next()?;
     u64::from_str_radix(index, 16).ok()
 }
 
-/// Term and index; zeros for an empty snapshot.
+/// Returns the snapshot's term and index, or zeros for an empty snapshot.
 fn position(snapshot: &Snapshot) -> (u64, u64) {
     snapshot
         .metadata
@@ -285,7 +287,7 @@ fn position(snapshot: &Snapshot) -> (u64, u64) {
         .map_or((0, 0), |metadata| (metadata.term, metadata.index))
 }
 
-/// Metric handles of a [`Snapshotter`]; the default records nothing.
+/// Metric handles for a [`Snapshotter`]. The default records nothing.
 #[derive(Clone, Debug)]
 pub struct SnapMetrics {
     save: Histogram,

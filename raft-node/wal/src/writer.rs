@@ -1,7 +1,7 @@
 //! Appends to the WAL and syncs it (`fdatasync`).
 //!
-//! Invariant: after a failed write or sync, every further call returns [`WalError::Failed`]. Only [`WalError::Full`]
-//! allows another attempt. etcd: server/storage/wal/wal.go.
+//! Invariant: after a failed write or sync, every later call returns [`WalError::Failed`]. Only [`WalError::Full`] can
+//! be retried. etcd: server/storage/wal/wal.go.
 
 mod space;
 
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::disk::{Disk, DiskFile, During, is_gone};
 
-/// A slower fdatasync is logged (etcd: warnSyncDuration).
+/// An fdatasync that takes longer than this is logged (etcd: warnSyncDuration).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// After a large batch, the encode buffer shrinks to this size.
@@ -36,8 +36,8 @@ const BUFFER_KEPT_BYTES: usize = 4 << 20;
 
 /// A write-ahead log, open for appending.
 ///
-/// Each call encodes its records into one buffer and makes one write. A batch that does not fit into the prepared
-/// space starts a new segment.
+/// Each append encodes its records into one buffer and issues a single write. A batch that does not fit in the
+/// preallocated space starts a new segment.
 ///
 /// Dropping the log without [`Wal::close`] may lose unsynced records.
 ///
@@ -45,7 +45,7 @@ const BUFFER_KEPT_BYTES: usize = 4 << 20;
 /// use raft_node_wal::{Wal, WalError};
 /// use transport_core::raftpb::{Entry, HardState};
 ///
-/// /// Stores a batch of raft. It may be acknowledged on return.
+/// /// Persists a batch from raft. It is safe to acknowledge the batch once this returns.
 /// fn save(wal: &mut Wal, state: &HardState, entries: &[Entry]) -> Result<(), WalError> {
 ///     wal.append(Some(state), entries)?;
 ///     wal.sync()
@@ -56,42 +56,42 @@ pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: WalOptions,
-    /// The bytes of the metadata record.
+    /// The raw metadata record.
     metadata: Bytes,
     hard_state: HardState,
-    /// Index of the last entry, or of a later snapshot. The name of the next segment contains the index after it.
+    /// Index of the last entry, or of a later snapshot. The next segment is named after the index that follows it.
     last_index: u64,
     crc: u32,
     /// Locked segments, oldest first. Records are appended to the last one.
     segments: VecDeque<Segment>,
-    /// Segments that no start needs any more, oldest first.
+    /// Segments that recovery no longer needs, oldest first.
     released: VecDeque<PathBuf>,
     /// End of the records in the last segment.
     offset: u64,
-    /// Reserved size of the last segment.
+    /// Preallocated size of the last segment.
     capacity: u64,
     /// End of the zeros that were written ahead of the records.
     filled: u64,
     step: ZeroStep,
-    /// Whether the next sync carries a step of zeros.
+    /// Whether the next sync includes a zero-fill step.
     has_new_zeros: bool,
     /// Bytes that this process has written to the second half of the last segment.
     late_bytes: u64,
-    /// Until then the disk counts as almost full.
+    /// The disk is treated as nearly full until this time.
     short_until: Option<Instant>,
-    /// What an earlier process has left, until the first change.
+    /// The tail left by the previous process, until it is repaired.
     unrepaired: Option<Unrepaired>,
     unsynced: bool,
-    /// Whether the next write begins with a sync mark.
+    /// Whether the next write must start with a sync mark.
     is_mark_due: bool,
-    /// The marks of the last segment.
+    /// The mark format of the last segment.
     marks: Marks,
-    /// Whether the next write begins a segment, because a value could pass for a mark in this one.
+    /// Whether the next write must start a new segment, because a payload could be mistaken for a mark in this one.
     is_cut_due: bool,
     failed: bool,
     buffer: Vec<u8>,
     preparer: Preparer,
-    /// When a slow sync was logged last.
+    /// When a slow sync was last logged.
     slow_sync_logged: Option<Instant>,
 }
 
@@ -156,7 +156,7 @@ impl Wal {
         })
     }
 
-    /// Removes a torn write and makes the log durable, if that was not done yet. Every write does this first.
+    /// Removes any torn write and makes the log durable, unless that was already done. Every write calls this first.
     pub fn repair(&mut self) -> Result<(), WalError> {
         self.usable()?;
         if let Some(unrepaired) = self.unrepaired.take() {
@@ -168,10 +168,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends entries and then the hard state, in one write. Call [`Wal::sync`] to make them durable.
+    /// Appends entries followed by the hard state, in a single write. Call [`Wal::sync`] to make them durable.
     ///
-    /// Entries must be contiguous and leave no gap to the last one. An entry with an earlier index replaces all
-    /// entries from that index on. An empty hard state is not written, and the commit index never goes back.
+    /// The entries must be contiguous and must not leave a gap after the last entry in the log. An entry with an
+    /// earlier index replaces all entries from that index on. An empty hard state is not written, and the commit index
+    /// never decreases.
     pub fn append(
         &mut self,
         hard_state: Option<&HardState>,
@@ -207,13 +208,13 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends the record of a snapshot that was taken or received. Call [`Wal::sync`] to make it durable.
+    /// Appends a record for a snapshot that was taken or received. Call [`Wal::sync`] to make it durable.
     ///
-    /// If needed, also appends a hard state that commits the snapshot's index. A start ignores the record without it,
-    /// and then finds a gap before the next entries.
+    /// If necessary, this also appends a hard state that commits the snapshot's index. Without it, recovery would
+    /// ignore the record and then find a gap before the following entries.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         if snapshot.index > 0 && snapshot.conf_state.is_none() {
-            // etcd's tools refuse such a record.
+            // etcd's tools reject such a record.
             return Err(WalError::Refused(format!(
                 "the snapshot at index {} has no configuration",
                 snapshot.index
@@ -254,20 +255,21 @@ impl Wal {
         let (file, path) = (tail.file.clone(), tail.path.clone());
         let took = self.sync_file(&*file, &path)?;
         (self.unsynced, self.is_mark_due) = (false, true);
-        // Without a thread, no operation may depend on the clock.
+        // Inline mode must be deterministic, so it does not adapt to timing.
         if mem::take(&mut self.has_new_zeros) && self.options.prepare == Prepare::Background {
             self.step.synced(took);
         }
         Ok(())
     }
 
-    /// Index of the last entry, or of a later snapshot.
+    /// Returns the index of the last entry, or of a later snapshot.
     pub fn last_index(&self) -> u64 {
         self.last_index
     }
 
-    /// Checks that each segment that a start needs still has its name. Writes to a deleted file succeed, so nothing else
-    /// shows the loss. It opens each of them once; call it every few seconds.
+    /// Checks that no segment needed for recovery has been deleted, moved or replaced. Writes to a deleted file
+    /// succeed, so nothing else would detect the loss. This opens each segment once, and should be called every few
+    /// seconds.
     pub fn check_files(&self) -> Result<(), WalError> {
         let mut segments = self.segments.iter();
         match segments.find(|segment| is_gone(&*self.disk, &segment.path, &*segment.file)) {
@@ -276,7 +278,7 @@ impl Wal {
         }
     }
 
-    /// Syncs and closes the log. Removes the prepared segment.
+    /// Syncs and closes the log, and removes the preallocated segment.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()
     }
@@ -305,7 +307,7 @@ impl Wal {
         )))
     }
 
-    /// Returns `state`, with the commit index of a later snapshot if there is one.
+    /// Validates `state` and returns it, with its commit index raised to that of a later snapshot if there is one.
     fn advanced(&self, mut state: HardState) -> Result<HardState, WalError> {
         state.commit = state.commit.max(self.hard_state.commit);
         if replay::follows(&self.hard_state, &state) {
@@ -318,11 +320,11 @@ impl Wal {
     }
 
     fn tail(&self) -> Result<&Segment, WalError> {
-        // There is always one.
+        // There is always at least one segment.
         self.segments.back().ok_or(WalError::Failed)
     }
 
-    /// Writes the records that `encode` appends to a buffer, and with which it updates the running crc.
+    /// Writes the records produced by `encode`, which appends them to a buffer and updates the running CRC.
     fn write(&mut self, encode: impl FnOnce(&mut Vec<u8>, &mut u32)) -> Result<(), WalError> {
         let mut buffer = mem::take(&mut self.buffer);
         let mut crc = self.crc;
@@ -353,7 +355,7 @@ impl Wal {
         filled
     }
 
-    /// Returns how long the sync took.
+    /// Syncs a file and returns how long that took.
     fn sync_file(&mut self, file: &dyn DiskFile, path: &Path) -> Result<Duration, WalError> {
         let start = Instant::now();
         let synced = file.sync_data().during("sync", path);

@@ -1,19 +1,19 @@
-//! Preallocation: how many zeros are written ahead of the records at a time.
+//! Adaptive zero-filling: decides how many zeros to write ahead of the records in each step.
 //!
-//! An fdatasync into zero-filled space is cheap, because the file system allocates no blocks. But a sync of the log
-//! waits for the zeros that the disk is writing, so a slow disk gets them in small steps.
+//! An fdatasync into zero-filled space is cheap, because the file system does not have to allocate blocks. However, a
+//! WAL sync has to wait for any zeros that are being written, so slow disks get smaller steps.
 
 use std::time::Duration;
 
 const FIRST_BYTES: u64 = 64 << 10;
 const BYTES_MIN: u64 = 16 << 10;
 
-/// The step grows if its sync takes less.
+/// The step size doubles if a sync is faster than this.
 const FAST: Duration = Duration::from_millis(4);
-/// The step shrinks if its sync takes more.
+/// The step size halves if a sync is slower than this.
 const SLOW: Duration = Duration::from_millis(16);
 
-/// The number of zeros for one sync. It follows the speed of the disk.
+/// The number of zero bytes to write per sync, which adapts to the speed of the disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ZeroStep {
     bytes: u64,
@@ -32,7 +32,7 @@ impl ZeroStep {
         self.bytes
     }
 
-    /// The sync of a step took this long.
+    /// Adjusts the step size based on how long the last step's sync took.
     pub(crate) fn synced(&mut self, took: Duration) {
         if took < FAST {
             self.bytes = (self.bytes * 2).min(self.bytes_max);

@@ -1,6 +1,6 @@
-//! Fault injection: a file system in memory that loses power and fails on request, for tests.
+//! Fault injection for tests: an in-memory file system that simulates power loss and I/O errors.
 //!
-//! Invariant: the same seed and the same calls give the same disk.
+//! Invariant: the same seed and the same sequence of calls produce the same disk contents.
 
 use std::{
     collections::BTreeMap,
@@ -23,32 +23,31 @@ mod space;
 
 const ROOT: u64 = 0;
 
-/// When the disk fails. Operations count from 1; see [`FaultDisk::operations`].
+/// A schedule of faults to inject. Operations are numbered from 1; see [`FaultDisk::operations`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plan {
-    /// Power is lost in the middle of this operation; later calls fail.
+    /// Power is lost in the middle of this operation, and all later operations fail.
     pub stop_at: Option<u64>,
-    /// This operation fails, and may be half done.
+    /// This operation fails, possibly after taking partial effect.
     pub fail_at: Option<(u64, io::ErrorKind)>,
 }
 
-/// A file system in memory; clones share it.
+/// An in-memory file system with fault injection. Clones share the same contents.
 ///
-/// Writes are visible at once, and durable after a sync. Of all changes since the last sync, the seed decides what
-/// survives a [`crash`](FaultDisk::crash): for each 512-byte sector one of its versions, for each file one of its
-/// lengths, for each directory a prefix of its name changes. A rename into another directory syncs both, so that it is
-/// atomic.
+/// Writes are visible immediately and durable after a sync. The seed determines which unsynced changes survive a
+/// [`crash`](FaultDisk::crash): each 512-byte sector keeps one of its versions, each file keeps one of its lengths, and
+/// each directory keeps a prefix of its changes. A rename across directories syncs both of them, so that it is atomic.
 ///
-/// A [`Plan`] injects faults. After a failed sync, the data counts as clean although it is not durable, as on Linux.
+/// Use a [`Plan`] to inject faults. As on Linux, a failed sync marks the data as clean even though it is not durable.
 #[derive(Clone)]
 pub struct FaultDisk {
     state: Arc<Mutex<State>>,
-    /// Wakes the syncs that stall.
+    /// Wakes stalled syncs.
     resumed: Arc<Condvar>,
 }
 
 struct State {
-    /// In order, so that a crash depends only on the seed.
+    /// An ordered map, so that the outcome of a crash depends only on the seed.
     nodes: BTreeMap<u64, Node>,
     next_node: u64,
     next_handle: u64,
@@ -56,14 +55,14 @@ struct State {
     plan: Plan,
     operations: u64,
     stopped: bool,
-    /// Whether syncs of files wait.
+    /// Whether file syncs block.
     stalled: bool,
-    /// Largest size of all files together.
+    /// Maximum total size of all files.
     capacity: Option<u64>,
 }
 
 impl FaultDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(seed: u64) -> Self {
         let nodes = BTreeMap::from([(ROOT, Node::Dir(Dir::default()))]);
         FaultDisk::of(nodes, ROOT + 1, seed)
@@ -87,28 +86,28 @@ impl FaultDisk {
         }
     }
 
-    /// Sets the next faults.
+    /// Sets the faults to inject.
     pub fn plan(&self, plan: Plan) {
         self.state.lock().plan = plan;
     }
 
-    /// Lets every sync of a file wait until a call with `false`.
+    /// Blocks every file sync until this is called again with `false`.
     pub fn stall(&self, stalled: bool) {
         self.state.lock().stalled = stalled;
         self.resumed.notify_all();
     }
 
-    /// Operations so far that changed something or made it durable.
+    /// Returns the number of modifying operations and syncs so far.
     pub fn operations(&self) -> u64 {
         self.state.lock().operations
     }
 
-    /// Whether the plan has stopped the disk.
+    /// Returns whether the disk has been stopped, for example by the plan.
     pub fn is_stopped(&self) -> bool {
         self.state.lock().stopped
     }
 
-    /// Cuts the power. Returns a disk with the surviving data, without a plan; its operations count from 0.
+    /// Simulates a power loss. Returns a disk with the surviving data, no plan, and an operation count of 0.
     pub fn crash(&self) -> FaultDisk {
         let state = &mut *self.state.lock();
         state.stopped = true;
@@ -124,8 +123,8 @@ impl FaultDisk {
         FaultDisk::of(survivors, state.next_node, state.random.next())
     }
 
-    /// Kills the process. Returns the disk for the next process, with everything that was written. Unsynced data may
-    /// still get lost in a later crash.
+    /// Simulates killing the process. Returns the disk as the next process sees it, with everything that was written.
+    /// Unsynced data may still be lost in a later crash.
     pub fn kill(&self) -> FaultDisk {
         let state = &mut *self.state.lock();
         state.stopped = true;
@@ -138,14 +137,15 @@ impl FaultDisk {
         FaultDisk::of(nodes, state.next_node, state.random.next())
     }
 
-    /// The current content of a file.
+    /// Returns the current contents of a file.
     pub fn content(&self, path: &Path) -> io::Result<Vec<u8>> {
         let state = self.state.lock();
         let number = state.resolve(path)?;
         state.file(number).map(|file| file.content.clone())
     }
 
-    /// Replaces the content of a file and makes it durable. No operation is counted, and no fault applies.
+    /// Replaces the contents of a file and makes them durable. This does not count as an operation and never triggers a
+    /// fault.
     pub fn set_content(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
         let number = match state.resolve(path) {
@@ -170,7 +170,8 @@ impl std::fmt::Debug for FaultDisk {
 }
 
 impl State {
-    /// Counts an operation, and returns its result. If that is an error, do only a part of the operation.
+    /// Counts an operation and returns its planned result. If that is an error, the caller applies the operation only
+    /// partially.
     fn begin(&mut self) -> io::Result<io::Result<()>> {
         self.running()?;
         self.operations += 1;

@@ -20,8 +20,8 @@ use super::{Access, Disk, DiskFile, parent};
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
-/// Repeats a call that a signal has interrupted. On network file systems and FUSE, that can happen to any call. The
-/// standard library repeats only some: open, sync, truncate, and complete reads and writes.
+/// Retries a system call that fails with `EINTR`, which can happen to any call on network file systems and FUSE. The
+/// standard library only retries open, sync, truncate, and its read-exact and write-all methods.
 fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
@@ -98,19 +98,19 @@ impl Disk for RealDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         use io::ErrorKind::{InvalidInput, Unsupported};
         match File::open(dir)?.sync_all() {
-            // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
+            // Some file systems, such as SMB and virtual machine shared folders, cannot sync a directory.
             Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
             synced => synced,
         }
     }
 }
 
-/// An open file, and whether it has the lock.
+/// An open file, and whether this handle holds its lock.
 #[derive(Debug)]
 struct RealFile(File, AtomicBool);
 
-/// Closing is not enough: a process that another thread is just starting shares the open file, and so its lock, until
-/// it calls `exec`. The next opening would be refused.
+/// Unlocks explicitly, because closing is not enough. A child process that another thread is spawning shares the open
+/// file, and therefore its lock, until it calls `exec`. Reopening the log in that window would fail.
 impl Drop for RealFile {
     fn drop(&mut self) {
         if *self.1.get_mut() {
@@ -169,8 +169,9 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Takes or releases the one lock that Go etcd takes: a record lock of the open file, or flock where the system has none
-/// (etcd: client/pkg/fileutil/lock_linux.go). On NFS, two kinds of lock on one file would exclude each other.
+/// Takes or releases the same lock as etcd: an open file description lock, or `flock` where that is unsupported (etcd:
+/// client/pkg/fileutil/lock_linux.go). Only one of them is taken, because on NFS the two would conflict with each
+/// other.
 fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
     use FlockOperation::{NonBlockingLockExclusive, Unlock};
     retry_on_intr(|| match lock_records(file, is_held) {
@@ -186,7 +187,7 @@ fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
     })
 }
 
-/// Locks or unlocks the whole file for this handle (an open file description lock). rustix has no such call.
+/// Takes or releases an open file description lock on the entire file. rustix has no wrapper for this.
 #[cfg(target_os = "linux")]
 fn lock_records(file: &File, is_held: bool) -> Result<(), Errno> {
     use std::os::fd::AsRawFd;

@@ -1,10 +1,10 @@
-//! A disk without syncs: etcd's `--unsafe-no-fsync` (etcd: server/storage/wal, `SetUnsafeNoFsync`).
+//! A disk that skips syncs, for `--unsafe-no-fsync` (etcd: server/storage/wal, `SetUnsafeNoFsync`).
 
 use std::{io, path::Path};
 
 use super::{Access, Disk, DiskFile};
 
-/// Wraps a disk and skips every sync. Written data survives the end of the process, but not a power loss.
+/// Wraps a disk and skips every sync. Written data survives a process crash, but not a power loss.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unsynced<D>(pub D);
 

@@ -1,6 +1,6 @@
-//! The space of the WAL: zeros ahead of the records, new segments, and what is released or given back.
+//! WAL space management: zero-filling ahead of the records, starting new segments, and releasing disk space.
 //!
-//! Invariant: records are written only into reserved space, so a full disk never interrupts a write.
+//! Invariant: records are written only into preallocated space, so a full disk never interrupts a write.
 
 use std::{
     mem,
@@ -19,26 +19,28 @@ use crate::{
     segment::{Segment, SegmentName},
 };
 
-/// Largest number of zeros that one sync of the log carries.
+/// Maximum number of zero bytes flushed by a single WAL sync.
 pub(super) const FILL_BYTES_MAX: u64 = 256 << 10;
-/// A larger write gains less from zeros than they cost.
+/// Writes of this size or more skip zero-filling, because it would cost more than it saves.
 const SMALL_WRITE_BYTES: u64 = 64 << 10;
-/// Zeros in the next segment for each byte in the second half of this one: it is ready before it is needed.
+/// Bytes to zero-fill in the next segment per byte written to the second half of the current one. This ratio ensures
+/// that the next segment is ready before it is needed.
 const SPARE_PER_BYTE: u64 = 3;
 
-/// How long the log keeps no spare space after it has given some back.
+/// How long the log avoids holding spare space after a disk space shortage.
 const SHORTAGE: Duration = Duration::from_secs(30);
-/// Size of a new segment during a shortage, and of the space that the last one keeps.
+/// During a shortage, the size of new segments and the unused space that the last segment keeps.
 const SHORTAGE_BYTES: u64 = 4 << 20;
-/// If no segment fits on the disk, the last one grows by this much.
+/// Amount by which the last segment grows if there is no space for a new one.
 const GROWTH_BYTES: u64 = 64 << 10;
 
 impl Wal {
-    /// Releases the segments that no start from a snapshot at or after `index` needs, and removes those released
-    /// before. So a start from the previous snapshot stays possible, unless this would take more than
-    /// [`WalOptions::segments_max`](crate::WalOptions::segments_max) segments or the disk is almost full.
+    /// Releases the segments that are not needed to recover from a snapshot at or after `index`, and removes the
+    /// segments that were released earlier. Recovery from the previous snapshot therefore remains possible, unless that
+    /// would take more than [`WalOptions::segments_max`](crate::WalOptions::segments_max) segments or the disk is
+    /// nearly full.
     ///
-    /// The file and the record of that snapshot must be durable.
+    /// The snapshot's file and WAL record must both be durable.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
         self.usable()?;
         let max = self.options.segments_max;
@@ -69,8 +71,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Frees the space that the log does not need now: released segments, the next segment, and most of the unused
-    /// part of the last one. For a while, new segments are small and are not prepared in advance.
+    /// Frees the space that the log does not currently need: released segments, the preallocated next segment, and most
+    /// of the unused part of the last segment. For the next 30 seconds, new segments are small and are not prepared in
+    /// advance.
     pub fn give_back_space(&mut self) -> Result<(), WalError> {
         self.begin_shortage();
         let kept = self.offset + SHORTAGE_BYTES;
@@ -83,7 +86,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns whether segments were removed.
+    /// Starts or extends a period of space shortage. Returns whether any segments were removed.
     fn begin_shortage(&mut self) -> bool {
         if !self.is_short() {
             tracing::warn!(dir = %self.dir.display(), "the disk is almost full; the WAL gives back its spare space");
@@ -97,7 +100,8 @@ impl Wal {
         self.short_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Removes the released segments now, unless all are to be kept. Returns whether there were any.
+    /// Removes the released segments immediately, unless all segments are to be retained. Returns whether it removed
+    /// any.
     fn remove_released(&mut self) -> bool {
         let removes = self.options.segments_max > 0 && !self.released.is_empty();
         while let Some(path) = self.released.pop_front_if(|_| removes) {
@@ -107,21 +111,22 @@ impl Wal {
         removes
     }
 
-    /// Writes zeros ahead of the records, after a write of `bytes`: here if none are left, and in the next segment.
+    /// Zero-fills ahead of the records after a write of `bytes`: in the current segment if its zeros are used up, and
+    /// in the next segment.
     pub(crate) fn fill_ahead(&mut self, bytes: u64) -> Result<(), WalError> {
         let is_small = bytes < SMALL_WRITE_BYTES.min(self.step.bytes());
         if self.offset >= self.filled && is_small {
             let to = self.capacity.min(self.offset + self.step.bytes());
             let tail = self.tail()?;
             match zero_fill(&*tail.file, self.offset, to) {
-                // The file system could not reserve the space.
+                // The file system was unable to preallocate this space.
                 Err(error) if is_full(&error) => {}
                 filled => filled.during("zero", &tail.path)?,
             }
             self.filled = to;
             self.has_new_zeros = true;
         }
-        // The next segment takes as much disk space as this one, so it is prepared late.
+        // The next segment takes as much disk space as this one, so delay preparing it until this one is half full.
         if self.offset > self.capacity / 2 && !self.is_short() {
             self.late_bytes += bytes;
             self.preparer.prepare(self.late_bytes * SPARE_PER_BYTE);
@@ -129,11 +134,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Starts a new segment if `bytes` more do not fit into the reserved space.
+    /// Starts a new segment if another `bytes` would not fit in the preallocated space.
     pub(super) fn ensure_space(&mut self, bytes: usize) -> Result<(), WalError> {
         self.repair()?;
         if mem::take(&mut self.is_cut_due) {
-            // On a full disk the old segment stays in use, with its kind of marks.
+            // If the disk is full, keep using the old segment and its mark format.
             let cut = self.cut();
             self.failed |= cut.is_err();
             cut?;
@@ -152,13 +157,13 @@ impl Wal {
         self.put_head(&mut head, self.marks);
         let is_used = self.offset > head.len() as u64;
         if is_used && !self.cut()? && !(self.begin_shortage() && self.cut()?) {
-            // Small entries must still get through: they may be those that free space.
+            // Small entries must still be accepted, because they may be the ones that free space.
             let end = self.offset.saturating_add(bytes + GROWTH_BYTES);
             if self.grow(end)? {
                 self.capacity = end;
             }
         }
-        // A batch that is larger than a whole segment makes the segment grow, too.
+        // Also grow the segment for a batch that is larger than an entire segment.
         let end = self.offset.saturating_add(bytes);
         if end <= self.capacity || self.grow(end)? || (self.begin_shortage() && self.grow(end)?) {
             return Ok(());
@@ -168,10 +173,11 @@ impl Wal {
         })
     }
 
-    /// Reserves `size` bytes for the last segment. Returns false if the disk is full.
+    /// Grows the last segment to `size` bytes. Returns false if the disk is full.
     fn grow(&self, size: u64) -> Result<bool, WalError> {
         let tail = self.tail()?;
-        // Go etcd refuses an earlier segment that ends inside of a frame's length, even if that is zero.
+        // Round up, because etcd rejects a non-final segment that ends in the middle of a length field, even a zero
+        // one.
         match tail
             .file
             .allocate(size.next_multiple_of(frame::LENGTH_BYTES as u64))
@@ -183,7 +189,7 @@ impl Wal {
         }
     }
 
-    /// Writes the head of the next segment: crc, metadata, hard state. Returns the crc after it.
+    /// Encodes the next segment's header (CRC, metadata and hard state). Returns the running CRC after it.
     fn put_head(&self, head: &mut Vec<u8>, marks: Marks) -> u32 {
         let mut crc = self.crc;
         marks.put(head, crc, 0);
@@ -194,8 +200,8 @@ impl Wal {
         crc
     }
 
-    /// Starts the next segment; returns false if the disk has no space for it. This segment and the head of the next
-    /// one are durable before the next one gets its name, so only the last segment can be torn.
+    /// Starts the next segment, or returns false if there is no space for it. The current segment and the new header
+    /// are synced before the new segment gets its final name, so only the last segment can ever be torn.
     fn cut(&mut self) -> Result<bool, WalError> {
         self.sync()?;
         let full = self.tail()?;

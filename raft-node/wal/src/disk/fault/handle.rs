@@ -1,4 +1,4 @@
-//! An open file of a [`FaultDisk`](super::FaultDisk).
+//! File handles for [`FaultDisk`](super::FaultDisk).
 
 use std::{io, sync::Arc};
 
@@ -66,7 +66,7 @@ impl DiskFile for FaultFile {
         state.check_space(self.number, offset + bytes.len() as u64)?;
         let written = match &result {
             Ok(()) => bytes.len(),
-            // Memory and devices transfer at least whole words.
+            // Memory and devices never transfer less than a word.
             Err(_) => state.random.below(bytes.len() as u64 + 1) as usize & !7,
         };
         state

@@ -14,9 +14,9 @@ pub(super) enum Node {
 pub(super) struct File {
     pub(super) content: Vec<u8>,
     pub(super) durable: Vec<u8>,
-    /// Versions of each changed sector since the last sync; the current one is last.
+    /// Every version of each modified sector since the last sync, ending with the current one.
     pub(super) dirty: BTreeMap<usize, Vec<[u8; SECTOR]>>,
-    /// Lengths since the last sync.
+    /// Every length that the file has had since the last sync.
     pub(super) lengths: Vec<usize>,
     pub(super) lock: Option<u64>,
 }
@@ -51,7 +51,7 @@ impl File {
         if length < before {
             self.change(length, before, |content| content.truncate(length));
         } else {
-            // No sector changes: the space after the end reads as zeros already.
+            // No sector changes, because the space past the end already reads as zeros.
             resize(&mut self.content, length);
         }
         self.lengths.push(length);
@@ -70,7 +70,7 @@ impl File {
         }
     }
 
-    /// Makes the sectors durable that `choose` selects. All sectors count as clean afterwards.
+    /// Persists the sectors that `choose` selects. All sectors are marked clean, whether or not they were persisted.
     pub(super) fn sync(&mut self, mut choose: impl FnMut() -> bool) {
         let dirty = std::mem::take(&mut self.dirty);
         if !self.lengths.is_empty() && choose() {
@@ -110,7 +110,7 @@ impl File {
     }
 }
 
-/// Tests allocate whole segments, and without optimisation `Vec::resize` writes one byte at a time.
+/// A faster `Vec::resize`. Tests allocate entire segments, and `Vec::resize` writes one byte at a time in debug builds.
 fn resize(bytes: &mut Vec<u8>, length: usize) {
     match length.checked_sub(bytes.len()) {
         Some(more) => bytes.extend_from_slice(&vec![0; more]),
@@ -182,7 +182,7 @@ impl NameChange {
     }
 }
 
-/// SplitMix64. Its numbers never change between versions.
+/// A SplitMix64 generator, whose output is stable across versions.
 pub(super) struct Random(pub(super) u64);
 
 impl Random {

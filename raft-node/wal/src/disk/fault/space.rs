@@ -1,19 +1,19 @@
-//! The size of a [`FaultDisk`]: files cannot grow beyond it.
+//! The capacity limit of a [`FaultDisk`], for simulating a full disk.
 
 use std::io;
 
 use super::{FaultDisk, State, nodes::Node};
 
 impl FaultDisk {
-    /// Limits the size of all files together, in bytes; `None` removes the limit. An operation that needs more space
-    /// fails and changes nothing.
+    /// Limits the total size of all files, in bytes. `None` removes the limit. An operation that would exceed it fails
+    /// without any effect.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().capacity = bytes;
     }
 }
 
 impl State {
-    /// Checks that there is space if a file grows to `size` bytes.
+    /// Checks that there is enough space for a file to grow to `size` bytes.
     pub(super) fn check_space(&self, number: u64, size: u64) -> io::Result<()> {
         let (Some(capacity), before) = (self.capacity, self.size_of(number)) else {
             return Ok(());
