@@ -1,4 +1,4 @@
-//! Measures a cluster of three with the default settings, for `cargo xtask bench replica`.
+//! Benchmarks a three-member cluster with the default settings, for `cargo xtask bench replica`.
 //!
 //! Usage: `commands view|no-view DIR CLIENTS MILLISECONDS STATE_BYTES PORT PORT PORT`. It prints one line of JSON.
 
@@ -19,12 +19,12 @@ const WARM_UP: Duration = Duration::from_millis(500);
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Adds up the lengths of the commands.
+/// A state that sums the lengths of the commands.
 #[derive(Clone)]
 struct Sum {
     bytes: u64,
     has_view: bool,
-    /// Only makes the snapshots large.
+    /// Padding whose only purpose is to make snapshots large.
     ballast: Arc<Vec<u8>>,
 }
 
@@ -108,7 +108,7 @@ async fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Lets each client propose one command after the other at the leader. Returns the time of each command.
+/// Runs closed-loop clients that propose commands on the leader. Returns the latency of each command.
 async fn load(
     replicas: &[Replica<Sum>],
     clients: usize,

@@ -1,11 +1,11 @@
-//! A job queue that survives `kill -9` of any member. Run it in three terminals, with `ID` 1, 2 and 3:
+//! A job queue that survives `kill -9` of any member. Run it in three terminals, with `ID` set to 1, 2 and 3:
 //!
 //! ```console
 //! $ export URLS="http://127.0.0.1:7001 http://127.0.0.1:7002 http://127.0.0.1:7003"
 //! $ ID=1 DIR=target/queue/1 cargo run --package raft-node-replica --example queue
 //! ```
 //!
-//! Type `push JOB`, `take` or `list` at any of them. The end of the input stops a member.
+//! Type `push JOB`, `take` or `list` in any of them. A member stops when its standard input is closed.
 
 use std::{collections::VecDeque, env, error::Error, io};
 

@@ -1,12 +1,13 @@
-//! A replicated SQLite database: a state with its own disk. Run it in three terminals, with `ID` 1, 2 and 3:
+//! A replicated SQLite database, as an example of a state that persists itself. Run it in three terminals, with `ID`
+//! set to 1, 2 and 3:
 //!
 //! ```console
 //! $ export URLS="http://127.0.0.1:7001 http://127.0.0.1:7002 http://127.0.0.1:7003"
 //! $ ID=1 DIR=target/sqlite/1 cargo run --package raft-node-replica --example sqlite
 //! ```
 //!
-//! Type one statement a line, at any of them. A `select` is a linearizable read; all else goes through the log. All
-//! members need the same version of SQLite.
+//! Type one statement per line in any of them. A `select` is a linearizable read, and every other statement is
+//! replicated through the log. All members must use the same version of SQLite.
 
 use std::{
     env,
@@ -20,15 +21,17 @@ use parking_lot::Mutex;
 use raft_node_replica::{OnDisk, Persistent, Replica};
 use rusqlite::{Connection, ErrorCode, OptionalExtension, types::Value};
 
-/// The statements that change rows and tables. Others, such as `commit`, would end the replica's transaction.
+/// The allowed statements, which modify rows and tables. Others, such as `commit`, would end the replica's transaction.
 const VERBS: &str = "alter create delete drop insert replace update with";
-/// Words that end that transaction, or whose result differs between members or after a restart.
+/// Forbidden words, which would end the replica's transaction or give different results on different members or after a
+/// restart.
 const REFUSED: &str = "rollback replica_bookmark temp temporary random randomblob changes total_changes last_insert_rowid \
     date time datetime julianday unixepoch strftime timediff current_date current_time current_timestamp";
 
 pub(crate) struct Database {
     path: PathBuf,
-    /// Always in a transaction. Reads use it too, so they see the commands since the last commit.
+    /// The connection always has an open transaction. Reads use it too, so they see the commands applied since the last
+    /// commit.
     connection: Mutex<Connection>,
 }
 
@@ -51,7 +54,7 @@ impl Database {
 
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let connection = Connection::open(path)?;
-    // A commit is the removal of the journal. `extra` makes that durable.
+    // SQLite commits by deleting the journal. `extra` makes that deletion durable.
     connection.execute_batch(
         "pragma synchronous = extra;
          create table if not exists replica_bookmark (id integer primary key, bytes blob);
@@ -60,7 +63,7 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// Guards against mistakes, by the words of a statement.
+/// Scans a statement's words to catch statements that cannot be replicated. It only guards against mistakes.
 fn check(sql: &str) -> Result<(), String> {
     let has = |list: &str, word: &str| {
         list.split(' ')
@@ -80,7 +83,7 @@ fn check(sql: &str) -> Result<(), String> {
 
 impl Persistent for Database {
     type Command = String;
-    /// The number of changed rows, or the error of the statement.
+    /// The number of changed rows, or the statement's error message.
     type Output = Result<usize, String>;
 
     fn apply(&mut self, sql: String) -> io::Result<Self::Output> {
@@ -94,7 +97,7 @@ impl Persistent for Database {
             return Ok(Ok((connection.total_changes() - before) as usize));
         };
         match error.sqlite_error_code() {
-            // All members get these.
+            // These errors are deterministic, so every member gets the same one.
             None | Some(ConstraintViolation | TooBig | TypeMismatch | Unknown) => {
                 Ok(Err(error.to_string()))
             }
@@ -116,7 +119,7 @@ impl Persistent for Database {
         stored.optional().map_err(io::Error::other)
     }
 
-    /// Just after a commit, the file is the whole database.
+    /// This is called right after a commit, when the file contains the entire database.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
         io::copy(&mut File::open(&self.path)?, to).map(drop)
     }
@@ -126,7 +129,7 @@ impl Persistent for Database {
         let mut file = File::create(&next)?;
         io::copy(from, &mut file)?;
         file.sync_all()?;
-        // The old connection goes first, and with it its journal.
+        // Close the old connection first, which also removes its journal.
         let connection = self.connection.get_mut();
         *connection = Connection::open_in_memory().map_err(io::Error::other)?;
         let dir = File::open(self.path.with_file_name("."))?;
@@ -158,7 +161,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let dir = PathBuf::from(var("DIR")?);
     let replica = Replica::builder(var("ID")?.parse::<u64>()?, &dir)
         .bootstrap((1..).zip(var("URLS")?.split(' ')))
-        // A snapshot is only a commit here, so it can be frequent.
+        // For an `OnDisk` state, a snapshot is just a commit, so frequent snapshots are cheap.
         .snapshot_after(1000, 4 << 20)
         .start(OnDisk(Database::open(&dir)?))
         .await?;

@@ -1,4 +1,4 @@
-//! The replica's own part of the replicated state. It is saved with the application's part, in one step.
+//! The bookmark: the library's own part of the replicated state, saved atomically with the application's part.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use crate::{
     token::{Tokens, UsedToken},
 };
 
-/// The last applied entry, with the members and the used tokens after it.
+/// The position of the last applied entry, with the membership and the used tokens as of that entry.
 #[derive(Default)]
 pub(crate) struct Bookmark {
     pub cluster: u64,
@@ -37,7 +37,7 @@ struct Stored {
     horizon: u64,
 }
 
-/// A bookmark as the beginning of a snapshot file.
+/// An encoded bookmark, used as the header of a snapshot file.
 pub(crate) struct Head {
     pub index: u64,
     pub bytes: Vec<u8>,
@@ -51,7 +51,7 @@ impl Bookmark {
         }
     }
 
-    /// Its bytes end with a checksum, because the application's own disk may have none.
+    /// Encodes the bookmark with a trailing checksum, because the application's storage may not have its own.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let (used, horizon) = self.tokens.to_parts();
         let stored = Stored {
@@ -81,7 +81,7 @@ impl Bookmark {
         })
     }
 
-    /// Raft's part of a snapshot at this place. The state is in a file beside it.
+    /// Returns the raft snapshot metadata for this position. The state itself is stored in a separate file.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let metadata = SnapshotMetadata {
             conf_state: Some(self.membership.conf_state()),

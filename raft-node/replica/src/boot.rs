@@ -1,7 +1,9 @@
-//! Finds out which cluster a starting member belongs to, and whether it may start. It asks the members in its settings.
+//! Startup checks: determines which cluster a member belongs to and whether it may start, by querying the members
+//! listed in its settings.
 //!
-//! Invariants: a member without a log never starts if a member that answers knows that it has run. One of several first
-//! members takes no part in raft before a majority has shown the same first state, or a member that has seen a leader.
+//! Invariants: a member without a log never starts if any responding member knows that it has run before. In a cluster
+//! with several initial members, a member does not participate in raft until either a majority has reported the same
+//! initial state or a member that has seen a leader responds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,22 +28,22 @@ use crate::{
     state::Application,
 };
 
-/// Pause before the other members are asked again.
+/// Delay before querying the other members again.
 const ASK_PAUSE: Duration = Duration::from_millis(200);
-/// The term of a cluster's first snapshot, or of the entries that name its first members. A leader has a higher one.
+/// The term of a cluster's initial snapshot or bootstrap entries. Every leader has a higher term.
 pub(crate) const FOUNDING_TERM: u64 = 1;
 
-/// The place of a member that may start.
+/// The cluster that a member is cleared to start in.
 pub(crate) struct BootPlan {
     pub cluster: ClusterId,
-    /// The first members, if this member is one of them. An empty log begins with them.
+    /// The initial members, if this member is one of them. They are used to bootstrap an empty log.
     pub founders: Vec<(MemberId, String)>,
-    /// The answers from this cluster.
+    /// The reports received from members of this cluster.
     pub reports: Vec<Report>,
 }
 
 impl BootPlan {
-    /// The members as another one knows them. A log that is behind does not have all of them.
+    /// Returns the membership from the most up-to-date report. A local log that is behind may be missing some members.
     pub(crate) fn known(&self) -> Membership {
         let newest = self.reports.iter().max_by_key(|report| report.applied);
         newest
@@ -50,7 +52,7 @@ impl BootPlan {
     }
 }
 
-/// The place of a member at `url`. `logged` is the cluster of its log, if it has one.
+/// Determines the cluster for the member at `url`. `logged` is the cluster ID in its log, if it has one.
 pub(crate) async fn place(
     settings: &Settings,
     url: &str,
@@ -65,7 +67,7 @@ pub(crate) async fn place(
     match (&settings.origin, logged) {
         (Origin::Bootstrap(members), None) => boot.found(members).await,
         (Origin::Bootstrap(members), Some(cluster)) if cluster == boot.cluster_of(members) => {
-            // The settings fit the log, so a stranger only has the URL of a former member.
+            // The settings match the log, so a member of another cluster has merely taken over a former member's URL.
             let (mut reports, _) = boot.ask(&boot.others(members)).await;
             check_not_replaced(cluster, &reports)?;
             reports.retain(|report| report.cluster == cluster.0);
@@ -89,7 +91,7 @@ pub(crate) async fn place(
     }
 }
 
-/// The error for a directory that would make `restore_from` and its like do nothing.
+/// Returns the error for a directory whose existing log would cause `restore_from` and similar options to be ignored.
 pub(crate) fn not_continued(settings: &Settings) -> StartError {
     StartError::Mismatch(format!(
         "{} has the log of another cluster than the settings found; to go on with it, use the settings of its first start; to \
@@ -98,7 +100,7 @@ pub(crate) fn not_continued(settings: &Settings) -> StartError {
     ))
 }
 
-/// Fails if one that answers is of a cluster that has taken the place of this one.
+/// Fails if any report comes from a cluster that has replaced this one through a recovery.
 pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Result<(), StartError> {
     let replaces = |report: &&Report| report.membership.beginning.replaced.contains(&cluster.0);
     match reports.iter().find(replaces) {
@@ -111,7 +113,7 @@ pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Resu
     }
 }
 
-/// Fails if a member of this cluster has begun with another state.
+/// Fails if another member of this cluster was bootstrapped with a different initial state.
 pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<(), StartError> {
     for report in reports {
         let other = &report.membership.beginning;
@@ -134,7 +136,7 @@ pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<
     Ok(())
 }
 
-/// Reads the past of this member from its bookmark and the entries after it.
+/// Reconstructs what this member knows at startup from its bookmark and the entries that follow it.
 pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -> StartupState {
     let started = |entry: &Entry| match (entry.kind()?, entry::parse(&entry.data).ok()?) {
         (EntryType::Normal, (_, Request::Started(member, history, _))) => Some((member.0, history)),
@@ -183,7 +185,7 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
     }
 }
 
-/// Whether the log shows that its member has founded the cluster alone, and has never added another one.
+/// Returns whether the log shows that this member bootstrapped a single-member cluster and never added another member.
 fn has_founded_alone(log: &DurableLog) -> bool {
     let first = log
         .snapshot()
@@ -199,7 +201,7 @@ fn has_founded_alone(log: &DurableLog) -> bool {
         && kinds.all(|kind| kind != Some(EntryType::ConfChange))
 }
 
-/// Compares the past of this member with answers from its cluster. Returns whether nothing is left to ask.
+/// Checks this member's startup state against reports from its cluster. Returns true if no further reports are needed.
 pub(crate) fn compare(
     settings: &Settings,
     past: &StartupState,
@@ -236,9 +238,10 @@ pub(crate) fn compare(
     }
 }
 
-/// Goes on asking for a member that has started without an answer. Returns when nothing is left to ask.
+/// Keeps querying the other members on behalf of a member that started without enough reports, until its checks are
+/// complete.
 ///
-/// The member answers the others meanwhile, so members that start at the same time do not wait for each other.
+/// The member responds to queries in the meantime, so members that start simultaneously do not deadlock.
 pub(crate) async fn ask_on<S: Application>(
     settings: &Settings,
     url: &str,
@@ -269,7 +272,7 @@ pub(crate) async fn ask_on<S: Application>(
         check_not_replaced(shared.cluster, &reports)?;
         reports.retain(|report| report.cluster == shared.cluster.0);
         let is_done = compare(settings, past, &reports)? || past.urls.is_empty();
-        // A member with a log cannot wait for more than one try: all URLs that it knows may be out of date.
+        // A member that has a log waits for only one attempt, because all the URLs that it knows may be stale.
         shared.takes_part.store(is_done || !past.is_blank, Relaxed);
         if is_done {
             return Ok(());
@@ -278,7 +281,7 @@ pub(crate) async fn ask_on<S: Application>(
     }
 }
 
-/// Checks that this member, which has no log of its own, never had one.
+/// Checks that this member, which has no log, has never run in this cluster before.
 fn check_new(settings: &Settings, report: &Report) -> Result<(), StartError> {
     let (Settings { id, dir, .. }, members) = (settings, &report.membership);
     if members.is_removed(*id) {
@@ -355,7 +358,7 @@ impl Boot<'_> {
                     );
                     return Err(StartError::Settings(text));
                 }
-                // The member that was asked may not have applied the addition yet.
+                // The responding member may not have applied the membership change yet.
                 None if Instant::now() < deadline => sleep(ASK_PAUSE).await,
                 None if is_silent => return Err(StartError::Unreachable(errors.join("; "))),
                 None => return Err(StartError::NotAdded(id)),
@@ -363,11 +366,12 @@ impl Boot<'_> {
         }
     }
 
-    /// No answer is needed: the others may be down, too, and another cluster may have their URLs.
+    /// Plans a restart. No response is required, because the other members may be down too, or another cluster may have
+    /// taken over their URLs.
     async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<BootPlan, StartError> {
         let (mut reports, _) = self.ask(urls).await;
         check_not_replaced(cluster, &reports)?;
-        // Only a cluster that expects this member at this URL shows that the directory is the wrong one.
+        // Another cluster proves that this is the wrong directory only if it expects this member at this URL.
         reports.retain(|report| {
             let seat = report.membership.member(self.settings.id);
             report.cluster == cluster.0 || seat.is_some_and(|seat| seat.url == self.url)
@@ -384,7 +388,8 @@ impl Boot<'_> {
         })
     }
 
-    /// The id of the cluster with these first members. Members that were given different lists or names refuse each other.
+    /// Derives the cluster ID from the initial members and the cluster name, so members configured with different lists
+    /// or names reject each other.
     fn cluster_of(&self, members: &[(MemberId, String)]) -> ClusterId {
         let name = &self.settings.cluster_name;
         let hash = |(id, url): &(MemberId, String)| {
@@ -420,7 +425,7 @@ impl Boot<'_> {
     }
 }
 
-/// The reports from this cluster. It is an error if there are only others.
+/// Keeps only the reports from this cluster. Fails if there are reports, but all are from other clusters.
 fn of_cluster(
     mut reports: Vec<Report>,
     cluster: ClusterId,

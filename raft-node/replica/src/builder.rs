@@ -1,4 +1,4 @@
-//! The settings of a member, and its start.
+//! [`Builder`], which configures and starts a member.
 
 use std::{
     fmt,
@@ -24,10 +24,10 @@ use crate::{
     state::Application,
 };
 
-/// Configures and starts a [`Replica`]. [`Replica::builder`] makes one.
+/// Configures and starts a [`Replica`]. Create one with [`Replica::builder`].
 ///
-/// The same settings serve for the first start and for each restart: [`bootstrap`](Builder::bootstrap) and
-/// [`join`](Builder::join) say what to do with an empty directory.
+/// Use the same settings for the first start and for every restart. [`bootstrap`](Builder::bootstrap) and
+/// [`join`](Builder::join) determine what happens if the directory is empty.
 ///
 /// ```
 /// use raft_node_replica::{Replica, Replicated, StartError};
@@ -50,10 +50,10 @@ pub struct Builder<S> {
 }
 
 impl<S: Application> Replica<S> {
-    /// Begins to configure the member `id`, which keeps its log and its snapshots in `dir`.
+    /// Returns a builder for member `id`, which stores its log and snapshots in `dir`.
     ///
-    /// The id is any number but 0. It belongs to this directory for good: a member that has lost its directory comes back
-    /// with a new id.
+    /// The ID can be any number except 0. It is permanently tied to this directory, so a member that loses its
+    /// directory must rejoin with a new ID.
     pub fn builder(id: impl Into<MemberId>, dir: impl Into<PathBuf>) -> Builder<S> {
         Builder {
             settings: Settings::new(id.into(), dir.into()),
@@ -64,23 +64,24 @@ impl<S: Application> Replica<S> {
 }
 
 impl<S: Application> Builder<S> {
-    /// The URL at which the other members reach this one: `http://host:port`, or `https://host:port` with TLS. By default
-    /// it is this member's URL in [`bootstrap`](Builder::bootstrap). To change it, call [`Replica::set_url`] first.
+    /// Sets the URL at which other members reach this one: `http://host:port`, or `https://host:port` with TLS.
+    /// Defaults to this member's URL in [`bootstrap`](Builder::bootstrap). To change it later, call
+    /// [`Replica::set_url`] first.
     pub fn listen(mut self, url: impl Into<String>) -> Self {
         self.settings.url = Some(url.into());
         self
     }
 
-    /// Listens on this address, such as `0.0.0.0:2380`, instead of the host and port of the URL.
+    /// Listens on this address, such as `0.0.0.0:2380`, instead of the URL's host and port.
     pub fn bind(mut self, address: impl Into<SocketAddr>) -> Self {
         self.settings.bind = Some(address.into());
         self
     }
 
-    /// With an empty directory, founds a cluster of these voters, each with its id and URL. Each of them needs the same
-    /// list, which includes itself. Later changes of the members leave the list as it is.
+    /// If the directory is empty, bootstraps a new cluster with these voters, given as IDs and URLs. Every initial
+    /// member must be given the same list, including itself. Do not update the list after later membership changes.
     ///
-    /// A first member takes no part until another one has answered that it has not run before.
+    /// An initial member does not participate in raft until another member has confirmed that it has not run before.
     pub fn bootstrap<I, U>(mut self, members: impl IntoIterator<Item = (I, U)>) -> Self
     where
         I: Into<MemberId>,
@@ -91,18 +92,20 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Names the cluster that [`bootstrap`](Builder::bootstrap) founds, as etcd's `--initial-cluster-token` does. All first
-    /// members need the same name; by default it is empty. A directory stays in the cluster that it was made for.
+    /// Names the cluster that [`bootstrap`](Builder::bootstrap) creates, like etcd's `--initial-cluster-token`. All
+    /// initial members must use the same name, which is empty by default. An existing directory stays in the cluster
+    /// that it was created for.
     ///
-    /// Choose a new name whenever you found a cluster with the ids and URLs of an earlier one. The members of the two then
-    /// refuse each other.
+    /// Choose a new name whenever you bootstrap a cluster with the same IDs and URLs as an earlier one, so that members
+    /// of the two clusters reject each other.
     pub fn cluster_name(mut self, name: impl Into<String>) -> Self {
         self.settings.cluster_name = name.into();
         self
     }
 
-    /// With an empty directory, joins the cluster of the member at this URL, instead of founding one. Call it again for
-    /// more URLs; one must answer. [`Replica::add_learner`] must add this member before the [timeout](Builder::timeout).
+    /// If the directory is empty, joins an existing cluster through the member at this URL. Call this repeatedly to add
+    /// more URLs, at least one of which must respond. This member must be added with [`Replica::add_learner`] before
+    /// the [timeout](Builder::timeout) expires.
     pub fn join(mut self, url: impl Into<String>) -> Self {
         match &mut self.settings.origin {
             Origin::Join(urls) => urls.push(url.into()),
@@ -111,45 +114,48 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Founds the cluster with the state of a [backup](Replica::backup), in place of the one that [`start`](Builder::start)
-    /// gets. Each first member needs the file, an empty directory and a new [`cluster_name`](Builder::cluster_name). Later
-    /// starts do not read the file.
+    /// Bootstraps the cluster from a [backup](Replica::backup) instead of the state passed to
+    /// [`start`](Builder::start). Every initial member needs the file, an empty directory and a new
+    /// [`cluster_name`](Builder::cluster_name). The file is not read on later restarts.
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
         self.settings.first_state = FirstState::Backup(backup.into());
         self
     }
 
-    /// Continues a cluster that has lost its majority for good, from this member's old directory. It
-    /// founds a new cluster: give this member an empty directory, a new [`cluster_name`](Builder::cluster_name), and a
-    /// [`bootstrap`](Builder::bootstrap) of itself alone. Then add learners. The old directory stays, with a note that refuses its start and a
-    /// second recovery.
+    /// Recovers from permanent quorum loss, using this member's old directory. This bootstraps a new cluster, so give
+    /// the member an empty directory, a new [`cluster_name`](Builder::cluster_name) and a
+    /// [`bootstrap`](Builder::bootstrap) list that contains only itself. Then add learners. The old directory is kept,
+    /// with a marker file that prevents it from being started or recovered again.
     ///
-    /// The state gets every command in this member's log, also those that were never acknowledged. **Acknowledged commands that
-    /// only the lost members had are lost.** Leave the other survivors running: the start is refused if one of them has a newer
-    /// log, or if they are a majority.
+    /// The recovered state includes every command in this member's log, even those that were never acknowledged.
+    /// **Acknowledged commands that only the lost members had are lost.** Leave any other survivors running, because
+    /// startup then fails if one of them has a newer log or if the survivors still form a majority.
     ///
-    /// If members had [differed](Builder::compare_states_every), choose one whose state you have found right.
+    /// If the members' states had [diverged](Builder::compare_states_every), choose a member whose state you have
+    /// verified.
     ///
-    /// An [`OnDisk`](crate::OnDisk) state goes on with its own disk, which then belongs to the new cluster. Copy that disk first,
-    /// and do not delete it with the old directory.
+    /// An [`OnDisk`](crate::OnDisk) state keeps using its existing storage, which then belongs to the new cluster. Make
+    /// a copy of that storage first, and do not delete it along with the old directory.
     ///
-    /// Keep this member's URL. A member of the old cluster ends for good as soon as it reaches this one there. One of a
-    /// release without this call does not: make sure that it stays down.
+    /// Keep this member's URL unchanged. A member of the old cluster shuts down permanently as soon as it reaches this
+    /// member at that URL. Members running a release without this method do not, so make sure that they stay down.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
         self.settings.first_state = FirstState::Survivor(old_dir.into());
         self
     }
 
-    /// Founds the cluster with an [`OnDisk`](crate::OnDisk) state that has been in another cluster, as its disk has it. It needs
-    /// an empty directory and a new [`cluster_name`](Builder::cluster_name). Any other state needs no such call.
+    /// Bootstraps the cluster from the current contents of an [`OnDisk`](crate::OnDisk) state that previously belonged
+    /// to another cluster. This requires an empty directory and a new [`cluster_name`](Builder::cluster_name). It is
+    /// not needed for any other state.
     pub fn adopt_state(mut self) -> Self {
         self.settings.first_state = FirstState::Adopted;
         self
     }
 
-    /// Gives members new URLs while the cluster is down. Start each member with the same list, and leave
-    /// [`bootstrap`](Builder::bootstrap) as it was. Each then records its own URL in the cluster. Drop the list once
-    /// [`Replica::members`] shows it everywhere; members that swap their URLs need it for good.
+    /// Assigns new URLs to members while the cluster is down. Start every member with the same list, and leave
+    /// [`bootstrap`](Builder::bootstrap) unchanged. Each member then records its new URL in the cluster. You can remove
+    /// the list once [`Replica::members`] shows the new URLs on every member, except that members that swap URLs need
+    /// it permanently.
     pub fn addresses<I, U>(mut self, members: impl IntoIterator<Item = (I, U)>) -> Self
     where
         I: Into<MemberId>,
@@ -160,10 +166,10 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Uses TLS with these PEM files, which are read again when they change.
+    /// Enables TLS with these PEM files, which are reloaded when they change.
     ///
-    /// Each member needs a certificate from the authority, for servers and for clients. It must name the host of the
-    /// member's URL, and the address from which the member connects.
+    /// Each member needs a certificate signed by the CA that is valid for both server and client authentication. The
+    /// certificate must include the host in the member's URL and the address that the member connects from.
     #[cfg(feature = "tls-light")]
     pub fn tls_files(
         self,
@@ -179,7 +185,7 @@ impl<S: Application> Builder<S> {
         })
     }
 
-    /// As [`tls_files`](Builder::tls_files), with the contents of the files.
+    /// Like [`tls_files`](Builder::tls_files), but takes the PEM contents instead of paths.
     #[cfg(feature = "tls-light")]
     pub fn tls_pem(
         mut self,
@@ -195,7 +201,7 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// As [`tls_files`](Builder::tls_files), with all settings, such as allowed names and a revocation list.
+    /// Like [`tls_files`](Builder::tls_files), but exposes all settings, such as allowed names and a revocation list.
     #[cfg(feature = "tls-light")]
     pub fn tls(mut self, settings: TlsSettings) -> Self {
         self.network.tls = Some(Box::new(move |recorder| Tls::load(settings, recorder)));
@@ -203,24 +209,27 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// How long a call of the replica may take, and how long a start tries to join. By default 10 s.
+    /// Sets the timeout for requests to the replica, and for joining a cluster at startup. Defaults to 10 s.
     ///
-    /// A member that applies nothing for so long, and for 7 s, counts as [stuck](crate::Trouble::Stuck) until it has caught
-    /// up. Choose more than a snapshot takes, or repeat calls after a [transient](crate::Error::is_transient) error.
+    /// A member that cannot apply anything for this long, or for 7 s if that is longer, is reported as
+    /// [stuck](crate::Trouble::Stuck) until it catches up. Choose a timeout that is longer than a snapshot takes, or
+    /// retry after [transient](crate::Error::is_transient) errors.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
     }
 
-    /// After one to two of these times without a leader, an election begins. By default 1 s. Give all members the same.
+    /// Sets the election timeout. An election starts after one to two times this duration without a leader. Defaults to
+    /// 1 s, and should be the same on all members.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.settings.election_timeout = timeout;
         self
     }
 
-    /// Takes a snapshot after this many commands, or after this many bytes of them. By default 100 000 and 128 MiB.
+    /// Takes a snapshot after this many commands or this many bytes of commands, whichever comes first. Defaults to
+    /// 100,000 commands and 128 MiB.
     ///
-    /// The commands since the last snapshot stay in memory, and a start applies them again. Raise the numbers if
+    /// Commands since the last snapshot are kept in memory and replayed after a restart. Raise these limits if your
     /// snapshots are large.
     pub fn snapshot_after(mut self, commands: u64, bytes: u64) -> Self {
         (
@@ -230,81 +239,86 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Keeps this many commands from before a snapshot, within `catch_up_bytes`. A member that lacks more gets the snapshot. By default
-    /// 5000.
+    /// Sets how many commands preceding a snapshot are kept for slow followers, subject to `catch_up_bytes`. A member
+    /// that is further behind receives the snapshot instead. Defaults to 5000.
     pub fn catch_up_commands(mut self, commands: u64) -> Self {
         self.settings.catch_up_commands = commands;
         self
     }
 
-    /// Most bytes of the [`catch_up_commands`](Self::catch_up_commands); 64 MiB by default. While a follower catches up, the
-    /// leader's log in memory may grow to eight times as much. In a container, give a 32nd of its memory.
+    /// Sets the maximum total size of the [`catch_up_commands`](Self::catch_up_commands). Defaults to 64 MiB. While a
+    /// follower is catching up, the leader's in-memory log may grow to eight times this size. In a container, use 1/32
+    /// of the memory limit.
     pub fn catch_up_bytes(mut self, bytes: u64) -> Self {
         self.settings.catch_up_bytes = bytes;
         self
     }
 
-    /// Limits the snapshots that this member sends, all together and after compression. At least 64 KiB. By default 0, which
-    /// means no limit.
+    /// Limits the combined rate at which this member sends snapshots, measured after compression. The limit must be at
+    /// least 64 KiB per second. Defaults to 0, which means unlimited.
     pub fn snapshot_bytes_per_second(mut self, bytes: u64) -> Self {
         self.settings.snapshot_bytes_per_second = bytes;
         self
     }
 
-    /// How often members compare their states, if those have a [hash](crate::Replicated::state_hash). By default 60 s.
+    /// Sets how often members compare their states, if the state provides a [hash](crate::Replicated::state_hash).
+    /// Defaults to 60 s.
     ///
-    /// All members log a difference, and set the metric `replica_states_differ`. A member whose hash is not that of most others
-    /// has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving calls; in a tie all sides have it. A member that
-    /// is outvoted hands the leadership over, and sends no snapshot, until it restarts or the others are removed.
+    /// When states differ, all members log an error and set the `replica_states_differ` metric. A member whose hash
+    /// differs from that of most others reports [`Trouble::Diverged`](crate::Trouble::Diverged) but keeps serving
+    /// requests. In a tie, all sides report it. An outvoted member transfers leadership and stops sending snapshots
+    /// until it restarts or the others are removed.
     ///
-    /// **A majority proves nothing.** A faulty `restore` hits each member that restarts. A snapshot spreads the leader's state,
-    /// and can end the difference in that way. So each member that sees one saves its state as `diverged.backup` in its
-    /// directory, while commands wait. Until you delete that file, [`backup`](Replica::backup) replaces no file.
+    /// **The majority is not necessarily right.** A bug in `restore` affects every member that restarts. A snapshot
+    /// also spreads the leader's state, which can make the difference disappear. Each member that detects a difference
+    /// therefore saves its state as `diverged.backup` in its directory, pausing commands while it does so. Until you
+    /// delete that file, [`backup`](Replica::backup) refuses to overwrite existing files.
     ///
-    /// If a hash takes long, the interval grows to 20 times that.
+    /// If hashing is slow, the interval is extended to 20 times the duration of a hash.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {
         self.settings.compare_states_every = interval;
         self
     }
 
-    /// Names the fields that commands had in earlier versions of the program, and that this version skips. A command with
-    /// another unknown field ends the member; see [`Codec`](crate::Codec). A name counts at any depth.
+    /// Lists command fields that existed in earlier versions of the application and that this version should ignore.
+    /// Any other unknown field in a command shuts the member down; see [`Codec`](crate::Codec). Names match at any
+    /// nesting depth.
     pub fn dropped_fields(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.settings.dropped_fields = names.into_iter().map(Into::into).collect();
         self
     }
 
-    /// The size of a file of the log. Two are reserved in advance. By default 64 MB.
+    /// Sets the size of a WAL segment file. Space for two segments is preallocated. Defaults to 64 MB.
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.settings.segment_bytes = bytes;
         self
     }
 
-    /// Records the metrics with your own recorder of the `metrics` crate; `SharedRecorder::default()` is the global one.
-    /// [`declared_metrics`](crate::declared_metrics) has the buckets.
+    /// Records metrics with your own recorder from the `metrics` crate. Pass `SharedRecorder::default()` to use the
+    /// global recorder. See [`declared_metrics`](crate::declared_metrics) for the histogram buckets.
     pub fn recorder(mut self, recorder: SharedRecorder) -> Self {
         self.settings.recorder = Some(recorder);
         self
     }
 
-    /// Keeps the directory on another file system than that of the operating system.
+    /// Stores the directory on a custom file system instead of the operating system's.
     pub fn disk(mut self, disk: impl Disk) -> Self {
         self.settings.disk = Arc::new(disk);
         self
     }
 
-    /// Uses another network than TCP. Both parts run on the replica's own runtime.
+    /// Uses a custom network instead of TCP. The connector and the acceptor both run on the replica's own runtime.
     pub fn network(mut self, connector: Arc<dyn Connector>, acceptor: impl Acceptor) -> Self {
         self.network.own = Some((connector, Listener::new(acceptor)));
         self
     }
 
-    /// Starts the member. It returns when the state has the commands that the log knows as committed. It does not wait for a
-    /// leader; the calls of the replica do.
+    /// Starts the member, and returns once it has applied all commands that its log marks as committed. This does not
+    /// wait for a leader; requests to the replica do.
     ///
-    /// At a first member, `state` is the state before the first command. It is saved, and replaces the one that a later member
-    /// or a later start gets. First members with different states refuse each other. A state with its own disk is given as it
-    /// was opened.
+    /// On an initial member, `state` is the state before the first command. It is saved, and takes precedence over the
+    /// `state` passed on later restarts and by members that join later. Initial members with different states reject
+    /// each other. For a state that persists itself, pass it exactly as it was opened.
     pub async fn start(self, state: S) -> Result<Replica<S>, StartError> {
         let url = self.settings.check()?;
         let runtime = RaftRuntime::start(self.network.uses_sockets())
@@ -331,7 +345,7 @@ impl<S: Application> Builder<S> {
         let Some(ended) = ended else {
             return Ok(replica);
         };
-        // Its error is the same.
+        // `close` would only return the same failure again.
         let _ = replica.close().await;
         Err(match ended {
             Ended::Failed(reason) if has_lost_data => StartError::LostData(reason),

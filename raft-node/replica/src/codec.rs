@@ -1,21 +1,26 @@
-//! How commands and outputs become bytes.
+//! Serialization of commands and outputs.
 
 use std::io::{self, Read, Write};
 
-/// A value that can be written and read back: a command, an output, or a whole state.
+/// A value that can be serialized and deserialized: a command, an output or an entire state.
 ///
-/// With the feature `serde`, every type with `Serialize` and `Deserialize` has it. The format is MessagePack with the
-/// names of fields and variants, so their order may change. MessagePack has one empty value: `Some(None)` and
-/// `Some(())` are read as `None`.
+/// With the `serde` feature, this is implemented for every type that implements `Serialize` and `Deserialize`. The
+/// format is MessagePack with named fields and variants, so they can be reordered safely. MessagePack has only one nil
+/// value, so `Some(None)` and `Some(())` are decoded as `None`.
 ///
-/// Make a new field of a command an `Option`, and leave it `None` until all members are upgraded. A member that gets a value
-/// for a field that it does not know ends, and names the field. Declare a field that you remove in
-/// [`dropped_fields`](crate::Builder::dropped_fields). Not checked are snapshots, a command that is itself a list or map of
-/// more than 65 535 items, what follows 64 fields or keys that are read through an alias, and commands that a release without this check has proposed.
+/// When you add a field to a command, make it an `Option` and leave it `None` until all members are upgraded. A member
+/// that receives a value for an unknown field shuts down with an error that names the field. When you remove a field,
+/// list it in [`dropped_fields`](crate::Builder::dropped_fields). The check for unknown fields does not cover:
 ///
-/// [`Raw`] is plain bytes. For another format, implement this trait for a type without `Serialize`. **Your own
-/// implementation has no check for unknown fields, unless it sets `CHECKS_FIELDS`.** Without that, its `decode` must refuse
-/// what it does not know, as `#[serde(deny_unknown_fields)]` does. Otherwise members of two versions differ in silence.
+/// * snapshots;
+/// * a command that is itself a list or map with more than 65,535 items;
+/// * anything after the first 64 fields or keys that are read through an alias;
+/// * commands proposed by a release that did not have this check.
+///
+/// Use [`Raw`] for plain bytes. For any other format, implement this trait on a type that does not implement
+/// `Serialize`. **A custom implementation is not checked for unknown fields unless it sets `CHECKS_FIELDS`.** Without
+/// the check, `decode` must reject anything it does not recognize, as `#[serde(deny_unknown_fields)]` does. Otherwise,
+/// members running different versions will silently diverge.
 ///
 /// ```
 /// use std::io::{self, Read, Write};
@@ -39,20 +44,20 @@ pub trait Codec: Sized + Send + 'static {
     #[doc(hidden)]
     const IS_SERDE: bool = false;
 
-    /// Turns on the check for unknown fields, for an implementation around serde. A command must then be exactly one value
-    /// of MessagePack with the names of fields, as [`encode`](Codec::encode) of a type with `Serialize` writes it. Another
-    /// format is refused when it is proposed.
+    /// Enables the check for unknown fields in a custom implementation that wraps serde. Each command must then be
+    /// exactly one MessagePack value with named fields, as [`encode`](Codec::encode) produces for `Serialize` types. A
+    /// command in any other format is rejected when it is proposed.
     #[cfg(feature = "serde")]
     const CHECKS_FIELDS: bool = Self::IS_SERDE;
 
-    /// Writes the value.
+    /// Serializes the value.
     fn encode(&self, to: &mut dyn Write) -> io::Result<()>;
 
-    /// Reads what [`encode`](Codec::encode) has written, also in an earlier version of the program.
+    /// Deserializes a value written by [`encode`](Codec::encode), possibly by an earlier version of the application.
     fn decode(from: &mut dyn Read) -> io::Result<Self>;
 }
 
-/// A command or an output that is plain bytes. It is read up to the end of its input.
+/// A command or output that consists of plain bytes. Decoding reads to the end of the input.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Raw(pub Vec<u8>);
 
@@ -81,7 +86,7 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned + Send + 'static> Codec f
     }
 }
 
-/// The same bytes as with the feature.
+/// Uses the same encoding as the `serde` feature does.
 #[cfg(not(feature = "serde"))]
 impl Codec for () {
     fn encode(&self, to: &mut dyn Write) -> io::Result<()> {
@@ -94,7 +99,7 @@ impl Codec for () {
     }
 }
 
-/// Decodes a value that must fill `bytes`.
+/// Decodes a value, and fails unless it consumes all of `bytes`.
 pub(crate) fn decode_all<T: Codec>(mut bytes: &[u8]) -> io::Result<T> {
     let value = T::decode(&mut bytes)?;
     match bytes.len() {
@@ -103,7 +108,7 @@ pub(crate) fn decode_all<T: Codec>(mut bytes: &[u8]) -> io::Result<T> {
     }
 }
 
-/// The error for bytes that do not have the expected form.
+/// Returns an `InvalidData` error for malformed input.
 pub(crate) fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }

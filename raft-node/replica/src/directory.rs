@@ -1,6 +1,6 @@
-//! The directory of a member: the log in `wal`, the snapshots in `snap`, and a note if it must not start again.
+//! A member's data directory: the log in `wal`, snapshots in `snap`, and a marker file if the member must not restart.
 //!
-//! All functions block. Invariant: [`open`] and [`load`] refuse a directory before they change anything.
+//! All functions block. Invariant: if [`open`] or [`load`] rejects a directory, it does so before modifying anything.
 
 use std::{
     io,
@@ -20,10 +20,10 @@ use crate::{
     settings::Settings, snapshots::Snapshots, state::Application,
 };
 
-/// Longest record of a beginning that is read, in bytes.
+/// Maximum number of bytes read from a `.beginning` file.
 const BEGINNING_BYTES_MAX: usize = 1024;
 
-/// Opens the log of this member, if it has one. `has_state` says whether the state's own disk has a bookmark.
+/// Opens this member's log, if it has one. `has_state` indicates that the application's storage holds a bookmark.
 pub(crate) fn open(
     settings: &Settings,
     options: &DurableLogOptions,
@@ -79,7 +79,7 @@ pub(crate) fn create(
     DurableLog::create(options, owner).map_err(|error| refused(settings, error))
 }
 
-/// The error for a log that cannot be used.
+/// Converts a log error into a startup error.
 pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError {
     match error {
         DurableLogError::Wal(WalError::Locked { .. }) => StartError::InUse(settings.dir.clone()),
@@ -87,7 +87,7 @@ pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError
     }
 }
 
-/// The error for a failure that shows this damage.
+/// Converts an error into a startup error, depending on whether it indicates damage.
 pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError {
     match damage {
         Some(_) => StartError::Damaged(without_advice(error)),
@@ -95,13 +95,13 @@ pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError
     }
 }
 
-/// The text of an error without the advice of `raft-node`, which is for etcd.
+/// Returns an error's message without the recovery advice from `raft-node`, which is specific to etcd.
 pub(crate) fn without_advice(error: impl ToString) -> String {
     let advice = format!("; {}", raft_node::wal::WAY_OUT);
     error.to_string().replace(&advice, "")
 }
 
-/// The bookmark on the state's own disk.
+/// Reads the bookmark from the application's storage.
 pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, StartError> {
     let bytes = state
         .stored_bookmark()
@@ -111,14 +111,15 @@ pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, St
         .map_err(|error| StartError::Damaged(format!("the state's own disk is damaged: {error}")))
 }
 
-/// The last command that the state has committed by itself.
+/// Returns the index of the last command that the application committed on its own.
 pub(crate) fn applied_index<S: Application>(state: &S) -> Result<u64, StartError> {
     state
         .stored_index()
         .map_err(StartError::io("read the applied index of the state"))
 }
 
-/// Brings the state to the snapshot that the log starts from, unless its own disk is there already.
+/// Restores the state from the snapshot that the log starts from, unless the application's storage has already reached
+/// it.
 pub(crate) fn load<S: Application>(
     snapshots: &Snapshots,
     log: &DurableLog,
@@ -162,11 +163,11 @@ pub(crate) fn load<S: Application>(
     Ok((state, bookmark, saved))
 }
 
-/// Why a directory must not be started again.
+/// The reason why a member must never restart from this directory.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Tombstone {
     Lost,
-    /// Its cluster was recovered as a new one.
+    /// The member's cluster was replaced by a recovery.
     Replaced,
 }
 
@@ -180,14 +181,15 @@ impl Tombstone {
     }
 }
 
-/// Keeps this member down from now on.
+/// Writes a marker file that prevents this member from restarting.
 pub(crate) fn keep_down(settings: &Settings, note: Tombstone, reason: &str) {
     if let Err(error) = marker::write(&*settings.disk, &note.path(settings), reason) {
         tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to note that a directory is out of date; do not start it again");
     }
 }
 
-/// Notes how a continued cluster began, or reads that back. A snapshot from a member of an earlier release lacks it.
+/// Saves the [`Beginning`] of a restored or recovered cluster to a file, or reloads it from that file. This is needed
+/// because snapshots sent by earlier releases omit it.
 pub(crate) fn keep_beginning(
     settings: &Settings,
     cluster: ClusterId,
@@ -213,7 +215,7 @@ pub(crate) fn keep_beginning(
     Ok(())
 }
 
-/// Keeps the directory that this member was recovered from down, if it is still there.
+/// Marks the directory that this member was recovered from as replaced, if it still exists.
 pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
     let old = Settings {
         dir: old_dir.into(),

@@ -1,4 +1,4 @@
-//! The entries that replicas write to the log: a kind, a request id, and what the kind needs.
+//! The format of a replica's log entries: a type byte, a request ID and a type-specific payload.
 
 use std::io;
 
@@ -10,22 +10,23 @@ use crate::{
     token::Token,
 };
 
-/// Largest encoded command, in bytes. Beyond it, the command is refused.
+/// Maximum size of an encoded command, in bytes. Larger commands are rejected.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 
 const COMMAND: u8 = 1;
 const COMMAND_WITH_TOKEN: u8 = 2;
 const STARTED: u8 = 3;
 
-/// What an entry asks for.
+/// The decoded payload of an entry.
 pub(crate) enum Request<'a> {
     Command(Option<Token>, &'a [u8]),
-    /// A member has a log in this cluster. The number is random; the first one that is committed names the history.
+    /// Announces that a member has a log in this cluster. The number is random, and the first one to be committed
+    /// becomes the cluster's history ID.
     Started(MemberId, u64, Option<Mark>),
 }
 
-/// A place in the log at which members look at their state. It is one more byte in the entry of a start, which members of
-/// earlier releases skip.
+/// A point in the log at which members act on their state. It is encoded as an extra byte in a `Started` entry, which
+/// earlier releases ignore.
 #[derive(Clone, Copy)]
 pub(crate) enum Mark {
     /// Each member hashes its state.
@@ -34,7 +35,8 @@ pub(crate) enum Mark {
     Backup = 2,
 }
 
-/// The entry of a command. It is decoded once here, because an entry that members cannot decode would end all of them.
+/// Encodes the entry for a command. The command is test-decoded here, because an undecodable entry would shut down
+/// every member.
 pub(crate) fn command<C: Codec>(
     request: u64,
     token: Option<Token>,
@@ -63,11 +65,11 @@ pub(crate) fn command<C: Codec>(
         crate::fields::require_message_pack::<C>(&data[head..])?;
         crate::fields::mark(&mut data, head, &read);
     }
-    // The log keeps the entry in memory, and counts only its length.
+    // Release spare capacity, because the log keeps the entry in memory but accounts only for its length.
     Ok(data.into_boxed_slice().into())
 }
 
-/// Reads all of a command, but for the fields that are `dropped`.
+/// Decodes a command, and fails if it has unknown fields other than those in `dropped`.
 #[cfg_attr(not(feature = "serde"), expect(unused_variables))]
 pub(crate) fn read_command<C: Codec>(bytes: &[u8], dropped: &[String]) -> io::Result<C> {
     let command = decode_all(bytes)?;
@@ -93,7 +95,7 @@ pub(crate) fn mark(request: u64, member: MemberId, mark: Mark) -> Bytes {
         .into()
 }
 
-/// The request id and the request of an entry.
+/// Parses an entry into its request ID and payload.
 pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
     let (kind, id) = (data.try_get_u8()?, data.try_get_u64()?);
     let request = match kind {

@@ -1,4 +1,4 @@
-//! The errors of the public API.
+//! Error types of the public API.
 
 use std::{fmt, io, path::PathBuf};
 
@@ -6,11 +6,11 @@ use raft_node::{MemberId, Trouble};
 
 use crate::membership::Refusal;
 
-/// What to do about a member whose directory cannot be used.
+/// Recovery advice for a member whose directory is unusable.
 pub(crate) const REPLACE: &str = "If the other members have a quorum, remove this member there, add a learner with a new id, and let \
     it join with an empty directory";
 
-/// Why a call of a [`Replica`](crate::Replica) has failed, and whether it may still take effect.
+/// An error from a [`Replica`](crate::Replica) request, which also tells whether the request may still take effect.
 ///
 /// ```
 /// use raft_node_replica::Error;
@@ -26,7 +26,7 @@ pub(crate) const REPLACE: &str = "If the other members have a quorum, remove thi
 pub struct Error {
     pub(crate) kind: ErrorKind,
     pub(crate) may_still_apply: bool,
-    /// The last error of each member that cannot be reached. It is only printed.
+    /// The last connection error for each unreachable member. Only used for display.
     pub(crate) causes: Vec<String>,
 }
 
@@ -39,19 +39,19 @@ impl Error {
         }
     }
 
-    /// The cause.
+    /// Returns the cause of the error.
     pub fn kind(&self) -> &ErrorKind {
         &self.kind
     }
 
-    /// Whether the command or change may have been applied, or may be applied later. If not, this call has no effect,
-    /// now or ever. An earlier call with the same token may have one.
+    /// Returns whether the command or membership change may have been applied, or may be applied later. If false, this
+    /// request will never take effect, although an earlier request with the same token might.
     pub fn may_still_apply(&self) -> bool {
         self.may_still_apply
     }
 
-    /// Whether another try at this member may soon succeed, for example after an election or a slow snapshot. That does
-    /// not make it safe to repeat a command: see [`may_still_apply`](Error::may_still_apply).
+    /// Returns whether a retry on this member may succeed soon, for example after an election or a slow snapshot. This
+    /// does not mean that retrying a command is safe; see [`may_still_apply`](Error::may_still_apply).
     pub fn is_transient(&self) -> bool {
         use ErrorKind::*;
         matches!(
@@ -67,7 +67,7 @@ impl Error {
 }
 
 impl From<ErrorKind> for Error {
-    /// The error of a call that has had no effect.
+    /// Creates the error for a request that had no effect.
     fn from(kind: ErrorKind) -> Self {
         Error::new(kind, false)
     }
@@ -93,7 +93,8 @@ impl PartialEq for Error {
 
 impl Eq for Error {}
 
-/// `main` and `unwrap` print an error with `Debug`, and only its text has the way out.
+/// Implements `Debug` as `Display`, because `main` and `unwrap` print errors with `Debug`, and only the message
+/// includes the recovery advice.
 macro_rules! debug_as_display {
     ($($error:ty),*) => {$(
         impl fmt::Debug for $error {
@@ -112,98 +113,100 @@ impl std::error::Error for Error {}
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// This member knows no leader.
+    /// This member does not know of a leader.
     #[error("no leader; a majority of the voters must run and reach each other")]
     NoLeader,
-    /// The leader was replaced while it had the request.
+    /// The leader changed while it was handling the request.
     #[error("the leader was replaced")]
     LeaderLost,
-    /// There was no answer within the [timeout](crate::Builder::timeout).
+    /// There was no response within the [timeout](crate::Builder::timeout).
     #[error("no answer in time")]
     Timeout,
-    /// Too much has been in progress for the whole timeout.
+    /// The member had too many requests in progress for the entire timeout.
     #[error("too many requests are in progress")]
     Busy,
-    /// The disk of this member is full or hangs, or its application is slow, for example with a large snapshot. The member
-    /// recovers when the cause is gone. A full disk, and a state that differs, are not [transient](Error::is_transient).
+    /// This member is unhealthy: its disk is full or stalled, or the application is slow, for example because of a
+    /// large snapshot. The member recovers once the cause is resolved. A full disk and a diverged state are not
+    /// [transient](Error::is_transient).
     #[error("{0}; try again later, or use another member")]
     Unwell(Trouble),
-    /// This member has ended.
+    /// This member has shut down.
     #[error(transparent)]
     Ended(Ended),
-    /// The command is too large, or its [`Codec`](crate::Codec) fails.
+    /// The command is too large, or its [`Codec`](crate::Codec) failed.
     #[error("invalid command: {0}")]
     InvalidCommand(String),
-    /// The token is older than all that the cluster remembers. A command with it will not be applied any more.
+    /// The token is older than any that the cluster still remembers. Commands with this token will no longer be
+    /// applied.
     #[error("the token has expired; read the state to learn whether its command was applied")]
     TokenExpired,
-    /// The command with this token was applied, once. Its output was not kept, or cannot be decoded.
+    /// The command with this token was applied exactly once, but its output was not retained or cannot be decoded.
     #[error("the command with this token was applied, but its output is lost")]
     OutputLost,
-    /// The change of members is not possible, or not safe.
+    /// The membership change is invalid or unsafe.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The file of a backup cannot be written.
+    /// The backup file cannot be written.
     #[error("cannot save the backup {0}")]
     Backup(String),
-    /// Only the leader can hand over.
+    /// Only the leader can transfer leadership.
     #[error("this member does not lead; ask the leader")]
     NotLeader,
 }
 
-/// Why a member has ended.
+/// The reason why a member has shut down.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Ended {
     /// It was [stopped](crate::Replica::stop).
     #[error("this member is stopped")]
     Stopped,
-    /// It was removed from the cluster. Its directory can be deleted, unless the members' states differed.
+    /// It was removed from the cluster. Its directory can be deleted, unless the members' states had diverged.
     #[error("this member was removed from the cluster")]
     Removed,
-    /// It cannot go on, for example after a failed write or a panic of the application.
+    /// It cannot continue, for example after a failed write or a panic in the application.
     #[error("this member has failed: {0}")]
     Failed(String),
 }
 
-/// Why a member does not start.
+/// The reason why a member failed to start.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The settings are incomplete, or contradict each other.
+    /// The settings are incomplete or contradictory.
     #[error("{0}")]
     Settings(String),
-    /// The certificate, its key or the authority cannot be used.
+    /// The certificate, private key or CA certificate is unusable.
     #[error("TLS: {0}")]
     Tls(String),
-    /// The operating system refuses a directory, an address or a thread.
+    /// An operating system call failed for a directory, an address or a thread.
     #[error("cannot {action}: {source}")]
     Io {
-        /// The operation that failed, with its object.
+        /// The operation that failed, and what it was operating on.
         action: String,
-        /// The system's error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Another replica runs in the directory.
+    /// Another replica is using the directory.
     #[error("{} is in use by another replica", .0.display())]
     InUse(PathBuf),
-    /// The directory belongs to another member, or to another cluster than the members that answer.
+    /// The directory belongs to another member, or to a different cluster than the members that responded.
     #[error("{0}")]
     Mismatch(String),
-    /// The member's cluster was [recovered](crate::Builder::recover_from) as a new one.
+    /// The member's cluster was replaced by a [recovery](crate::Builder::recover_from).
     #[error("{0}")]
     Replaced(String),
-    /// The directory is empty or older than the cluster knows it. The member has forgotten votes and commands, so it could
-    /// make the cluster lose them.
+    /// The directory is empty, or older than the cluster expects. The member has forgotten votes and commands, so
+    /// starting it could make the cluster lose data.
     #[error("{0}. If its volume is only not mounted, mount it. {REPLACE}")]
     LostData(String),
-    /// A file is damaged or missing, or the state's own disk does not fit the log.
+    /// A file is corrupt or missing, or the application's storage is inconsistent with the log.
     #[error("{0}. Put the right files back. {REPLACE}")]
     Damaged(String),
-    /// No member of the cluster to join has answered in time.
+    /// No member of the cluster being joined responded in time.
     #[error("cannot reach the cluster to join: {0}")]
     Unreachable(String),
-    /// The cluster to join does not have this member.
+    /// This member has not been added to the cluster that it is trying to join.
     #[error("the cluster has no member {}; call `add_learner` at one of its members first", .0.0)]
     NotAdded(MemberId),
     /// This member was removed from the cluster.

@@ -1,8 +1,9 @@
-//! Finds the fields of a command that this version of the program does not know. Serde skips them in silence, and the
-//! member would then apply another command than the others.
+//! Detection of command fields that this version of the application does not know. Serde silently ignores such fields,
+//! which would make this member apply a different command than the others.
 //!
-//! Only marked commands are checked, so entries of earlier releases read as before. The mark is an outer map or array whose
-//! length takes 32 bits although it fits 16. Every reader of MessagePack takes that, so old members do too.
+//! Only marked commands are checked, so entries written by earlier releases decode as before. A command is marked by
+//! encoding the length of its outermost map or array in 32 bits even though it fits in 16. Every MessagePack decoder
+//! accepts this, including the one in older members.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -16,10 +17,11 @@ use crate::codec::{Codec, decode_all, invalid};
 
 const MAP32: u8 = 0xdf;
 const ARRAY32: u8 = 0xdd;
-/// Most kinds of fields that are probed in one command. Each probe decodes all of it.
+/// Maximum number of distinct fields to probe in one command. Each probe decodes the entire command.
 const PROBES_MAX: usize = 64;
 
-/// Fails if an implementation of the user asks for the check, and has written another format. A mark would damage that.
+/// Fails if a custom codec enables the check but does not produce MessagePack, because marking would corrupt its
+/// output.
 pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
     let is_one_value =
         |mut rest: &[u8]| rmpv::decode::read_value_ref(&mut rest).is_ok() && rest.is_empty();
@@ -31,7 +33,8 @@ pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks the command that begins at `start`, unless its own type loses fields. `read` is what it decodes to.
+/// Marks the command that starts at `start`, unless its own type loses fields in a round trip. `read` is the decoded
+/// command.
 pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
     let (kind, length, head) = match data[start..] {
         _ if !C::CHECKS_FIELDS => return,
@@ -46,7 +49,8 @@ pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
     }
 }
 
-/// Fails if `read` lacks a field of the marked command `bytes`, other than those that are `dropped`.
+/// Fails if the marked command `bytes` has a field that is missing from the decoded `read` and is not listed in
+/// `dropped`.
 pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<()> {
     if !C::CHECKS_FIELDS || !matches!(bytes, [MAP32 | ARRAY32, 0, 0, ..]) {
         return Ok(());
@@ -59,7 +63,7 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io:
     }
 }
 
-/// A field of `bytes` that has a value, and that the type skips.
+/// Returns the path of a non-nil field in `bytes` that the type ignores, if there is one.
 fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<Option<String>> {
     let mut again = Vec::with_capacity(bytes.len());
     read.encode(&mut again)?;
@@ -78,19 +82,20 @@ fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<O
     Ok(search.walk(&sent, Some(&again), 0))
 }
 
-/// Walks a command beside what its type has kept of it.
+/// Walks a command alongside its re-encoded form, to find fields that were lost in decoding.
 struct Search<'a> {
     sent: &'a Value,
     decodes: fn(&[u8]) -> bool,
     dropped: &'a [String],
-    /// The kinds of fields that a probe has shown as known. A kind is the hash of the names above and beside a field.
+    /// The fields that a probe has shown to be known. Each is identified by a hash of its name and those of its
+    /// ancestors and siblings.
     known: HashSet<u64>,
-    /// The way from `sent` to the present value.
+    /// The path from `sent` to the current value.
     positions: Vec<usize>,
 }
 
 impl Search<'_> {
-    /// The names that lead from `value` to a skipped field. The depth is bounded by rmpv's reader.
+    /// Returns the dotted path from `value` to an ignored field. The recursion depth is bounded by rmpv's decoder.
     fn walk(&mut self, value: &Value, kept: Option<&Value>, above: u64) -> Option<String> {
         if kept == Some(value) {
             return None;
@@ -130,8 +135,9 @@ impl Search<'_> {
         found
     }
 
-    /// A field may also be missing because it has an alias, or is not written when it is empty. Such a field refuses a value
-    /// that fits no type.
+    /// Probes whether the type really ignores the current field. A known field can also be missing after re-encoding,
+    /// because it has an alias or is omitted when empty. Unlike an ignored field, it rejects a probe value that matches
+    /// no type.
     fn is_skipped(&mut self, kind: u64) -> bool {
         if self.known.len() >= PROBES_MAX || !self.known.insert(kind) {
             return false;
@@ -162,7 +168,7 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// What follows the length of the outer map or array.
+/// Strips the length header of the outermost map or array.
 fn without_head(bytes: &[u8]) -> &[u8] {
     match bytes {
         [MAP32 | ARRAY32, _, _, _, _, rest @ ..]

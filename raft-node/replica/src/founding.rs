@@ -1,8 +1,8 @@
-//! Bootstraps a cluster. Its log begins with a snapshot of the first state, so every later member and start gets that
-//! state.
+//! Cluster bootstrap. The log starts with a snapshot of the initial state, so that restarts and members that join later
+//! all get that state.
 //!
-//! Invariants: a log that has its first snapshot is complete, and an empty one is founded again. A state's own disk that
-//! belongs to a cluster is overwritten only by its own backup.
+//! Invariants: bootstrap is complete once the log has its first snapshot, and is repeated if the log is still empty.
+//! Application storage that belongs to a cluster is only ever overwritten by its own backup.
 
 mod survivor;
 
@@ -25,20 +25,20 @@ use crate::{
     state::Application,
 };
 
-/// The state of a cluster before its first command, and the bookmark that it is to have.
+/// The state of a cluster before its first command, and the bookmark to store with it.
 pub(crate) struct InitialState<S> {
     state: Box<S>,
     bookmark: Bookmark,
-    /// Whether the state's own disk has the bookmark already.
+    /// Whether the application's storage already holds the bookmark.
     is_resumed: bool,
 }
 
-/// Whether a state's own disk has the bookmark of a founding that was interrupted.
+/// Returns whether the application's storage holds the bookmark of an interrupted bootstrap.
 pub(crate) fn is_resumed(stored: Option<&Bookmark>, cluster: ClusterId) -> bool {
     stored.is_some_and(|stored| (stored.cluster, stored.term) == (cluster.0, FOUNDING_TERM))
 }
 
-/// Gets the first state from where the settings say. It writes nothing to the member's directory.
+/// Loads the initial state from the configured source. Writes nothing to the member's directory.
 pub(crate) fn prepare<S: Application>(
     settings: &Settings,
     place: &BootPlan,
@@ -69,7 +69,7 @@ pub(crate) fn prepare<S: Application>(
         beginning.replaced = old.membership.beginning.replaced;
         beginning.replaced.push(old.cluster);
     }
-    // Indexes go on, because tokens and the state may contain them.
+    // Continue from the old index, because tokens and the state may refer to indexes.
     let base = old.index.max(directory::applied_index(&*state)?);
     let bookmark = Bookmark {
         cluster: place.cluster.0,
@@ -86,7 +86,7 @@ pub(crate) fn prepare<S: Application>(
 }
 
 impl<S: Application> InitialState<S> {
-    /// Makes the state durable, and begins the empty `log` with it.
+    /// Makes the state durable, and initializes the empty `log` with it.
     pub(crate) fn found(
         self,
         settings: &Settings,
@@ -103,7 +103,7 @@ impl<S: Application> InitialState<S> {
         log.repair()
             .map_err(|error| directory::refused(settings, error))?;
         if !is_resumed {
-            // A second commit could change the bytes that the members compare.
+            // Commit only once, because a second commit could change the bytes that members compare.
             state.commit_with(&bookmark.to_bytes()).map_err(unsaved())?;
         }
         let beginning = &mut bookmark.membership.beginning;
@@ -135,7 +135,7 @@ fn founded(
     })
 }
 
-/// Members of the old cluster would take a new one with the same id for their own.
+/// Fails if the new cluster would reuse an old cluster's ID, because old members would mistake it for their own.
 fn check_name(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
     match old.cluster == new.0 || old.membership.beginning.replaced.contains(&new.0) {
         true => Err(StartError::Settings(
@@ -154,7 +154,7 @@ fn restore<S: Application>(
     let failed = || StartError::io(format!("restore the backup {}", path.display()));
     let mut backup = snapshots::open_backup(path).map_err(failed())?;
     check_name(&backup.bookmark, cluster)?;
-    // After a crash, the disk may have the bookmark that the backup contains.
+    // After an interrupted restore, the storage may already hold the backup's bookmark.
     let place = |bookmark: &Bookmark| (bookmark.cluster, bookmark.index);
     let is_newer = directory::applied_index(&*state)? > backup.bookmark.index;
     if is_newer || stored.is_some_and(|stored| place(&stored) != place(&backup.bookmark)) {
@@ -167,9 +167,11 @@ fn restore<S: Application>(
     Ok((state, backup.bookmark))
 }
 
-/// A number that equal first states share, and the checksum of their snapshot if that number may miss a difference.
+/// Returns a fingerprint that is the same for equal initial states. If the fingerprint could miss a difference, this
+/// also returns the snapshot's checksum.
 ///
-/// Without a hash of the application, the number counts each byte value. So the order of a `HashMap` does not matter.
+/// If the application provides no hash, the fingerprint is derived from how often each byte value occurs, so it does
+/// not depend on `HashMap` iteration order.
 pub(crate) fn fingerprint<S: Application>(state: &S, index: u64) -> io::Result<(u64, u32)> {
     let mut tally = Tally {
         counts: [0; 256],
@@ -181,7 +183,7 @@ pub(crate) fn fingerprint<S: Application>(state: &S, index: u64) -> io::Result<(
     }
     let numbers = tally.counts.into_iter().chain([index]);
     let sum = crc32c::crc32c(&Vec::from_iter(numbers.flat_map(u64::to_be_bytes)));
-    // 0 means that it is unknown.
+    // Set a high bit, because 0 means "unknown".
     Ok((1 << 32 | u64::from(sum), tally.checksum))
 }
 

@@ -1,5 +1,5 @@
-//! What this crate shares with the server: the parts of [`NodeTransport`](crate::NodeTransport), and the guards
-//! against split brain. It may change in any version.
+//! Internals shared with the server: the building blocks of [`NodeTransport`](crate::NodeTransport), and the
+//! split-brain guards. This module may change in any release.
 
 pub mod founder;
 pub mod marker;
@@ -14,7 +14,7 @@ use transport_http::{
 
 pub use crate::raft_runtime::RaftRuntime;
 
-/// The methods of [`Raft`] for a node. The transport starts first, so the node may not run yet.
+/// Implements the methods of [`Raft`] on top of a node. The transport starts first, so the node may not be running yet.
 pub struct NodeAdapter<'a, R>(pub &'a OnceLock<Weak<Node<R>>>);
 
 impl<R: Send + 'static> NodeAdapter<'_, R> {
@@ -22,8 +22,9 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
         self.0.get()?.upgrade()
     }
 
-    /// [`Raft::process`]. For a new snapshot, `check` gets the `files` and the applied index on a blocking thread. Without
-    /// a sound file, raft would record the snapshot, and the member would end.
+    /// Implements [`Raft::process`]. For a new snapshot, `check` is first called on a blocking thread with `files` and
+    /// the applied index. Without this check, raft could record a snapshot whose file is invalid, and the member would
+    /// fail.
     pub async fn process<F: Clone + Send + 'static>(
         self,
         message: Message,
@@ -34,7 +35,7 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
         if message.kind() == Some(MessageType::Snapshot) {
             let snapshot = message.snapshot.clone().unwrap_or_default();
             let (files, applied) = (files.clone(), node.status().applied);
-            // Raft ignores an old snapshot, and replies with this member's log position.
+            // An old snapshot needs no check, because raft ignores it and replies with this member's log position.
             if snapshot.index() > applied {
                 let checked = tokio::task::spawn_blocking(move || check(files, &snapshot, applied));
                 checked.await.map_err(|error| {
@@ -47,19 +48,19 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
         step(&node, message).await
     }
 
-    /// [`Raft::try_process`].
+    /// Implements [`Raft::try_process`].
     pub fn try_process(self, message: Message) -> Tried {
         try_step(self.node().as_deref(), message)
     }
 
-    /// [`Raft::report_unreachable`].
+    /// Implements [`Raft::report_unreachable`].
     pub fn report_unreachable(self, id: MemberId) {
         if let Some(node) = self.node() {
             node.report_unreachable(id);
         }
     }
 
-    /// [`Raft::report_snapshot`].
+    /// Implements [`Raft::report_snapshot`].
     pub fn report_snapshot(self, id: MemberId, status: SnapshotStatus) {
         if let Some(node) = self.node() {
             node.report_snapshot(id, status == SnapshotStatus::Finish);
@@ -67,7 +68,7 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
     }
 }
 
-/// Sends a snapshot of a node. Its outcome arrives at [`Raft::report_snapshot`].
+/// Sends a node's snapshot. The outcome is reported through [`Raft::report_snapshot`].
 pub fn send_snapshot<R: Raft>(
     peers: &Transport<R>,
     message: Message,
@@ -76,12 +77,13 @@ pub fn send_snapshot<R: Raft>(
     peers.send_snapshot(OutgoingSnapshot::new(message, source));
 }
 
-/// [`Raft::process`] for a node. Check the file of a snapshot first.
+/// Implements [`Raft::process`] for a node. The caller must validate a snapshot's file first.
 pub async fn step<R: Send + 'static>(node: &Node<R>, message: Message) -> Result<(), ProcessError> {
     node.step(message).await.map_err(refused)
 }
 
-/// [`Raft::try_process`] for a node, if it runs. A snapshot waits for its check.
+/// Implements [`Raft::try_process`] for a node that may not be running. Snapshots return `Busy`, because they have to
+/// be validated first.
 pub fn try_step<R: Send + 'static>(node: Option<&Node<R>>, message: Message) -> Tried {
     if message.kind() == Some(MessageType::Snapshot) {
         return Tried::Busy(message);

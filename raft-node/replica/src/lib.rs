@@ -1,17 +1,19 @@
 #![cfg_attr(feature = "serde", doc = include_str!("../README.md"))]
-//! # How a command travels
+//! # The path of a command
 //!
-//! 1. [`Replica::propose`] encodes the command behind a request id (`entry`), and gives it to `raft-node`.
-//! 2. Raft and the sockets to the other members share one thread (`raft_runtime`, `wire`). The log has another.
-//! 3. On a third, `machine` applies each committed entry to the state. It keeps the members and the used tokens in a
-//!    `bookmark`, which is saved with the state.
-//! 4. A `supervisor` task asks the other members for their reports: for turns of snapshots, hashes, and a recovered cluster.
+//! 1. [`Replica::propose`] encodes the command with a request ID (`entry`) and passes it to `raft-node`.
+//! 2. Raft and the peer sockets share one thread (`raft_runtime`, `wire`). The WAL is written on a second thread.
+//! 3. On a third thread, `machine` applies each committed entry to the state. It tracks the membership and the used
+//!    idempotency tokens in a `bookmark`, which is saved together with the state.
+//! 4. A `supervisor` task polls the other members for status reports. It uses them to stagger snapshots, to compare
+//!    state hashes, and to detect that the cluster has been replaced by a recovery.
 //!
 //! # Architecture invariants
 //!
-//! * No code of the application runs on raft's thread, and no task of raft on the application's runtime.
-//! * A start that is refused for its directory changes no file. It only adds a note if the cluster was recovered without it.
-//! * A committed command is never skipped: a member that cannot apply it ends.
+//! * Application code never runs on the raft thread, and raft tasks never run on the application's runtime.
+//! * If startup rejects the data directory, no existing file is modified. At most, a marker file is added to record
+//!   that the cluster was recovered without this member.
+//! * A committed command is never skipped. A member that cannot apply it shuts down.
 #![forbid(unsafe_code)]
 
 mod bookmark;

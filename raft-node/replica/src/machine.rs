@@ -1,7 +1,7 @@
-//! The state machine that raft drives: applies entries to the application's state and to the bookmark.
+//! The state machine that raft drives, which applies entries to the application's state and to the bookmark.
 //!
-//! Invariants: only the apply thread changes the state. A change of members reaches the transport in the order of the log.
-//! An entry that cannot be applied ends the member.
+//! Invariants: only the apply thread modifies the state. Membership changes reach the transport in log order. An entry
+//! that cannot be applied shuts the member down.
 
 mod background;
 mod saving;
@@ -32,28 +32,30 @@ use crate::{
     wire::Peers,
 };
 
-/// Pause after a command that has kept readers waiting.
+/// How long to pause after a command that kept readers waiting, so that they can take the lock.
 const READERS_TURN: Duration = Duration::from_millis(1);
-/// Hashes that the other members can ask for. They may be at other places in the log.
+/// Number of recent state hashes kept for other members, which may be at different positions in the log.
 const HASHES_KEPT: usize = 4;
 
 pub(crate) struct Machine<S: Application> {
     shared: Arc<Shared<S>>,
     peers: Peers<S>,
     bookmark: Bookmark,
-    /// An accepted change, and the members after it. It takes effect with raft's answer, when its commit is durable.
+    /// An accepted membership change and the resulting membership. It takes effect when raft replies, at which point
+    /// its commit is durable.
     changing: Option<(MemberId, Change, Membership)>,
     saved: Saved,
     dropped_fields: Vec<String>,
-    /// The last command that a state had committed by itself before the start.
+    /// Index of the last command that the application had committed on its own before startup.
     ahead: u64,
     next_hash: Instant,
 }
 
-/// Ends the apply thread, and with it the member. The node reports the text; `panic!` would also print it.
+/// Unwinds the apply thread, which shuts the member down. The node reports the message, so this avoids `panic!`, which
+/// would print it too.
 fn give_up(reason: impl Display) -> ! {
     if cfg!(panic = "abort") {
-        // The process ends here, and it may have no subscriber.
+        // The process aborts here and may have no tracing subscriber, so put the reason in the panic as well.
         tracing::error!(%reason, "the replica has failed");
         panic!("the replica has failed: {reason}");
     }
@@ -61,7 +63,7 @@ fn give_up(reason: impl Display) -> ! {
 }
 
 impl<S: Application> Machine<S> {
-    /// A machine whose state is in `shared`, and is as `bookmark` says.
+    /// Creates a machine for the state in `shared`, which must be at the position recorded in `bookmark`.
     pub(crate) fn new(
         shared: Arc<Shared<S>>,
         peers: Peers<S>,
@@ -96,7 +98,8 @@ impl<S: Application> Machine<S> {
                     entry::read_command(bytes, &self.dropped_fields).map_err(unreadable)?;
                 change_state(shared, |state| {
                     let output = state.execute_at(index, command)?;
-                    // With the lock, so that a subscription that begins in a read misses nothing and repeats nothing.
+                    // Publish under the lock, so that a subscription created inside a read neither misses nor repeats a
+                    // command.
                     shared.subscribers.publish(index, bytes);
                     Ok(Some(output))
                 })
@@ -123,12 +126,12 @@ impl<S: Application> Machine<S> {
         Ok((id, answer))
     }
 
-    /// Whether the state has commands that come after the bookmark.
+    /// Returns whether the state already contains commands that come after the bookmark.
     fn is_ahead(&self) -> bool {
         self.bookmark.index < self.ahead
     }
 
-    /// Hashing takes at most a tenth of the time, also while the log is replayed.
+    /// Hashes the state. Hashing is limited to a tenth of the elapsed time, even during log replay.
     fn hash_state(&mut self) -> io::Result<()> {
         let (index, begun) = (self.bookmark.index, Instant::now());
         if self.is_ahead() || begun < self.next_hash {
@@ -150,9 +153,9 @@ impl<S: Application> Machine<S> {
         Ok(())
     }
 
-    /// Shows the members of the bookmark to the handles and the transport.
+    /// Publishes the bookmark's membership to the handles and the transport.
     ///
-    /// Other peers stay: a member that joins knows some that its log does not have yet.
+    /// Peers that are not in it are kept, because a joining member knows about peers that are not yet in its log.
     fn show_members(&self) {
         let membership = &self.bookmark.membership;
         self.shared.membership.write().clone_from(membership);
@@ -187,7 +190,7 @@ impl<S: Application> Machine<S> {
     }
 }
 
-/// Changes the state. After an error or a panic the state is gone, so that no read sees half a change.
+/// Modifies the state. After an error or a panic the state is dropped, so that no read can see a partial update.
 fn change_state<S: Application, T>(
     shared: &Shared<S>,
     change: impl FnOnce(&mut S) -> io::Result<T>,
@@ -239,7 +242,7 @@ impl<S: Application> StateMachine for Machine<S> {
         };
         let (id, membership) = (MemberId(raw.node_id), &self.bookmark.membership);
         let next = match version {
-            // Another change came first. The proposer checks its own again.
+            // Another change was applied first, so the proposer has to revalidate this one.
             Some(version) if version != membership.version => Err(ErrorKind::Busy),
             _ => membership.after(id, &change).map_err(ErrorKind::from),
         };

@@ -1,6 +1,7 @@
-//! The members of a cluster, and the rules for changing them. A new member catches up as a learner (Raft thesis, §4.2.1).
+//! Cluster membership and the rules for changing it. A new member catches up as a learner (Raft thesis, §4.2.1).
 //!
-//! Invariants: a cluster has a voter, an id is never used again, and only a learner becomes a voter.
+//! Invariants: a cluster always has at least one voter, IDs are never reused, and only a learner can be promoted to
+//! voter.
 
 use std::fmt;
 
@@ -9,22 +10,24 @@ use prost::Message;
 use raft_node::{ConfChange, ConfChangeType, ConfState, MemberId};
 use transport_http::net::PeerUrl;
 
-/// Most members of a cluster. Beyond it, a new one is refused.
+/// Maximum number of members in a cluster.
 const MEMBERS_MAX: usize = 64;
-/// Longest URL, in bytes. Beyond it, the URL is refused.
+/// Maximum length of a member's URL, in bytes.
 const URL_BYTES_MAX: usize = 300;
 
 /// A member of the cluster.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its id. `id.0` is the number, as errors print it. The id itself prints in hexadecimal, also in the log.
+    /// The member's ID. Error messages print the decimal number `id.0`, whereas the ID itself prints in hexadecimal, as
+    /// it does in logs.
     pub id: MemberId,
-    /// Where the other members reach it.
+    /// The URL at which other members reach this member.
     pub url: String,
-    /// A learner gets all commands, and serves proposals and reads. It does not vote, and counts in no majority.
+    /// Whether the member is a learner. A learner receives all commands and serves proposals and reads, but does not
+    /// vote or count toward a quorum.
     pub is_learner: bool,
-    /// Whether it has ever run in the cluster. From then on it is refused with an empty directory.
+    /// Whether the member has ever run in the cluster. Once it has, it cannot start with an empty directory.
     pub has_started: bool,
 }
 
@@ -39,32 +42,33 @@ impl fmt::Debug for Member {
     }
 }
 
-/// Why a change of the members is refused.
+/// The reason why a membership change was rejected.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The cluster has no such member.
     #[error("the cluster has no member {}", .0.0)]
     Unknown(MemberId),
-    /// The id is 0, that of another member, or that of a removed one.
+    /// The ID is 0, or belongs to a current or removed member.
     #[error("the id {} is not free; choose one that this cluster has never had, and not 0", .0.0)]
     IdTaken(MemberId),
-    /// The URL is malformed, has another scheme than the others, or belongs to another member.
+    /// The URL is malformed, uses a different scheme than the other members, or belongs to another member.
     #[error("{0}")]
     Url(String),
-    /// The cluster has 64 members.
+    /// The cluster already has the maximum of 64 members.
     #[error("a cluster has at most {MEMBERS_MAX} members")]
     TooMany,
     /// The member is the only voter.
     #[error("the last voter cannot be removed")]
     LastVoter,
-    /// The member is a learner, which cannot lead.
+    /// The member is a learner, so it cannot become the leader.
     #[error("member {} is a learner; promote it first", .0.0)]
     NotVoter(MemberId),
-    /// The learner does not run, or does not have all commands yet.
+    /// The learner is not running or has not caught up yet.
     #[error("learner {} has not caught up; start it, or try again later", .0.0)]
     LearnerBehind(MemberId),
-    /// After the change, the voters that answer would be no majority. These are the ones that do not.
+    /// After the change, the healthy voters would not form a majority. Lists the voters that are unresponsive or
+    /// unhealthy.
     #[error(
         "the change would leave no majority, because the voters {:?} do not answer or are unwell; start, repair or remove them first",
         Vec::from_iter(.0.iter().map(|id| id.0))
@@ -72,10 +76,10 @@ pub enum Refusal {
     NoMajority(Vec<MemberId>),
 }
 
-/// What happens to one member.
+/// A membership change for one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// It is one of the first voters.
+    /// Adds one of the initial voters at bootstrap.
     Found(String),
     AddLearner(String),
     Promote,
@@ -93,7 +97,8 @@ struct Context {
 }
 
 impl Change {
-    /// Raft's form of it. With a version, it applies only to the members of that version.
+    /// Encodes this as a raft configuration change. If `version` is set, the change applies only to that membership
+    /// version.
     pub(crate) fn encode(&self, request: u64, id: MemberId, version: Option<u64>) -> ConfChange {
         let (kind, url) = match self.clone() {
             Change::Found(url) => (ConfChangeType::AddNode, url),
@@ -110,7 +115,7 @@ impl Change {
         }
     }
 
-    /// The change and its version; `None` if no replica has written it.
+    /// Decodes a change and its version. Returns `None` if it was not written by a replica.
     pub(crate) fn decode(change: &ConfChange) -> Option<(Change, Option<u64>)> {
         let Context { url, version } = Context::decode(&change.context[..]).ok()?;
         let change = match change.kind()? {
@@ -124,37 +129,39 @@ impl Change {
     }
 }
 
-/// The members at one place in the log.
+/// The cluster membership at one position in the log.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Membership {
-    /// The number of accepted changes. A proposer names the version that it has checked its change against.
+    /// The number of accepted changes. Each proposed change carries the version that it was validated against.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Ascending by id.
+    /// Sorted by ID.
     #[prost(message, repeated, tag = "2")]
     members: Vec<MemberRecord>,
     #[prost(uint64, repeated, tag = "3")]
     removed: Vec<u64>,
-    /// Tells this cluster from an earlier one with the same id. It is 0 until a member has started.
+    /// A random history ID that distinguishes this cluster from an earlier one with the same cluster ID. It is 0 until
+    /// a member has started.
     #[prost(fixed64, tag = "4")]
     pub history: u64,
     #[prost(message, required, tag = "5")]
     pub beginning: Beginning,
 }
 
-/// How the cluster was founded. It is empty if an earlier release did that.
+/// How the cluster was bootstrapped. Empty for clusters bootstrapped by an earlier release.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Beginning {
-    /// Equal first states have the same one. It is 0 for a sole first member.
+    /// Fingerprint of the initial state, which is the same for equal states. It is 0 if there was only one initial
+    /// member.
     #[prost(fixed64, tag = "1")]
     pub fingerprint: u64,
-    /// Of the first snapshot. Equal states may have different ones.
+    /// Checksum of the initial snapshot. Equal states may have different checksums.
     #[prost(fixed32, tag = "2")]
     pub checksum: u32,
-    /// Whether the first state is that of a backup, a survivor or an earlier cluster's disk.
+    /// Whether the initial state came from a backup, a surviving member or an earlier cluster's storage.
     #[prost(bool, tag = "3")]
     pub is_continued: bool,
-    /// The clusters that had lost their majority, and that this one continues.
+    /// IDs of the clusters that lost quorum and that this cluster replaces.
     #[prost(fixed64, repeated, tag = "4")]
     pub replaced: Vec<u64>,
 }
@@ -209,7 +216,7 @@ impl Membership {
         }
     }
 
-    /// Notes that a member has run. This is no change, and keeps the version.
+    /// Records that a member has run. This is not a membership change, so the version stays the same.
     pub(crate) fn started(&mut self, id: MemberId, history: u64) {
         if self.history == 0 {
             self.history = history;
@@ -219,7 +226,7 @@ impl Membership {
         }
     }
 
-    /// Whether the members are as this change would leave them.
+    /// Returns whether the membership already reflects this change.
     pub(crate) fn has(&self, id: MemberId, change: &Change) -> bool {
         match (change, self.member(id)) {
             (Change::Remove, _) => self.is_removed(id),
@@ -231,7 +238,7 @@ impl Membership {
         }
     }
 
-    /// The members after a change.
+    /// Validates a change and returns the resulting membership.
     pub(crate) fn after(&self, id: MemberId, change: &Change) -> Result<Membership, Refusal> {
         let mut next = self.clone();
         next.version += 1;
@@ -282,7 +289,7 @@ impl Membership {
     }
 }
 
-/// Checks that other members could reach this URL, in a cluster with or without TLS.
+/// Checks that other members could connect to this URL, given whether the cluster uses TLS.
 pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Refusal> {
     if url.len() > URL_BYTES_MAX {
         return Err(Refusal::Url(format!(

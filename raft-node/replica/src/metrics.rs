@@ -1,4 +1,4 @@
-//! The metrics of all layers of a replica.
+//! Metrics for all layers of a replica.
 
 use metrics::Gauge;
 #[cfg(feature = "prometheus")]
@@ -23,8 +23,8 @@ pub(crate) fn subscription_bytes(recorder: &SharedRecorder) -> Gauge {
     SUBSCRIPTION_BYTES.gauge(recorder, &[])
 }
 
-/// The metrics of the replica, raft, the log and the transport, with their buckets and help texts. An exporter behind your own
-/// [`recorder`](crate::Builder::recorder) needs the buckets.
+/// Returns the metrics of the replica, raft, the WAL and the transport, with their buckets and help texts. Use this to
+/// configure histogram buckets if you supply your own [`recorder`](crate::Builder::recorder).
 ///
 /// ```
 /// for metric in raft_node_replica::declared_metrics() {
@@ -42,11 +42,11 @@ pub fn declared_metrics() -> Vec<Metric> {
     .concat()
 }
 
-/// Where one replica records its metrics.
+/// The metrics recorder of one replica.
 #[derive(Clone, Default)]
 pub(crate) struct Metrics {
     pub recorder: SharedRecorder,
-    /// Set if the recorder is the replica's own.
+    /// Set if the replica created the recorder itself.
     #[cfg(feature = "prometheus")]
     pub exporter: Option<PrometheusHandle>,
 }
@@ -75,11 +75,12 @@ impl Metrics {
         }
     }
 
-    /// Sorts the samples of histograms into their buckets from time to time. Without a scrape they would fill the memory.
+    /// Periodically drains histogram samples into their buckets. Otherwise, memory would grow without bound if nothing
+    /// scrapes the metrics.
     pub(crate) async fn keep_up(&self) {
         while let Some(exporter) = self.exporter.clone() {
             tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-            // Fails only when the runtime ends.
+            // Fails only if the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(move || exporter.run_upkeep()).await;
         }
     }

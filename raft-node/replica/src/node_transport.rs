@@ -15,9 +15,10 @@ use transport_http::{
 
 use crate::join::{self, NodeAdapter};
 
-/// Runs a [`Node`] of `raft-node` on a [`Transport`] of `transport-http`; `R` is the state machine's response.
+/// Runs a `raft-node` [`Node`] on a `transport-http` [`Transport`]. `R` is the state machine's response type.
 ///
-/// Use it for an entry format or a store of your own. `node-bin/examples/replicated_store.rs` is a whole program.
+/// Use this if you need your own entry format or storage. See `node-bin/examples/replicated_store.rs` for a complete
+/// program.
 ///
 /// ```
 /// use std::{error::Error, sync::Arc};
@@ -25,7 +26,7 @@ use crate::join::{self, NodeAdapter};
 /// use raft_node_replica::NodeTransport;
 /// use transport_http::TransportConfig;
 ///
-/// /// Spawn this on a `RaftRuntime`, so that no task of the application can delay raft.
+/// /// Spawn this on a `RaftRuntime`, so that application tasks cannot delay raft.
 /// async fn start<S: StateMachine<Image = ()>>(
 ///     config: NodeConfig,
 ///     log: DurableLog,
@@ -47,11 +48,11 @@ pub struct NodeTransport<R: Send + 'static> {
 }
 
 impl<R: Send + 'static> NodeTransport<R> {
-    /// Starts a transport without peers on the current runtime. It refuses messages until its node runs.
+    /// Starts a transport with no peers on the current runtime. It rejects messages until its node is running.
     ///
-    /// `check` runs on a blocking thread before raft sees a received snapshot. It must fail if the
-    /// [sink](TransportConfig::snapshot_sink) lacks a sound image for it. The leader then sends another one, whereas a failed
-    /// [`StateMachine::install`] ends the node.
+    /// `check` runs on a blocking thread before a received snapshot is passed to raft. It must fail if the
+    /// [sink](TransportConfig::snapshot_sink) has no valid image for that snapshot. The leader then sends another
+    /// snapshot, whereas a failure in [`StateMachine::install`] would be fatal to the node.
     pub fn start<E: fmt::Display>(
         mut config: TransportConfig,
         check: impl Fn(&Snapshot) -> Result<(), E> + Send + Sync + 'static,
@@ -66,13 +67,14 @@ impl<R: Send + 'static> NodeTransport<R> {
         Ok(NodeTransport { peers, receiver })
     }
 
-    /// A handle of the transport. With it, open the port, add and remove members as the state machine does, and stop the
-    /// transport after the node.
+    /// Returns a handle to the transport. Use it to start listening, to add and remove peers as the state machine's
+    /// membership changes, and to stop the transport after the node has stopped.
     pub fn peers(&self) -> Transport<NodeReceiver<R>> {
         self.peers.clone()
     }
 
-    /// As [`Node::start`]. The node gets messages as long as the returned `Arc` lives, so clone that and not the node in it.
+    /// Like [`Node::start`]. The node receives messages only while the returned `Arc` is alive, so clone the `Arc`
+    /// rather than the node inside it.
     pub fn start_node<S>(
         self,
         config: NodeConfig,
@@ -91,9 +93,9 @@ impl<R: Send + 'static> NodeTransport<R> {
 
 type SnapshotCheck = Arc<dyn Fn(&Snapshot) -> Result<(), ProcessError> + Send + Sync>;
 
-/// The [`Raft`] behind a [`NodeTransport`]. It passes messages and reports to the node.
+/// The [`Raft`] implementation behind a [`NodeTransport`]. It forwards messages and delivery reports to the node.
 pub struct NodeReceiver<R> {
-    /// Weak, because the node keeps the transport, which keeps this.
+    /// A weak reference, because the node owns the transport, which owns this receiver.
     node: OnceLock<Weak<Node<R>>>,
     check: SnapshotCheck,
 }
@@ -110,7 +112,7 @@ impl<R: Send + 'static> Raft for NodeReceiver<R> {
     }
 
     fn is_id_removed(&self, _: MemberId) -> bool {
-        // The transport itself knows the members of `remove_member`.
+        // The transport already tracks the members passed to `remove_member`.
         false
     }
 

@@ -1,4 +1,4 @@
-//! The port for other members: its sockets, its TLS, and the report that it gives under `/replica`.
+//! The peer port: its sockets, its TLS configuration, and the status report that it serves at `/replica`.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -27,10 +27,10 @@ use crate::{
 };
 
 const REPORT_PATH: &str = "/replica";
-/// Longest report, in bytes. Beyond it, its member counts as silent.
+/// Maximum size of a report, in bytes. A member that sends a larger one is treated as unresponsive.
 const REPORT_BYTES_MAX: usize = 4 << 20;
 
-/// What a member says about itself.
+/// A member's status report, which other members fetch.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Report {
     #[prost(fixed64, tag = "1")]
@@ -39,25 +39,25 @@ pub(crate) struct Report {
     pub id: u64,
     #[prost(uint64, tag = "3")]
     pub applied: u64,
-    /// Whether it runs and has no trouble.
+    /// Whether the member is running and healthy.
     #[prost(bool, tag = "4")]
     pub is_well: bool,
     #[prost(message, required, tag = "5")]
     pub membership: Membership,
-    /// As [`Membership::history`], but also while the member applies its log after a start.
+    /// Like [`Membership::history`], but also available while the member replays its log after a restart.
     #[prost(fixed64, tag = "6")]
     pub history: u64,
-    /// The members that have run, by the log at its start. `membership` has the later ones.
+    /// The members known to have run, according to the log at startup. Later ones are recorded in `membership`.
     #[prost(uint64, repeated, tag = "7")]
     pub started: Vec<u64>,
-    /// The end of its log.
+    /// Index of the member's last log entry.
     #[prost(uint64, tag = "8")]
     pub last_index: u64,
     #[prost(uint64, tag = "9")]
     pub last_term: u64,
     #[prost(enumeration = "Stage", tag = "10")]
     pub stage: i32,
-    /// How long its last snapshot has made commands wait.
+    /// How long the member's last snapshot blocked commands.
     #[prost(uint64, tag = "11")]
     pub snapshot_ms: u64,
     #[prost(message, repeated, tag = "12")]
@@ -66,7 +66,7 @@ pub(crate) struct Report {
     pub is_diverged: bool,
 }
 
-/// Why a member has given no report.
+/// The reason why a member's report could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReportError {
     #[error(transparent)]
@@ -75,7 +75,7 @@ pub(crate) enum ReportError {
     NoReplica(String, StatusCode),
 }
 
-/// Asks the members at these URLs for their reports, all at once.
+/// Fetches reports from the members at these URLs concurrently.
 pub(crate) async fn ask(
     client: &Client,
     urls: &[String],
@@ -96,7 +96,7 @@ pub(crate) async fn ask(
     join_all(asked).await
 }
 
-/// The report of this member, while its node exists.
+/// Returns this member's report, or `None` if its node is not running.
 pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
     let node = shared.node()?;
     let (trouble, status) = (node.health().borrow().trouble(), node.status());
@@ -132,14 +132,14 @@ fn answer<S: Application>(shared: &Shared<S>, path: &str) -> Response<PeerBody> 
     response
 }
 
-/// Loads the certificates of a member. Blocks.
+/// A blocking function that loads a member's certificates.
 #[cfg(feature = "tls-light")]
 pub(crate) type LoadTls = Box<dyn FnOnce(&SharedRecorder) -> Result<Tls, TlsError> + Send>;
 
-/// How a member is to reach the others, and be reached.
+/// How a member connects to its peers and accepts their connections.
 #[derive(Default)]
 pub(crate) struct Network {
-    /// In place of TCP.
+    /// A custom network to use instead of TCP.
     pub own: Option<(Arc<dyn Connector>, Listener)>,
     #[cfg(feature = "tls-light")]
     pub tls: Option<LoadTls>,
@@ -152,7 +152,7 @@ impl Network {
             .is_none_or(|(connector, _)| connector.uses_sockets())
     }
 
-    /// Binds the port and loads the certificates. Blocks; call it within raft's runtime.
+    /// Binds the port and loads the certificates. This function blocks, and must be called within the raft runtime.
     #[cfg_attr(not(feature = "tls-light"), allow(unused_variables))]
     pub(crate) fn open(
         self,
@@ -191,7 +191,7 @@ fn listen(address: &str) -> io::Result<TcpListener> {
     TcpListener::from_std(listener)
 }
 
-/// Any acceptor.
+/// A type-erased acceptor.
 pub(crate) struct Listener(Box<dyn Accept>);
 
 impl Listener {
@@ -199,7 +199,7 @@ impl Listener {
         Listener(Box::new(acceptor))
     }
 
-    /// Answers the other members until `stop`.
+    /// Serves requests from other members until `stop` is cancelled.
     pub(crate) async fn serve<S: Application>(
         self,
         shared: Arc<Shared<S>>,
@@ -212,7 +212,7 @@ impl Listener {
     }
 }
 
-/// An [`Acceptor`] that can be a trait object.
+/// A dyn-compatible version of [`Acceptor`].
 trait Accept: Send {
     fn next(
         &mut self,

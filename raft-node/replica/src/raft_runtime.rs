@@ -1,4 +1,4 @@
-//! A runtime with one thread, for raft and its transport.
+//! A single-threaded runtime for raft and its transport.
 
 use std::{io, thread};
 
@@ -7,14 +7,14 @@ use tokio::{
     sync::oneshot,
 };
 
-/// The thread for raft and the sockets to the other members. Whatever blocks it can cost an election.
+/// A dedicated thread for raft and the peer sockets. Anything that blocks it can trigger an election.
 ///
-/// When this is dropped, the thread drops its tasks and ends.
+/// When this value is dropped, the thread drops its tasks and exits.
 #[derive(Debug)]
 pub struct RaftRuntime {
     handle: Handle,
     thread: thread::JoinHandle<()>,
-    /// The thread ends when this is dropped.
+    /// Dropping this sender makes the thread exit.
     runs: oneshot::Sender<()>,
     /// Closed when the thread has dropped its tasks.
     ended: oneshot::Receiver<()>,
@@ -32,14 +32,14 @@ impl RaftRuntime {
         let (ends, ended) = oneshot::channel();
         let (built, handle) = std::sync::mpsc::sync_channel(1);
         let thread = thread::Builder::new().name("raft".into()).spawn(move || {
-            // Built here, because a runtime must not be dropped within another.
+            // Build the runtime on this thread, because a runtime must not be dropped inside another runtime.
             let runtime = match runtime.build() {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(built.send(Err(error))),
             };
             let _ = built.send(Ok(runtime.handle().clone()));
             let _ = runtime.block_on(dropped);
-            // A look-up of a name cannot be cancelled.
+            // Do not wait for blocking tasks, because a DNS lookup cannot be cancelled.
             runtime.shutdown_background();
             drop(ends);
         })?;
@@ -52,16 +52,16 @@ impl RaftRuntime {
         })
     }
 
-    /// The runtime of the thread.
+    /// Returns a handle to the thread's runtime.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Ends the thread, and waits for it.
+    /// Stops the thread and waits for it to exit.
     pub async fn end(self) {
         drop(self.runs);
         let _ = self.ended.await;
-        // The thread only has to return.
+        // The thread has already finished its work, so this blocks only briefly.
         let _ = self.thread.join();
     }
 }

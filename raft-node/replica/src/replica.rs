@@ -1,6 +1,6 @@
-//! The handle of a running member: commands, reads, and its end.
+//! [`Replica`], the handle to a running member: commands, reads and shutdown.
 //!
-//! Invariant: an error says that a request cannot apply only if no log can have it.
+//! Invariant: an error claims that a request will never be applied only if the request cannot be in any member's log.
 
 mod copies;
 mod members;
@@ -34,21 +34,21 @@ use crate::{
     watches::from_now,
 };
 
-/// Pause before a request is tried again.
+/// Delay before retrying a request.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long a read blocks its thread while the state is being changed. Most commands take less.
+/// How long a read may block its thread while the state is being modified. Most commands finish sooner.
 const LOCK_WAIT: Duration = Duration::from_millis(1);
 
-/// One member of a cluster, with its copy of the state `S`. Clones are handles of the same member.
+/// One member of a cluster, with its copy of the state `S`. Clones are handles to the same member.
 ///
-/// Every member serves every call. A call ends within the [timeout](crate::Builder::timeout), and needs a tokio runtime
-/// with timers. The member itself runs on threads of its own. It ends with [`stop`](Replica::stop), or in the background
-/// when the last handle is dropped.
+/// Any member can serve any request. Requests complete within the [timeout](crate::Builder::timeout), and need a tokio
+/// runtime with timers enabled. The member itself runs on its own threads. It shuts down when you call
+/// [`stop`](Replica::stop), or in the background when the last handle is dropped.
 ///
 /// ```
 /// use raft_node_replica::{Error, Replica, Replicated};
 ///
-/// /// Tries each member in turn. The command applies once, even if a member fails with it.
+/// /// Tries each member in turn. The command is applied at most once, even if a member fails while handling it.
 /// async fn surely<S>(members: &[Replica<S>], command: S::Command) -> Result<S::Output, Error>
 /// where
 ///     S: Replicated<Command: Clone>,
@@ -64,7 +64,7 @@ const LOCK_WAIT: Duration = Duration::from_millis(1);
 /// ```
 pub struct Replica<S: Application> {
     running: Arc<Running<S>>,
-    /// Taken by the first stop.
+    /// Taken by the first call to `stop`.
     runtime: Arc<Mutex<Option<RaftRuntime>>>,
 }
 
@@ -76,19 +76,20 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Applies a command at all members, and returns its output here. On return the command is on the disks of a majority,
-    /// and each later [`read`](Replica::read) sees it.
+    /// Applies a command on all members and returns its output. On return, the command is durable on a majority of
+    /// members, and every later [`read`](Replica::read) sees it.
     ///
-    /// After an error, see [`Error::may_still_apply`]. The command may also apply if this future is dropped.
+    /// After an error, check [`Error::may_still_apply`]. The command may also be applied if this future is dropped.
     pub async fn propose(&self, command: S::Command) -> Result<S::Output, Error> {
         self.submit(None, command).await
     }
 
-    /// As [`propose`](Replica::propose), but only the first command with this token applies. Later ones get its output,
-    /// at any member and after restarts. So it is safe to repeat the call after any error, and the call itself does so
-    /// when a leader is lost.
+    /// Like [`propose`](Replica::propose), but idempotent: only the first command with this token is applied. Later
+    /// calls return the first command's output, on any member and across restarts. It is therefore safe to retry after
+    /// any error, and this method retries automatically if the leader changes.
     ///
-    /// Outputs of up to 4 MiB are kept, 32 MiB in all. Beyond that, a repeated call gets [`ErrorKind::OutputLost`].
+    /// Outputs of up to 4 MiB each are retained, up to 32 MiB in total. If the output was not retained, a retry fails
+    /// with [`ErrorKind::OutputLost`].
     pub async fn propose_once(
         &self,
         token: Token,
@@ -97,10 +98,11 @@ impl<S: Application> Replica<S> {
         self.submit(Some(token), command).await
     }
 
-    /// A new token for [`propose_once`](Replica::propose_once). Take one for each command.
+    /// Creates a token for [`propose_once`](Replica::propose_once). Use a new token for each command.
     ///
-    /// A token is as old as this member's log. If the member is [`TOKENS_KEPT`](crate::TOKENS_KEPT) tokens behind, its
-    /// tokens are expired at once. So [`read`](Replica::read) once after a start: that waits for the missed commands.
+    /// A token's age is based on this member's commit index. If the member lags by [`TOKENS_KEPT`](crate::TOKENS_KEPT)
+    /// tokens, its new tokens are already expired. To avoid this, call [`read`](Replica::read) once after startup,
+    /// which waits for the member to catch up.
     pub fn token(&self) -> Token {
         Token {
             key: rand::random(),
@@ -108,10 +110,10 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Reads the state when it has every command that any member has acknowledged before this call: the read is
-    /// linearizable. It needs a majority, and writes nothing to the log.
+    /// Performs a linearizable read: runs `read` once the state includes every command that any member acknowledged
+    /// before this call. This requires a quorum, but writes nothing to the log.
     ///
-    /// Commands wait while `read` runs, so keep it short.
+    /// Commands are blocked while `read` runs, so keep it short.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
         let deadline = self.deadline();
         while let Err(kind) = self.catch_up(deadline).await {
@@ -120,13 +122,13 @@ impl<S: Application> Replica<S> {
         self.read_by(deadline, read).await
     }
 
-    /// Reads the state as this member has it. That needs no other member, and may be out of date by any time.
+    /// Reads this member's local state. This does not contact other members, so the result may be arbitrarily stale.
     pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
         self.read_by(self.deadline(), read).await
     }
 
-    /// The commands that this member applies from now on. Call it within a read, and it begins just after the state that the
-    /// read sees.
+    /// Subscribes to the commands that this member applies from now on. If you call this inside a read, the
+    /// subscription starts immediately after the state that the read sees.
     ///
     /// ```
     /// use raft_node_replica::{Error, Replica, Replicated};
@@ -148,27 +150,27 @@ impl<S: Application> Replica<S> {
         self.running.shared.subscribers.subscribe(waiting)
     }
 
-    /// The id of this member.
+    /// Returns this member's ID.
     pub fn id(&self) -> MemberId {
         self.running.shared.id
     }
 
-    /// The leader as this member knows it, and its changes. When the member ends, a last value has no leader, and the watch
-    /// closes.
+    /// Subscribes to this member's view of the leader. When the member shuts down, it sends a final value with no
+    /// leader and closes the channel.
     ///
-    /// A leader that is cut off learns that up to two election timeouts later, so two members can take themselves for
-    /// the leader. Let commands decide what must happen only once.
+    /// A partitioned leader takes up to two election timeouts to notice, so two members can both believe that they are
+    /// the leader. Use commands, not leadership, to decide anything that must happen only once.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         from_now(&self.running.shared.watches.leadership)
     }
 
-    /// Whether the disk of this member is full or hangs, or its application is stuck, and the changes of that. When the
-    /// member ends, a last value has [`Trouble::Ended`], and the watch closes.
+    /// Subscribes to this member's health, which shows whether its disk is full or stalled or the application is stuck.
+    /// When the member shuts down, it sends a final value with [`Trouble::Ended`] and closes the channel.
     pub fn health(&self) -> watch::Receiver<Health> {
         from_now(&self.running.shared.watches.health)
     }
 
-    /// The role of this member and its place in the log.
+    /// Returns this member's role and its position in the log.
     pub fn status(&self) -> Status {
         let mut status = self.running.node.status();
         if self.running.shared.end_reason().is_some() {
@@ -177,8 +179,8 @@ impl<S: Application> Replica<S> {
         status
     }
 
-    /// The metrics of raft, the log and the transport, in the text format of Prometheus. It is empty if they go to your own
-    /// [`recorder`](crate::Builder::recorder).
+    /// Renders the raft, WAL and transport metrics in the Prometheus text format. The result is empty if you supplied
+    /// your own [`recorder`](crate::Builder::recorder).
     #[cfg(feature = "prometheus")]
     pub fn metrics(&self) -> String {
         let text = self
@@ -193,12 +195,12 @@ impl<S: Application> Replica<S> {
             .strip(text.unwrap_or_default())
     }
 
-    /// Returns when this member has ended: it was stopped or removed, or it has failed. All calls fail from then on.
+    /// Waits until this member shuts down because it was stopped, was removed or has failed. All later requests fail.
     pub async fn ended(&self) -> Ended {
         self.running.shared.ended().await
     }
 
-    /// The damage of this member's files, if that is why it has [failed](Ended::Failed).
+    /// Returns the damage to this member's files, if that is why it [failed](Ended::Failed).
     pub fn damage(&self) -> Option<Damage> {
         match self.running.has_lost_data.load(Relaxed) {
             true => Some(Damage::Mismatch),
@@ -206,16 +208,17 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Stops this member; it stays in the cluster. A leader hands over first. On return the state is dropped, and
-    /// directory and port are free. That waits for the disk and the application, without a timeout.
+    /// Stops this member without removing it from the cluster. A leader transfers leadership first. On return, the
+    /// state has been dropped and the directory and port are released. This waits for the disk and the application,
+    /// with no timeout.
     ///
-    /// It is an error if the member has failed, now or before.
+    /// Returns an error if the member failed, either earlier or during shutdown.
     pub async fn stop(&self) -> Result<(), Error> {
         self.step_down().await;
         self.close().await
     }
 
-    /// Stops without a hand-over.
+    /// Stops the member without transferring leadership.
     pub(crate) async fn close(&self) -> Result<(), Error> {
         self.running.shared.end(Ended::Stopped);
         self.running.closed.cancelled().await;
@@ -231,7 +234,7 @@ impl<S: Application> Replica<S> {
 
     async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
         let (node, deadline) = (&self.running.node, self.deadline());
-        // All tries have one id: the answer to any of them is right.
+        // All attempts share one request ID, because the response to any of them is valid.
         let request = self.running.shared.request_id();
         let data = entry::command(request, token, &command);
         let data = data.map_err(|error| ErrorKind::InvalidCommand(error.to_string()))?;
@@ -262,7 +265,7 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Waits for the answer to a proposal.
+    /// Waits for the outcome of a proposal.
     async fn outcome(
         &self,
         until: Instant,
@@ -289,7 +292,7 @@ impl<S: Application> Replica<S> {
         Err(Error::new(kind, may_still_apply))
     }
 
-    /// Fails unless this member runs and knows a leader in time.
+    /// Waits until a leader is known. Fails if the deadline passes or this member shuts down.
     async fn await_leader(&self, deadline: Instant) -> Result<(), ErrorKind> {
         self.check_running()?;
         if self.status().leader.is_some() {
@@ -307,7 +310,7 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Waits until this member has applied all that is committed now. Returns that index.
+    /// Waits until this member has applied everything that is currently committed, and returns that index.
     async fn catch_up(&self, deadline: Instant) -> Result<u64, ErrorKind> {
         self.check_running()?;
         Err(
@@ -326,7 +329,7 @@ impl<S: Application> Replica<S> {
         let (shared, mut waiting) = (&self.running.shared, None);
         loop {
             self.check_running()?;
-            // While any reader waits, the change is known to be slow, and no thread blocks for it.
+            // If other readers are already waiting, the current update is slow, so do not block the thread on it.
             if let Some(slot) = match shared.state_is_free.receiver_count() {
                 0 => shared.state.try_read_for(LOCK_WAIT),
                 _ => shared.state.try_read(),
@@ -339,7 +342,8 @@ impl<S: Application> Replica<S> {
                 return Err(ErrorKind::Timeout.into());
             }
             let is_free = waiting.get_or_insert_with(|| shared.state_is_free.subscribe());
-            // Only a command wakes the readers, and it may have ended just before the subscription.
+            // Also poll, because only commands wake readers, and the command may have finished just before we
+            // subscribed.
             let _ = timeout_at(
                 deadline.min(Instant::now() + RETRY_PAUSE),
                 is_free.changed(),
@@ -348,12 +352,12 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Waits before the next try, or returns the error if another one is of no use.
+    /// Waits before the next attempt, or returns the error if retrying is pointless.
     async fn pause_after(&self, error: Error, deadline: Instant) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
         }
-        // A member that is behind fails each try at once.
+        // Wait for the member to recover, because every attempt fails immediately while it is behind.
         let mut health = self.health();
         let recovered = async { drop(health.wait_for(|now| now.behind().is_none()).await) };
         tokio::select! {
@@ -368,7 +372,7 @@ impl<S: Application> Replica<S> {
         Ok(())
     }
 
-    /// Says why no leader is known, such as a refused certificate.
+    /// Adds peer connection errors, such as a rejected certificate, to explain why there is no leader.
     fn with_cause(&self, mut error: Error) -> Error {
         let peers = &self.running.peers;
         let cause = |member: &Member| {
@@ -393,7 +397,7 @@ impl<S: Application> Replica<S> {
         ended.map_or(Ok(()), |ended| Err(ErrorKind::Ended(ended)))
     }
 
-    /// The reason for the end of the node, which is known a moment after it.
+    /// Waits for the reason why the node stopped, which is published shortly after it stops.
     async fn why_stopped(&self, deadline: Instant) -> ErrorKind {
         timeout_at(deadline, self.ended())
             .await
@@ -404,7 +408,8 @@ impl<S: Application> Replica<S> {
         Instant::now() + self.running.settings.timeout
     }
 
-    /// When a request that is safe to repeat counts as lost. Raft does not say if a leader has dropped one.
+    /// Returns the time after which an idempotent request is presumed lost. Raft does not report proposals that a
+    /// leader dropped.
     fn end_of_try(&self, deadline: Instant) -> Instant {
         deadline.min(Instant::now() + self.running.settings.election_timeout * 2)
     }

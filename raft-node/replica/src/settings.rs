@@ -1,4 +1,4 @@
-//! What a [`Builder`](crate::Builder) collects, and the settings of the layers below that follow from it.
+//! The settings collected by a [`Builder`](crate::Builder), and the lower-layer configuration derived from them.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -14,30 +14,30 @@ use crate::{
     membership::{Change, Membership, check_url},
 };
 
-/// Heartbeats of a leader within an election timeout.
+/// Number of leader heartbeats per election timeout.
 const ELECTION_TICKS: u32 = 10;
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Where a member with an empty directory comes from.
+/// How a member with an empty directory finds its cluster.
 #[derive(Clone)]
 pub(crate) enum Origin {
-    /// It must have run before.
+    /// The member must have run before, so an empty directory is an error.
     Restart,
-    /// It founds a cluster with these members.
+    /// Bootstrap a cluster with these members.
     Bootstrap(Vec<(MemberId, String)>),
-    /// It joins the cluster of the members at these URLs.
+    /// Join the cluster through the members at these URLs.
     Join(Vec<String>),
 }
 
-/// Where the state of a new cluster comes from.
+/// The source of a new cluster's initial state.
 #[derive(Clone, PartialEq)]
 pub(crate) enum FirstState {
-    /// The start gets it. Its own disk has not been in a cluster.
+    /// The state passed to `start`. Its storage must not have belonged to a cluster.
     Given,
-    /// The start gets it, even if its own disk has been in another cluster.
+    /// The state passed to `start`, even if its storage belonged to another cluster.
     Adopted,
     Backup(PathBuf),
-    /// The directory of this member in a cluster that has lost its majority.
+    /// This member's directory from a cluster that has lost quorum.
     Survivor(PathBuf),
 }
 
@@ -55,13 +55,14 @@ pub(crate) struct Settings {
     pub has_tls: bool,
     pub timeout: Duration,
     pub election_timeout: Duration,
-    /// How long a sync may take while the other members are faster, unless the election timeout is longer.
+    /// How long a sync may take while the other members are faster. The election timeout is used instead if it is
+    /// longer.
     pub disk_stall_max: Duration,
     pub snapshot_commands: u64,
     pub snapshot_bytes: u64,
     pub catch_up_commands: u64,
     pub catch_up_bytes: u64,
-    /// 0 for no limit.
+    /// 0 means unlimited.
     pub snapshot_bytes_per_second: u64,
     pub compare_states_every: Duration,
     pub segment_bytes: u64,
@@ -97,7 +98,7 @@ impl Settings {
         }
     }
 
-    /// Checks all settings. Returns this member's URL.
+    /// Validates all settings, and returns this member's URL.
     pub(crate) fn check(&self) -> Result<PeerUrl, StartError> {
         let wrong = |text: &str| Err(StartError::Settings(text.into()));
         if self.id.0 == 0 {
@@ -164,7 +165,7 @@ impl Settings {
     pub(crate) fn log(&self, recorder: &SharedRecorder) -> DurableLogOptions {
         DurableLogOptions {
             segment_bytes: self.segment_bytes,
-            // Only the newest snapshot has its state, so older segments are of no use.
+            // The state is only kept for the newest snapshot, so older segments are useless.
             segments_max: 1,
             snapshots_max: 1,
             recorder: recorder.clone(),
@@ -186,7 +187,8 @@ impl Settings {
             catch_up_entries: self.catch_up_commands,
             catch_up_bytes: self.catch_up_bytes,
             disk_stall_max: self.disk_stall_max.max(self.election_timeout),
-            // It also bounds a pause of the application. A short timeout of the calls must not make that a trouble.
+            // This also limits how long the application may pause. A short request timeout must not turn such a pause
+            // into a fault.
             request_timeout: usual.request_timeout.max(self.timeout),
             recorder: recorder.clone(),
             ..usual
@@ -197,7 +199,7 @@ impl Settings {
         matches!(&self.origin, Origin::Bootstrap(members) if members.iter().any(|(id, _)| *id == self.id))
     }
 
-    /// How long to wait for the report of another member.
+    /// Returns how long to wait for another member's report.
     pub(crate) fn report_timeout(&self) -> Duration {
         self.election_timeout.max(Duration::from_secs(1))
     }

@@ -1,4 +1,4 @@
-//! What the handles, threads and tasks of one replica share.
+//! State shared by the handles, threads and tasks of one replica.
 
 use std::{
     collections::BTreeMap,
@@ -26,30 +26,31 @@ use crate::{
     watches::Watches,
 };
 
-/// The result of an entry for its proposer. Only a command has an output.
+/// The result that an entry's proposer receives. Only commands have an output.
 pub(crate) type Answer<S> = Result<Option<<S as Application>::Output>, ErrorKind>;
 
-/// Request ids of one run lie within this distance from its first one, which is random.
+/// Size of the request ID range that a replica uses between restarts. The range starts at a random value.
 const REQUESTS_MAX: u64 = 1 << 48;
 
-/// What the directory has shown at the start. It is known before the log is applied.
+/// Facts read from the directory at startup, which are available before the log is replayed.
 pub(crate) struct StartupState {
-    /// As [`Membership::history`].
+    /// See [`Membership::history`].
     pub history: u64,
-    /// The members that have run. An entry proves that even if it is not committed.
+    /// The members known to have run. Even an uncommitted entry proves this.
     pub started: Vec<u64>,
-    /// Whether the log has several first members and nothing else. A wiped member's log looks the same.
+    /// Whether the log contains nothing but the bootstrap of a multi-member cluster. A wiped member's log looks the
+    /// same.
     pub is_blank: bool,
-    /// The URLs that the log has for other members.
+    /// The other members' URLs according to the log.
     pub urls: Vec<String>,
-    /// Whether the log has never had another member.
+    /// Whether this is the only member that the log has ever had.
     pub has_founded_alone: bool,
     pub beginning: Beginning,
     /// The number of voters in the bookmark.
     pub voters: usize,
 }
 
-/// The hash of the state after an entry.
+/// The state's hash after applying the entry at `index`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Hash {
     #[prost(uint64, tag = "1")]
@@ -58,57 +59,58 @@ pub(crate) struct Hash {
     pub hash: u64,
 }
 
-/// What the comparisons say of this member's state.
+/// How this member's state hash compares with those of the other members.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum HashAgreement {
-    /// No other hash is as frequent as its own.
+    /// This member's hash is more common than any other.
     Sound,
     Tied,
     Outvoted,
 }
 
-/// A caller that waits for the mark of its backup.
+/// A backup request that is waiting for its mark to be applied.
 pub(crate) struct BackupWish {
     pub path: PathBuf,
     pub reply: oneshot::Sender<Backup>,
 }
 
 pub(crate) enum Backup {
-    /// With its index.
+    /// The backup was written, up to this index.
     Written(io::Result<u64>),
-    /// The caller writes it.
+    /// The requester must write the backup from this view.
     View(Head, View),
 }
 
 pub(crate) struct Shared<S: Application> {
     pub id: MemberId,
     pub cluster: ClusterId,
-    /// `None` while a snapshot replaces it, and after the end.
+    /// `None` while a snapshot is being restored, and after shutdown.
     pub state: RwLock<Option<Box<S>>>,
-    /// Wakes the readers that wait for a slow change of the state. Each of them has a receiver.
+    /// Wakes readers that are waiting for a slow state update. Each waiting reader holds a receiver.
     pub state_is_free: watch::Sender<()>,
     pub past: StartupState,
-    /// Whether raft gets the messages of other members. Without them, this member neither votes nor leads others.
+    /// Whether messages from other members are passed to raft. Until they are, this member can neither vote nor lead
+    /// other members.
     pub takes_part: AtomicBool,
-    /// Set once the node runs. Weak, because the node keeps this.
+    /// Set once the node is running. A weak reference, because the node owns this struct.
     pub node: OnceLock<Weak<Node<Answer<S>>>>,
-    /// The members after the last applied entry.
+    /// The membership as of the last applied entry.
     pub membership: RwLock<Membership>,
     pub watches: Watches,
     pub subscribers: Subscribers,
     pub turn: Turn,
-    /// By their request ids.
+    /// Pending backups, keyed by request ID.
     pub backups: Mutex<BTreeMap<u64, BackupWish>>,
-    /// The last ones, ascending by index.
+    /// The most recent state hashes, sorted by index.
     pub hashes: Mutex<Vec<Hash>>,
     pub standing: watch::Sender<HashAgreement>,
-    /// The members that had another hash.
+    /// The members whose hash differed from this member's.
     pub different: Mutex<Vec<u64>>,
-    /// Least time between the begins of two hashes.
+    /// Minimum interval between the starts of two hash computations.
     pub hash_pause: Mutex<Duration>,
-    /// True until the state has shown that it has no hash.
+    /// True until `state_hash` has returned `None`.
     pub offers_hash: AtomicBool,
-    /// URLs that overrule those of the log.
+    /// URLs that override those in the log.
     pub addresses: BTreeMap<MemberId, String>,
     ended: watch::Sender<Option<Ended>>,
     first_request: u64,
@@ -155,12 +157,14 @@ impl<S: Application> Shared<S> {
         self.membership.read().clone()
     }
 
-    /// Once this member has had company, others can add members that it does not know yet.
+    /// Returns whether this member has always been the only one. Once there have been others, they can add members that
+    /// it does not know yet.
     pub(crate) fn is_alone(&self) -> bool {
         self.past.has_founded_alone && self.membership.read().version <= 1
     }
 
-    /// Whether raft gets messages. Whoever calls a member that is alone is of an older cluster, and must not become its leader.
+    /// Returns whether incoming messages are passed to raft. Any peer that contacts a sole member belongs to an older
+    /// cluster, and must not become its leader.
     pub(crate) fn hears(&self) -> bool {
         self.takes_part.load(Relaxed) && !self.is_alone()
     }
@@ -169,23 +173,23 @@ impl<S: Application> Shared<S> {
         *self.standing.borrow() != HashAgreement::Sound
     }
 
-    /// Where a member is called that the log has at `logged`.
+    /// Returns the URL to use for a member whose URL in the log is `logged`.
     pub(crate) fn url_of(&self, id: MemberId, logged: String) -> String {
         self.addresses.get(&id).cloned().unwrap_or(logged)
     }
 
-    /// An id that no other request has, at any member and in any run.
+    /// Returns a request ID that is unique across members and restarts.
     pub(crate) fn request_id(&self) -> u64 {
         self.first_request
             .wrapping_add(self.requests.fetch_add(1, Relaxed))
     }
 
-    /// Whether this run may have made the request.
+    /// Returns whether this replica may have issued the request since it started.
     pub(crate) fn is_own(&self, request: u64) -> bool {
         request.wrapping_sub(self.first_request) < REQUESTS_MAX
     }
 
-    /// Ends the member. The first reason stays, unless it is a stop that has failed.
+    /// Shuts the member down. The first reason is kept, except that a failure overrides a stop.
     pub(crate) fn end(&self, reason: Ended) {
         self.watches.close();
         self.subscribers.close();
@@ -214,7 +218,7 @@ impl<S: Application> Shared<S> {
             .and_then(|reason| reason.clone());
         match reason {
             Some(reason) => reason,
-            // Impossible: `self` owns the sender.
+            // Unreachable, because `self` owns the sender.
             None => pending().await,
         }
     }

@@ -1,9 +1,11 @@
-//! The files of snapshots, `<index>.snap.db`: a mark, the bookmark with its length, the state, and a checksum of all.
+//! Snapshot files, named `<index>.snap.db`. Each consists of a magic number, the length-prefixed bookmark, the state,
+//! and a checksum over all of these.
 //!
-//! A file is the same whether this member has written or received it, or saved it as a backup. `raft-node` removes it after the next snapshot,
-//! and temporary files at a start.
+//! Local snapshots, received snapshots and backups all use this format. `raft-node` removes a file after the next
+//! snapshot, and removes temporary files at startup.
 //!
-//! Invariants: a file has its name only when it is complete and durable. The application reads only checked files.
+//! Invariants: a file gets its final name only once it is complete and durable. The application only reads files whose
+//! checksum has been verified.
 
 mod file;
 
@@ -26,12 +28,12 @@ use crate::{
     codec::invalid,
 };
 
-/// The first bytes of a file. The last one is the version of the format.
+/// The magic number at the start of a file. Its last byte is the format version.
 const MARK: &[u8; 8] = b"replica1";
-/// Size of one read or write.
+/// Buffer size for reads and writes.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The directory of the snapshots of one member.
+/// A member's snapshot directory.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     pub disk: Arc<dyn Disk>,
@@ -44,7 +46,8 @@ impl Snapshots {
         self.dir.join(SnapDir::file_name(index))
     }
 
-    /// Writes a snapshot. Unless it is to be kept, it has no name and is not durable, and its space is free with the result.
+    /// Writes a snapshot. Unless `is_kept` is set, the file is unlinked and not durable, and its space is freed when
+    /// the result is dropped.
     pub(crate) fn write(
         &self,
         head: &Head,
@@ -59,7 +62,7 @@ impl Snapshots {
         Ok(file)
     }
 
-    /// The backup of the state at the first difference between the members. Only a person deletes it.
+    /// Returns the path of the backup taken when members first diverge. It is never deleted automatically.
     pub(crate) fn diverged_path(&self) -> PathBuf {
         self.dir.with_file_name("diverged.backup")
     }
@@ -76,7 +79,7 @@ impl Snapshots {
         write(&self.disk, &self.dir, head, state)?.keep_as(&self.diverged_path())
     }
 
-    /// Opens the file of a snapshot, and checks all of it.
+    /// Opens a snapshot's file and verifies all of it.
     pub(crate) fn open(&self, snapshot: &Snapshot) -> io::Result<Opened> {
         let file = self.disk.open(&self.path(snapshot.index()), Access::Read)?;
         self.check(SnapshotFile::new(file)?, snapshot)
@@ -95,7 +98,7 @@ impl Snapshots {
     }
 }
 
-/// Writes a snapshot file of any name, on the file system of the operating system. Returns its index.
+/// Writes a snapshot file to any path on the operating system's file system. Returns the snapshot's index.
 pub(crate) fn write_backup(
     path: &Path,
     head: &Head,
@@ -127,13 +130,13 @@ fn write(
         to.flush()
     })();
     drop(to);
-    // The application may have wrapped or ignored an error of the disk.
+    // The application may have wrapped or ignored an I/O error.
     temporary.check().and(written)?;
     temporary.add_checksum()?;
     Ok(temporary)
 }
 
-/// Checks all of a file, and reads its bookmark.
+/// Verifies an entire file and reads its bookmark.
 fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
     let buffered = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
     io::copy(&mut buffered(), &mut io::sink())?;
@@ -159,11 +162,11 @@ fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
     })
 }
 
-/// A snapshot that has passed its check.
+/// An open snapshot that has been verified.
 pub(crate) struct Opened {
     pub file: Arc<SnapshotFile>,
     pub bookmark: Bookmark,
-    /// The bytes that the application has written.
+    /// The part of the file that the application wrote.
     pub state: io::Take<BufReader<Reader>>,
 }
 
@@ -177,7 +180,7 @@ impl SnapshotSink for Snapshots {
     }
 }
 
-/// A snapshot on its way from the leader.
+/// A snapshot that is being received from the leader.
 struct Received {
     snapshots: Snapshots,
     snapshot: Snapshot,
@@ -189,7 +192,8 @@ impl SnapshotWriter for Received {
         self.temporary.write_all(chunk)
     }
 
-    /// The check comes before raft sees the snapshot: once the log records it, this member cannot start without it.
+    /// Verifies the file before raft sees the snapshot, because once the WAL records it, this member cannot start
+    /// without it.
     fn commit(self: Box<Self>) -> io::Result<u64> {
         let checked = self
             .snapshots

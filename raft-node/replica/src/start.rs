@@ -1,6 +1,7 @@
-//! Starts the parts of a member, in this order: port, log, state, transport, node.
+//! Member startup, in this order: port, log, state, transport and node.
 //!
-//! It runs on raft's runtime, so that the tasks and sockets belong to that. Whatever blocks has a thread of its own.
+//! Startup runs on the raft runtime, so that the tasks and sockets it creates belong to that runtime. Blocking work
+//! runs on separate threads.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -30,7 +31,7 @@ use crate::{
     wire::{Inbound, Outbound},
 };
 
-/// Starts a member. Returns when it has applied what its log has committed, or has ended.
+/// Starts a member. Returns once it has applied the committed entries in its log, or has shut down.
 pub(crate) async fn start<S: Application>(
     settings: Settings,
     url: PeerUrl,
@@ -65,7 +66,7 @@ pub(crate) async fn start<S: Application>(
     let client = Client::over(opened.connector.clone(), opened.settings.report_timeout());
     let logged = opened.log.as_ref().map(|log| log.metadata().cluster_id);
     let place = match boot::place(&opened.settings, opened.url.as_str(), logged, &client).await {
-        // The new cluster may be down at the next start.
+        // Write a marker, because the new cluster may be down the next time this member starts.
         Err(StartError::Replaced(reason)) if logged.is_some() => {
             return blocking(move || {
                 directory::keep_down(&opened.settings, directory::Tombstone::Replaced, &reason);
@@ -90,7 +91,7 @@ pub(crate) async fn start<S: Application>(
         {
             return refusal;
         }
-        // The members of a new cluster do not call those of the one that it replaces.
+        // Poll for a replacement cluster, because its members never contact the members of the old one.
         loop {
             tokio::time::sleep(settings.election_timeout * 3).await;
             let unconnected = member
@@ -106,7 +107,7 @@ pub(crate) async fn start<S: Application>(
     let members = std::cmp::max_by_key(known, running.shared.membership(), |members| {
         members.version
     });
-    // No error: the log may lack a move, and the member may be reached at both URLs.
+    // Only warn, because the log may not have the URL change yet, or the member may be reachable at both URLs.
     if let Some(own) = members
         .member(running.shared.id)
         .filter(|own| own.url != url && !running.settings.addresses.contains_key(&own.id))
@@ -133,7 +134,7 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(StartError::failed)?
 }
 
-/// A member whose directory was read, and not changed yet.
+/// A member whose directory has been read but not yet modified.
 struct Opened<S> {
     settings: Settings,
     url: PeerUrl,
@@ -142,13 +143,13 @@ struct Opened<S> {
     options: DurableLogOptions,
     log: Option<DurableLog>,
     state: Box<S>,
-    /// The bookmark on the state's own disk.
+    /// The bookmark in the application's storage.
     stored: Option<Bookmark>,
     survivor: Option<Survivor>,
 }
 
 impl<S: Application> Opened<S> {
-    /// Opens the old directory, if this start is to found `cluster` from it. Blocks.
+    /// Opens the old directory if `cluster` is to be recovered from it. This function blocks.
     fn with_survivor(mut self, cluster: ClusterId) -> Result<Self, StartError> {
         if let FirstState::Survivor(dir) = &self.settings.first_state
             && self.log.as_ref().is_none_or(DurableLog::is_empty)
@@ -159,7 +160,7 @@ impl<S: Application> Opened<S> {
         Ok(self)
     }
 
-    /// Starts transport and node. Blocks.
+    /// Starts the transport and the node. This function blocks.
     fn run(self, place: BootPlan) -> Result<Running<S>, StartError> {
         let Opened {
             settings,
@@ -181,7 +182,7 @@ impl<S: Application> Opened<S> {
         let is_continued = settings.first_state != FirstState::Given;
         let is_empty = self.log.as_ref().is_none_or(DurableLog::is_empty);
         if self.log.is_none() && founding::is_resumed(self.stored.as_ref(), cluster) {
-            // The log is created before the first commit, so this one is lost.
+            // The log is created before the first commit, so it must have been lost.
             return Err(directory::no_log(&settings));
         } else if is_empty && place.founders.is_empty() && settings.is_founder() {
             return Err(boot::not_continued(&settings));
@@ -241,7 +242,7 @@ impl<S: Application> Opened<S> {
             snapshots: snapshots.clone(),
         };
         let peers = Transport::start(config, Arc::new(inbound)).map_err(StartError::failed)?;
-        // The other member may lag, so its list counts only if it is newer than this member's.
+        // The other member may be lagging, so use its membership only if it is newer than the local one.
         if known.version > bookmark.membership.version {
             for member in known.members() {
                 peers
@@ -273,7 +274,7 @@ impl<S: Application> Opened<S> {
             raft_node::StartError::Storage(error) => directory::refused(&settings, error),
             other => directory::judged(other.damage(), other),
         })?);
-        // Set only here, so it cannot fail.
+        // This is the only place that sets the node, so it cannot fail.
         let _ = shared.node.set(Arc::downgrade(&node));
         tracing::info!(local_member_id = %id, cluster_id = %cluster, url = %self.url, "started the replica");
         Ok(Running {

@@ -7,9 +7,9 @@ use std::{
 
 use crate::codec::Codec;
 
-/// A state in memory that is the same at all members. The replica saves it in snapshots.
+/// An in-memory state that is identical on all members. The replica persists it in snapshots.
 ///
-/// Check an implementation with `testing::check_snapshots`.
+/// You can test an implementation with `testing::check_snapshots`.
 ///
 /// ```
 /// use std::io::{self, Read, Write};
@@ -37,52 +37,59 @@ use crate::codec::Codec;
 /// }
 /// ```
 pub trait Replicated: Send + Sync + Sized + 'static {
-    /// A change of the state.
+    /// An operation that modifies the state.
     type Command: Codec;
-    /// What the proposer of a command gets. It is encoded only to answer a retry with the same [`Token`](crate::Token).
+    /// The result returned to a command's proposer. It is encoded only so that a retry with the same
+    /// [`Token`](crate::Token) can return it.
     type Output: Codec;
 
-    /// Applies a committed command. Every member does so in the same order, and again after a restart.
+    /// Applies a committed command. Every member applies commands in the same order, and replays them after a restart.
     ///
-    /// State and output must depend on nothing but the state and the command: no clock, no random number, no order of a
-    /// `HashMap`. Put such values into the command. To refuse a command, return an error as the output. A panic ends
-    /// each member that gets to this command, at each start.
+    /// This must be deterministic: the new state and the output may depend only on the current state and the command,
+    /// not on clocks, random numbers or `HashMap` iteration order. Put such values into the command instead. To reject
+    /// a command, return an error as the output. A panic shuts down every member that reaches the command, and does so
+    /// again on every restart.
     fn apply(&mut self, command: Self::Command) -> Self::Output;
 
-    /// Writes the whole state. `to` is a buffered file. Commands wait meanwhile, and so does a
-    /// [`read`](crate::Replica::read) that must see one of them. [`read_local`](crate::Replica::read_local) goes on.
-    /// So members take turns, and a leader hands over first. A [view](Replicated::snapshot_view) avoids the wait.
+    /// Writes the entire state to `to`, which is a buffered file.
+    ///
+    /// This blocks commands, and any [`read`](crate::Replica::read) that has to see one of them, but not
+    /// [`read_local`](crate::Replica::read_local). To limit the impact, members take snapshots one at a time, and a
+    /// leader transfers leadership first. Provide a [view](Replicated::snapshot_view) to avoid blocking altogether.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
 
-    /// Reads a snapshot of any member. `from` is a buffered file whose checksum is right. The old state is dropped first,
-    /// so all reads wait.
+    /// Restores the state from a snapshot written by any member. `from` is a buffered file whose checksum has been
+    /// verified. The old state is dropped first, so all reads wait until this returns.
     fn restore(from: &mut dyn Read) -> io::Result<Self>;
 
-    /// A copy of the state that is cheap to make, such as an `Arc` or a persistent map. It writes what
-    /// [`snapshot`](Replicated::snapshot) would write now, but on another thread, while commands go on. By default there is none.
+    /// Returns a cheap point-in-time copy of the state, such as a cloned `Arc` or persistent map. The view must write
+    /// what [`snapshot`](Replicated::snapshot) would write now. It runs on another thread while commands continue.
+    /// Defaults to `None`.
     fn snapshot_view(&self) -> Option<View> {
         None
     }
 
-    /// Tells the index of the next command. It is the same at all members, and rises, with gaps.
+    /// Called with the log index of the next command. Indexes are the same on all members and always increase, but may
+    /// have gaps.
     fn before_apply(&mut self, index: u64) {
         let _ = index;
     }
 
-    /// A number that equal states share, in every version of the program; by default there is none. With it, members
-    /// [compare](crate::Builder::compare_states_every) their states. Commands wait while it is computed.
+    /// Returns a hash that is the same for equal states, across all versions of the application. Defaults to `None`. If
+    /// a hash is provided, members use it to [compare](crate::Builder::compare_states_every) their states. Commands are
+    /// blocked while it is computed.
     fn state_hash(&self) -> Option<u64> {
         None
     }
 }
 
-/// Writes the state as it was at one moment. See [`Replicated::snapshot_view`].
+/// A closure that writes a point-in-time copy of the state. See [`Replicated::snapshot_view`].
 ///
 /// ```
 /// use std::{collections::BTreeMap, sync::Arc};
 /// use raft_node_replica::{Codec, View};
 ///
-/// /// Commands change the map through `Arc::make_mut`, which copies it once while a view exists.
+/// /// Commands modify the map through `Arc::make_mut`, which copies it once if a view exists.
 /// fn view(files: &Arc<BTreeMap<u64, String>>) -> Option<View> {
 ///     let files = files.clone();
 ///     Some(Box::new(move |to| files.encode(to)))
@@ -90,19 +97,20 @@ pub trait Replicated: Send + Sync + Sized + 'static {
 /// ```
 pub type View = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// A state that has its own disk, such as a database. Start it as [`OnDisk`].
+/// A state that persists itself, such as a database. Wrap it in [`OnDisk`] to start a replica with it.
 ///
-/// It works in one long transaction: commands change it, and [`commit`](Persistent::commit) makes them durable. After a
-/// crash it must be as at the last commit; the replica then applies the later commands from its log. A commit takes the
-/// place of each snapshot, and one follows a stop. An error of `apply`, `commit` or `restore` ends this member.
+/// The state behaves like one long-running transaction: commands modify it, and [`commit`](Persistent::commit) makes
+/// them durable. After a crash, it must roll back to the last commit, and the replica then replays the later commands
+/// from its log. The replica commits wherever it would otherwise take a snapshot, and also at shutdown. An error from
+/// `apply`, `commit` or `restore` shuts this member down.
 ///
-/// `examples/sqlite.rs` implements it for SQLite.
+/// See `examples/sqlite.rs` for an SQLite implementation.
 ///
 /// ```
 /// use std::{fs, io::{self, Read, Write}, path::PathBuf};
 /// use raft_node_replica::{Codec, Persistent};
 ///
-/// /// A number and a bookmark, as they were read from the file.
+/// /// A sum and a bookmark, both loaded from the file.
 /// struct Counter { file: PathBuf, sum: u64, bookmark: Option<Vec<u8>> }
 ///
 /// impl Persistent for Counter {
@@ -138,53 +146,58 @@ pub type View = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 /// }
 /// ```
 pub trait Persistent: Send + Sync + 'static {
-    /// A change of the state.
+    /// An operation that modifies the state.
     type Command: Codec;
-    /// What the proposer of a command gets.
+    /// The result returned to a command's proposer.
     type Output: Codec;
 
-    /// As [`Replicated::apply`]. Return an error only for a fault of this member, such as a failed disk.
+    /// Like [`Replicated::apply`]. Return an error only for a fault that is local to this member, such as a disk
+    /// failure.
     fn apply(&mut self, command: Self::Command) -> io::Result<Self::Output>;
 
-    /// Makes the applied commands and the bookmark durable, both or neither. The bookmark has the replica's place in its
-    /// log, the members and the used tokens.
+    /// Atomically makes the applied commands and the bookmark durable. The bookmark is an opaque value that holds the
+    /// replica's log position, the membership and the used tokens.
     fn commit(&mut self, bookmark: &[u8]) -> io::Result<()>;
 
-    /// The bookmark of the last commit; `None` before the first one. It is asked for once, at the start.
+    /// Returns the bookmark from the last commit, or `None` if there has been no commit. Called once, at startup.
     fn bookmark(&self) -> io::Result<Option<Vec<u8>>>;
 
-    /// Writes the whole state, for a member that the log no longer reaches, or for a backup. A commit comes just before it.
+    /// Writes the entire state, either for a member that is too far behind to catch up from the log or for a backup.
+    /// This is always called right after a commit.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
 
-    /// Replaces the whole state with the snapshot of another member. A commit follows.
+    /// Replaces the entire state with another member's snapshot. This is always followed by a commit.
     ///
-    /// It need not be atomic: after a crash it is called again. But the other member's bookmark, if the snapshot contains
-    /// it, must not become durable before the rest.
+    /// It does not have to be atomic, because it is called again after a crash. However, if the snapshot contains the
+    /// other member's bookmark, that bookmark must not become durable before the rest of the state.
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
 
-    /// A copy of the state that is cheap to make, such as a read transaction. It writes what
-    /// [`snapshot`](Persistent::snapshot) would write now, but on another thread, while commands go on. By default there is none.
+    /// Returns a cheap point-in-time copy of the state, such as a read transaction. The view must write what
+    /// [`snapshot`](Persistent::snapshot) would write now. It runs on another thread while commands continue. Defaults
+    /// to `None`.
     ///
-    /// Several views can exist at once. That of a backup must stay as it is, or fail, through a `restore` and a stop.
+    /// Several views can exist at once. A backup's view can outlive a `restore` or a shutdown, in which case it must
+    /// either keep its original contents or fail.
     fn snapshot_view(&self) -> Option<View> {
         None
     }
 
-    /// As [`Replicated::before_apply`].
+    /// See [`Replicated::before_apply`].
     fn before_apply(&mut self, index: u64) {
         let _ = index;
     }
 
-    /// For a state that commits as it goes, each command together with its [index](Persistent::before_apply): the last such
-    /// index. It is asked for at the start, and the commands up to it are not applied again. By default 0.
+    /// Returns the index of the last durable command, for a state that commits each command together with its
+    /// [index](Persistent::before_apply). This is called at startup, and commands up to the returned index are not
+    /// replayed. Defaults to 0.
     ///
-    /// Their outputs are lost: after a crash, a repeated call with the token of one gets
-    /// [`OutputLost`](crate::ErrorKind::OutputLost) at this member.
+    /// The outputs of those commands are lost. After a crash, a retry on this member with one of their tokens fails
+    /// with [`OutputLost`](crate::ErrorKind::OutputLost).
     fn applied_index(&self) -> io::Result<u64> {
         Ok(0)
     }
 
-    /// As [`Replicated::state_hash`]. It must not depend on the bookmark, or on when the state was committed.
+    /// Like [`Replicated::state_hash`]. The hash must not depend on the bookmark or on when the state was committed.
     fn state_hash(&self) -> io::Result<Option<u64>> {
         Ok(None)
     }
@@ -202,14 +215,14 @@ impl<P> Deref for OnDisk<P> {
     }
 }
 
-/// What a replica can run: each [`Replicated`] type, and each [`Persistent`] one in [`OnDisk`].
+/// A state that a replica can run: any [`Replicated`] type, or any [`Persistent`] type wrapped in [`OnDisk`].
 #[diagnostic::on_unimplemented(
     note = "implement `Replicated` for a state in memory, or `Persistent` and wrap the state in `OnDisk`"
 )]
 pub trait Application: sealed::Stored + Send + Sync + Sized + 'static {
-    /// A change of the state.
+    /// An operation that modifies the state.
     type Command: Codec;
-    /// What the proposer of a command gets.
+    /// The result returned to a command's proposer.
     type Output: Codec;
 
     #[doc(hidden)]
@@ -227,7 +240,7 @@ pub(crate) mod sealed {
 
     use super::View;
 
-    /// How either kind of state is saved and loaded.
+    /// A common interface for saving and loading in-memory and on-disk states.
     pub trait Stored {
         const HAS_DISK: bool;
 
@@ -276,7 +289,7 @@ impl<S: Replicated> sealed::Stored for S {
     }
 
     fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>> {
-        // Two large states may not fit into the memory.
+        // Drop the old state first, because two large states may not fit in memory.
         drop(self);
         S::restore(from).map(Box::new)
     }

@@ -1,6 +1,7 @@
-//! Passes applied commands to the application's own tasks.
+//! Subscriptions, which deliver applied commands to the application's own tasks.
 //!
-//! Invariants: a subscription has every command after its start, in order, up to a gap. The apply thread never waits for it.
+//! Invariants: a subscription receives every command after its start, in order, until it ends with a [`Gap`]. The apply
+//! thread never waits for a subscriber.
 
 use std::{
     fmt,
@@ -18,12 +19,12 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::codec::{Codec, decode_all};
 
-/// Most bytes that wait for one subscription.
+/// Maximum number of bytes queued for one subscription.
 const BYTES_MAX: usize = 16 << 20;
-/// What a command counts beside its bytes.
+/// Per-command overhead that is counted in addition to the payload.
 const OVERHEAD: usize = 64;
 
-/// The commands that a member applies. [`Replica::subscribe`](crate::Replica::subscribe) makes one.
+/// A stream of the commands that a member applies. Create one with [`Replica::subscribe`](crate::Replica::subscribe).
 #[must_use = "commands wait here until they are taken"]
 pub struct Subscription<C> {
     items: UnboundedReceiver<Result<Waiting, Gap>>,
@@ -31,26 +32,27 @@ pub struct Subscription<C> {
     command: PhantomData<fn() -> C>,
 }
 
-/// Why a [`Subscription`] has no further commands.
+/// The reason why a [`Subscription`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Gap {
-    /// More than 16 MiB of commands were waiting.
+    /// The subscriber fell more than 16 MiB of commands behind.
     #[error("the subscription has fallen behind; read the state, and subscribe again")]
     FellBehind,
-    /// The member has got a snapshot in place of the next commands.
+    /// The member received a snapshot instead of the next commands.
     #[error("a snapshot has replaced the state; read the state, and subscribe again")]
     Snapshot,
-    /// The member has [ended](crate::Replica::ended).
+    /// The member has [shut down](crate::Replica::ended).
     #[error("this member has ended")]
     Ended,
 }
 
 impl<C: Codec> Subscription<C> {
-    /// The next command, with its index in the log. After a gap, it returns only that gap. It is safe to cancel.
+    /// Returns the next command and its log index. After a gap, every call returns that same gap. This method is cancel
+    /// safe.
     pub async fn next(&mut self) -> Result<(u64, C), Gap> {
         match self.items.recv().await {
-            // The member has decoded the same bytes.
+            // Decoding should not fail, because the member has already decoded the same bytes.
             Some(Ok(next)) => {
                 return decode_all(&next.command)
                     .map(|command| (next.index, command))
@@ -71,7 +73,7 @@ impl<C> fmt::Debug for Subscription<C> {
     }
 }
 
-/// A command that counts against the bound until it is dropped.
+/// A queued command, which counts against the subscription's limit until it is dropped.
 struct Waiting {
     index: u64,
     command: Bytes,
@@ -96,7 +98,7 @@ struct Subscriber {
     backlog: Arc<Backlog>,
 }
 
-/// The subscriptions of one member; `None` after its end.
+/// A member's subscriptions, or `None` after shutdown.
 pub(crate) struct Subscribers(Mutex<Option<Vec<Subscriber>>>);
 
 impl Subscribers {
@@ -105,7 +107,7 @@ impl Subscribers {
     }
 
     pub(crate) fn subscribe<C>(&self, of_all: Gauge) -> Subscription<C> {
-        // `publish` bounds it in bytes.
+        // The channel is not really unbounded, because `publish` limits its size in bytes.
         let (sender, items) = unbounded_channel();
         if let Some(all) = &mut *self.0.lock() {
             all.retain(|subscriber| !subscriber.items.is_closed());
@@ -130,7 +132,7 @@ impl Subscribers {
         let Some(all) = all.as_mut().filter(|all| !all.is_empty()) else {
             return;
         };
-        // A slice would keep the whole buffer of its message.
+        // Copy the command, because a slice would keep its entire message buffer alive.
         let (bytes, command) = (command.len() + OVERHEAD, Bytes::copy_from_slice(command));
         all.retain(|Subscriber { items, backlog }| {
             if backlog.bytes.load(Relaxed) + bytes > BYTES_MAX {
@@ -150,7 +152,7 @@ impl Subscribers {
         });
     }
 
-    /// Ends the present subscriptions, because a snapshot has come.
+    /// Ends all current subscriptions because a snapshot has replaced the state.
     pub(crate) fn interrupt(&self) {
         for subscriber in self.0.lock().iter_mut().flat_map(std::mem::take) {
             let _ = subscriber.items.send(Err(Gap::Snapshot));

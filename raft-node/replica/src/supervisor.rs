@@ -1,4 +1,5 @@
-//! The task that lives as long as a member: it tells the cluster of the start, finds the end, and closes all parts.
+//! The supervisor task, which runs for a member's lifetime. It announces the member to the cluster, watches for reasons
+//! to shut down, and then closes all components.
 
 mod comparison;
 mod turns;
@@ -32,12 +33,12 @@ use crate::{
     wire::Peers,
 };
 
-/// Interval between two checks for a member of an older cluster.
+/// Interval between checks for connections from members of an older cluster.
 const FOUNDER_CHECK: Duration = Duration::from_millis(100);
-/// Interval between two checks that the snapshot for the next start is still there.
+/// Interval between checks that the snapshot needed for a restart still exists.
 const FILES_CHECK: Duration = Duration::from_secs(2);
 
-/// The parts of a member that runs.
+/// The components of a running member.
 pub(crate) struct Running<S: Application> {
     pub settings: Settings,
     pub shared: Arc<Shared<S>>,
@@ -45,14 +46,15 @@ pub(crate) struct Running<S: Application> {
     pub peers: Peers<S>,
     pub metrics: Metrics,
     pub snapshots: Snapshots,
-    /// Set when it is known that the log is not the cluster's.
+    /// Set once the log is known to be inconsistent with the cluster.
     pub has_lost_data: AtomicBool,
     /// Cancelled when the files and the port are closed.
     pub closed: CancellationToken,
 }
 
 impl<S: Application> Running<S> {
-    /// Serves the other members until this one ends. `refused` returns if an answer of theirs comes too late for the start.
+    /// Serves the other members until this one shuts down. `refused` resolves if a startup check fails on a report that
+    /// arrives after startup.
     pub(crate) async fn supervise(
         self: Arc<Self>,
         listener: Listener,
@@ -72,7 +74,7 @@ impl<S: Application> Running<S> {
         }
         self.shared.end(ended.clone());
         if ended == Ended::Removed && self.node.status().role == Role::Leader {
-            // The others must still learn that the removal is committed.
+            // Keep leading for a while, because the other members still have to learn that the removal is committed.
             sleep(self.settings.election_timeout).await;
         }
         self.node.stop().await;
@@ -81,11 +83,11 @@ impl<S: Application> Running<S> {
         }
         self.peers.stop().await;
         stop.cancel();
-        // Fails only when the runtime ends.
+        // Fails only if the runtime is shutting down.
         let _ = port.await;
     }
 
-    /// Does the work in the background until there is a reason to end.
+    /// Runs the background tasks until there is a reason to shut down.
     async fn end(&self, refused: impl Future<Output = StartError>) -> Ended {
         let background = async {
             tokio::join!(
@@ -130,14 +132,14 @@ impl<S: Application> Running<S> {
         let (settings, reason) = (self.settings.clone(), lost.clone());
         let noted =
             tokio::task::spawn_blocking(move || directory::keep_down(&settings, note, &reason));
-        // No further command may be acknowledged, however long the note takes.
+        // Stop now: no further command may be acknowledged, however long writing the marker takes.
         self.node.stop().await;
-        // Fails only when the runtime ends.
+        // Fails only if the runtime is shutting down.
         let _ = noted.await;
         Ended::Failed(lost)
     }
 
-    /// The answers from the URLs of the other members that are `chosen`.
+    /// Fetches reports from the URLs of the other members for which `chosen` returns true.
     pub(crate) async fn ask(&self, chosen: impl Fn(MemberId) -> bool) -> Vec<Report> {
         let membership = self.shared.membership();
         let others = membership
@@ -153,14 +155,15 @@ impl<S: Application> Running<S> {
         answers.into_iter().flatten().collect()
     }
 
-    /// As [`ask`](Running::ask), without the answers of strangers.
+    /// Like [`ask`](Running::ask), but discards reports from other clusters.
     async fn ask_members(&self, chosen: impl Fn(MemberId) -> bool) -> Vec<Report> {
         let mut reports = self.ask(chosen).await;
         reports.retain(|report| report.cluster == self.shared.cluster.0);
         reports
     }
 
-    /// Moves this member to its URL in `addresses`, as soon as the cluster runs and no other member has that URL.
+    /// Records this member's URL from `addresses` in the membership, as soon as the cluster is available and no other
+    /// member has that URL.
     async fn record_address(&self) {
         let (id, pause) = (self.shared.id, self.settings.election_timeout);
         let Some(change) = self.shared.addresses.get(&id).cloned().map(Change::Move) else {
@@ -173,14 +176,14 @@ impl<S: Application> Running<S> {
                 return;
             } else if is_current && now.after(id, &change).is_ok() {
                 let change = change.encode(self.shared.request_id(), id, Some(now.version));
-                // The next round shows whether it has worked.
+                // The next iteration checks whether this succeeded.
                 let _ = timeout(pause * 2, self.node.propose_conf_change(change)).await;
             }
             sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 
-    /// Shows the node's leadership and health to the application.
+    /// Forwards the node's leadership and health to the application.
     async fn follow_node(&self) {
         let (mut leadership, mut health) = (self.node.leadership(), self.node.health());
         let mut standing = self.shared.standing.subscribe();
@@ -203,7 +206,8 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Ends the node if the snapshot that a start needs is gone, or its directory. The node watches the log.
+    /// Fails the node if the snapshot needed for a restart, or its directory, disappears. The node monitors the log
+    /// itself.
     async fn watch_snapshot(&self) {
         loop {
             sleep(FILES_CHECK).await;
@@ -214,7 +218,7 @@ impl<S: Application> Running<S> {
             };
             let (disk, needed) = (self.snapshots.disk.clone(), path.clone());
             let exists = tokio::task::spawn_blocking(move || disk.exists(&needed)).await;
-            // The node removes a snapshot only after its status shows a newer one.
+            // Recheck the index, because the node removes a snapshot only after its status shows a newer one.
             if matches!(exists, Ok(Ok(false))) && self.node.status().snapshot_index == index {
                 let reason = format!(
                     "{} was deleted or moved while the member ran; if it was moved, move it back before the next start",
@@ -225,7 +229,7 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Tells the cluster that this member has a log, until it knows.
+    /// Announces to the cluster that this member has a log, retrying until the membership records it.
     async fn announce(&self) {
         let (id, pause) = (self.shared.id, self.settings.election_timeout);
         while !self
@@ -234,14 +238,14 @@ impl<S: Application> Running<S> {
             .member(id)
             .is_some_and(|own| own.has_started)
         {
-            // Raft would keep each try until there is a leader.
+            // Wait for a leader first, because raft would otherwise queue up every attempt.
             drop(
                 self.node
                     .leadership()
                     .wait_for(|now| now.leader.is_some())
                     .await,
             );
-            // The log must have an entry of a leader first. After a crash, this member would otherwise look wiped.
+            // The log must first contain an entry from a leader. Otherwise, this member would look wiped after a crash.
             if self.node.read_index().await.is_err() {
                 sleep(pause / 10).await;
                 continue;
@@ -254,11 +258,11 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Returns when the member has replayed its log and may serve, or has ended.
+    /// Waits until the member has replayed its log and may serve requests, or has shut down.
     pub(crate) async fn settle(&self) {
         let settled = async {
             let (committed, mut applied) = (self.node.status().committed, None);
-            // A change of members may wait for the others, so this waits only while there is progress.
+            // A membership change may have to wait for other members, so keep waiting only while there is progress.
             while applied < Some(self.node.status().applied) {
                 applied = Some(self.node.status().applied);
                 if timeout(self.settings.timeout, self.node.wait_applied(committed))
@@ -282,7 +286,7 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// A member of an older cluster with the same id that has called.
+    /// Returns a connected peer that belongs to an older cluster with the same cluster ID, if there is one.
     fn stranger(&self) -> Option<MemberId> {
         let caller = self.peers.remotes().first().copied();
         caller.filter(|_| self.shared.is_alone())
@@ -290,7 +294,7 @@ impl<S: Application> Running<S> {
 }
 
 impl<S: Application> Drop for Running<S> {
-    /// The last handle is gone, and the supervisor with it.
+    /// Runs once the last handle and the supervisor are gone.
     fn drop(&mut self) {
         self.shared.end(Ended::Stopped);
     }

@@ -1,5 +1,4 @@
-//! For the tests of an application: a cluster in one process, and a check of its snapshots. It needs the feature
-//! `test-util`.
+//! Test utilities for applications: an in-process cluster and a snapshot checker. Requires the `test-util` feature.
 
 mod check;
 mod network;
@@ -21,17 +20,17 @@ use crate::{
     state::Application,
 };
 
-/// How long the cluster waits for a leader or a change.
+/// How long the cluster waits for a leader or a membership change.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 
-/// Real members on a network and on disks in memory. Their ids count from 1.
+/// An in-process cluster of real members with an in-memory network and in-memory disks. Member IDs start at 1.
 ///
-/// Elections take 200 ms, and a snapshot follows each 20 commands, so that short tests meet both. A member that lacks more
-/// than 5 commands before a snapshot gets that snapshot. The members use threads and real time, so do not pause
-/// tokio's clock.
+/// The election timeout is 200 ms and a snapshot is taken every 20 commands, so that even short tests exercise both. A
+/// member that is more than 5 commands behind a snapshot receives that snapshot. Members use threads and real time, so
+/// do not pause tokio's clock.
 ///
-/// The methods panic if a member does not exist, does not start, or does not get ready within a minute.
+/// The methods panic if a member does not exist, fails to start, or is not ready within a minute.
 ///
 /// ```
 /// # use std::io::{self, Read, Write};
@@ -72,12 +71,13 @@ pub struct Cluster<S: Application> {
 struct Machine<S: Application> {
     disk: FaultDisk,
     origin: Origin,
-    /// `None` while it is down.
+    /// `None` while the member is down.
     replica: Option<Replica<S>>,
 }
 
 impl<S: Application> Cluster<S> {
-    /// Starts so many voters, and waits for a leader. `new_state` gives the state for each start of a member.
+    /// Starts `voters` members and waits for a leader. `new_state` is called to create the state each time a member
+    /// starts.
     pub async fn start(
         voters: u64,
         new_state: impl Fn(MemberId) -> S + Send + Sync + 'static,
@@ -85,7 +85,7 @@ impl<S: Application> Cluster<S> {
         Cluster::start_with(voters, new_state, |builder| builder).await
     }
 
-    /// As [`start`](Cluster::start). `configure` can change the settings, such as the timeout.
+    /// Like [`start`](Cluster::start), but `configure` can override settings such as the timeout.
     pub async fn start_with(
         voters: u64,
         new_state: impl Fn(MemberId) -> S + Send + Sync + 'static,
@@ -110,7 +110,7 @@ impl<S: Application> Cluster<S> {
         cluster
     }
 
-    /// A member that runs. After a restart, ask for it again.
+    /// Returns a handle to a running member. Get a new handle after the member restarts.
     pub fn replica(&self, id: impl Into<MemberId>) -> Replica<S> {
         let id = id.into();
         let replica = self
@@ -120,7 +120,7 @@ impl<S: Application> Cluster<S> {
         replica.unwrap_or_else(|| panic!("member {} is down or does not exist", id.0))
     }
 
-    /// Waits for a leader that a majority confirms.
+    /// Waits for a leader that a majority confirms, and returns it.
     pub async fn leader(&self) -> Replica<S> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -140,7 +140,7 @@ impl<S: Application> Cluster<S> {
         }
     }
 
-    /// Cuts a member off from all others. Your calls still reach it.
+    /// Partitions a member from all the others. You can still call its methods.
     pub fn cut(&self, id: impl Into<MemberId>) {
         let id = id.into();
         assert!(
@@ -151,13 +151,13 @@ impl<S: Application> Cluster<S> {
         self.network.cut(id);
     }
 
-    /// Ends all cuts.
+    /// Heals all partitions.
     pub fn heal(&self) {
         self.network.heal();
     }
 
-    /// Takes the power from a member: it loses any part of what it has not synced, and stays down until
-    /// [`restart`](Cluster::restart). A state's own disk is not hit.
+    /// Simulates a power loss. The member loses an arbitrary part of its unsynced data, and stays down until
+    /// [`restart`](Cluster::restart). The storage of an `OnDisk` state is not affected.
     pub async fn power_loss(&mut self, id: impl Into<MemberId>) {
         let id = id.into();
         let was_cut = self.network.cut(id);
@@ -169,7 +169,7 @@ impl<S: Application> Cluster<S> {
         }
     }
 
-    /// Starts a member from its disk. If it runs, it is stopped in order first.
+    /// Starts a member from its disk. If it is running, it is stopped cleanly first.
     pub async fn restart(&mut self, id: impl Into<MemberId>) -> Replica<S> {
         let id = id.into();
         self.shut_down(id).await;
@@ -184,7 +184,7 @@ impl<S: Application> Cluster<S> {
             .snapshot_after(20, u64::MAX)
             .catch_up_commands(5);
         builder.settings.origin = self.machine(id).origin.clone();
-        // On a busy machine a thread may wait for long. These disks never do.
+        // These disks never stall, but a thread may be delayed for a long time on a busy machine.
         builder.settings.disk_stall_max = TIMEOUT;
         let started = (self.configure)(builder).start((self.new_state)(id)).await;
         let replica =
@@ -192,7 +192,7 @@ impl<S: Application> Cluster<S> {
         self.machine(id).replica.insert(replica).clone()
     }
 
-    /// Adds a learner with the next id, and starts it.
+    /// Adds a learner with the next free ID and starts it.
     pub async fn add_learner(&mut self) -> Replica<S> {
         let (id, deadline) = (
             MemberId(self.machines.len() as u64 + 1),
@@ -216,11 +216,11 @@ impl<S: Application> Cluster<S> {
         self.add_machine(id, Origin::Join(others)).await
     }
 
-    /// Checks that the running members have equal states, and so finds an `apply` that is not deterministic. It waits until
-    /// they have applied the same entries, so end all cuts and proposals first.
+    /// Checks that all running members have the same state, which detects a nondeterministic `apply`. This waits until
+    /// they have applied the same entries, so heal all partitions and stop proposing first.
     ///
-    /// It compares their [hashes](crate::Replicated::state_hash). Without those, it compares the bytes of their snapshots in
-    /// any order, which misses values that have only changed places.
+    /// States are compared by their [hashes](crate::Replicated::state_hash). If there are none, the bytes of their
+    /// snapshots are compared regardless of order, which does not detect values that have only swapped places.
     pub async fn compare_states(&self) -> Result<(), String> {
         let deadline = Instant::now() + TIMEOUT;
         self.leader().await;
@@ -245,7 +245,7 @@ impl<S: Application> Cluster<S> {
         replicas.filter(|replica| replica.ended().now_or_never().is_none())
     }
 
-    /// The id, the index and a number for the state of each member that has no entry left to apply.
+    /// Returns the ID, applied index and state checksum of each member that has applied its entire log.
     async fn sums(&self, sum: impl Fn(&S) -> Option<u64>) -> Vec<(u64, u64, u64)> {
         let mut sums = Vec::new();
         for replica in self.running() {
@@ -259,8 +259,8 @@ impl<S: Application> Cluster<S> {
         sums
     }
 
-    /// Stops all members. It panics if one has failed, for example by a panic of the application, or if two at the same index
-    /// have different [hashes](crate::Replicated::state_hash).
+    /// Stops all members. Panics if a member has failed, for example because the application panicked, or if two
+    /// members have different [hashes](crate::Replicated::state_hash) at the same index.
     pub async fn stop(self) {
         let hashes = self.sums(|state| state.hash_to_compare().ok()?).await;
         check_equal(&hashes).unwrap_or_else(|difference| panic!("{difference}"));
@@ -288,7 +288,7 @@ impl<S: Application> Cluster<S> {
 
     async fn shut_down(&mut self, id: MemberId) {
         if let Some(replica) = self.machine(id).replica.take() {
-            // Without power, its last write fails.
+            // After a power loss, the member's last write fails.
             let _ = replica.close().await;
         }
     }

@@ -1,6 +1,7 @@
-//! Idempotency tokens, by which a retried command applies once. They do the job of client sessions (Raft thesis, §6.3).
+//! Idempotency tokens, which ensure that a retried command is applied only once. They serve the same purpose as client
+//! sessions (Raft thesis, §6.3).
 //!
-//! Invariant: which tokens are remembered depends only on the log, so all members apply the same commands.
+//! Invariant: the set of remembered tokens depends only on the log, so all members apply the same commands.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -15,19 +16,22 @@ use crate::{
     error::ErrorKind,
 };
 
-/// The cluster remembers the tokens of this many commands, the last ones that had a token.
+/// The number of most recently used tokens that the cluster remembers.
 pub const TOKENS_KEPT: usize = 100_000;
 
-/// Size of the outputs that are kept with the tokens. Beyond it, the oldest outputs are dropped; their tokens stay.
+/// Maximum total size of the outputs retained with tokens. If exceeded, the oldest outputs are dropped, but their
+/// tokens are kept.
 const OUTPUT_BYTES_MAX: usize = 32 << 20;
 
-/// Names one command, so that it applies once however often it is [proposed](crate::Replica::propose_once).
+/// Identifies a command, so that it is applied only once no matter how often it is
+/// [proposed](crate::Replica::propose_once).
 ///
-/// A token from [`Replica::token`](crate::Replica::token) knows its age. Once the cluster may have
-/// [forgotten](TOKENS_KEPT) it, it is refused, so its command never applies twice. A token from a number, such as the id
-/// of a client's request, has no age: a retry after so many other tokens applies again.
+/// A token from [`Replica::token`](crate::Replica::token) records when it was created. It is rejected once the cluster
+/// may have [forgotten](TOKENS_KEPT) it, so its command is never applied twice. A token created from a number, such as
+/// a client's request ID, has no age. If it is retried after the cluster has forgotten it, the command is applied
+/// again.
 ///
-/// As text, a token can go to a client or into a file.
+/// A token can be converted to and from a string, so you can send it to a client or store it in a file.
 ///
 /// ```
 /// # use raft_node_replica::Token;
@@ -37,7 +41,7 @@ const OUTPUT_BYTES_MAX: usize = 32 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Token {
     pub(crate) key: u128,
-    /// An index that was committed before the token existed.
+    /// An index that was already committed when the token was created.
     pub(crate) born: u64,
 }
 
@@ -56,7 +60,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// The text is not that of a [`Token`].
+/// The error returned when a string is not a valid [`Token`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a token is two hexadecimal numbers with a hyphen between them")]
 pub struct InvalidToken;
@@ -89,7 +93,7 @@ pub(crate) struct UsedToken {
 impl UsedToken {
     pub(crate) fn new(token: Token, index: u64, output: Option<Bytes>) -> UsedToken {
         let (high, low) = ((token.key >> 64) as u64, token.key as u64);
-        // One that does not fit must not push all others out.
+        // An oversized output must not evict all the others.
         let output = output.filter(|output| output.len() <= OUTPUT_BYTES_MAX / 8);
         UsedToken {
             high,
@@ -104,29 +108,29 @@ impl UsedToken {
     }
 }
 
-/// What the cluster knows of a token.
+/// What the cluster knows about a token.
 #[derive(Debug, PartialEq, Eq)]
 enum TokenStatus<'a> {
     Never,
-    /// With the encoded output, if it is kept.
+    /// The token was used before. Holds the encoded output, if it was retained.
     Before(Option<&'a [u8]>),
-    /// Tokens of its age were forgotten.
+    /// The token is old enough that it may have been forgotten.
     Unknown,
 }
 
-/// The used tokens.
+/// The table of used tokens.
 #[derive(Default)]
 pub(crate) struct Tokens {
-    /// The oldest comes first.
+    /// Ordered from oldest to newest.
     used: VecDeque<UsedToken>,
-    /// For each key, the number of tokens that were added before it.
+    /// Each token's sequence number, which is the number of tokens added before it.
     numbers: HashMap<u128, usize>,
-    /// The number of the oldest token.
+    /// Sequence number of the oldest token.
     first: usize,
-    /// The tokens below this number have lost their outputs.
+    /// Tokens with a lower sequence number no longer have their outputs.
     first_output: usize,
     output_bytes: usize,
-    /// The index of the last command whose token is forgotten.
+    /// Log index of the last command whose token was forgotten.
     horizon: u64,
 }
 
@@ -144,7 +148,8 @@ impl Tokens {
         (self.used.iter().cloned().collect(), self.horizon)
     }
 
-    /// Runs the command at `index`, unless its token was used. `run` has no output if the state has the command already.
+    /// Runs the command at `index`, unless its token was already used. `run` returns no output if the state already
+    /// contains the command.
     pub(crate) fn once<O: Codec>(
         &mut self,
         token: Option<Token>,
@@ -175,13 +180,14 @@ impl Tokens {
     fn seen(&self, token: Token) -> TokenStatus<'_> {
         match self.numbers.get(&token.key) {
             Some(number) => TokenStatus::Before(self.used[number - self.first].output.as_deref()),
-            // A command comes after the birth of its token. So a token from the horizon on was never forgotten.
+            // A command's index is always greater than its token's `born`, so a token born at or after the horizon
+            // cannot have been forgotten.
             None if token.born < self.horizon => TokenStatus::Unknown,
             None => TokenStatus::Never,
         }
     }
 
-    /// Adds a token that was never [seen](Tokens::seen).
+    /// Adds a token that has not been [seen](Tokens::seen) before.
     fn add(&mut self, used: UsedToken) {
         let bytes = |output: Option<&Bytes>| output.map_or(0, Bytes::len);
         self.output_bytes += bytes(used.output.as_ref());

@@ -1,4 +1,5 @@
-//! Members take turns for snapshots that block commands. The apply thread asks for a turn, and the supervisor grants it.
+//! The snapshot slot, or "turn", which staggers blocking snapshots across members. The apply thread requests the slot
+//! and the supervisor grants it.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -7,22 +8,22 @@ use std::{
 
 use tokio::sync::watch;
 
-/// A snapshot that takes less is written at once: agreeing on a turn costs as much.
+/// Snapshots faster than this are written immediately, because negotiating a slot would take just as long.
 pub(crate) const SLOW_MS: u64 = 100;
 
-/// How far a member is with its next snapshot. Other members read it from its report.
+/// A member's progress toward its next snapshot. Other members read this from its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub(crate) enum Stage {
     Idle = 0,
     Wanted = 1,
-    /// It writes, unless it now finds another member that has got as far.
+    /// The member will write its snapshot, unless it finds another member that has reached this stage too.
     Claimed = 2,
     Granted = 3,
 }
 
 pub(crate) struct Turn {
     pub stage: watch::Sender<Stage>,
-    /// How long the last snapshot took, rounded up; 0 before the first.
+    /// Duration of the last snapshot, rounded up, or 0 before the first one.
     last_ms: AtomicU64,
 }
 
@@ -34,7 +35,7 @@ impl Turn {
         }
     }
 
-    /// Whether the snapshot may be written now. If not, it asks for a turn.
+    /// Returns whether the snapshot may be written now. If not, requests a slot.
     pub(crate) fn may_write(&self) -> bool {
         let may = (1..SLOW_MS).contains(&self.last_ms()) || *self.stage.borrow() == Stage::Granted;
         if !may {
@@ -53,7 +54,7 @@ impl Turn {
             .send_if_modified(|stage| std::mem::replace(stage, Stage::Idle) != Stage::Idle);
     }
 
-    /// Returns whether the stage was `from`.
+    /// Changes the stage from `from` to `to`. Returns false if the stage was not `from`.
     pub(crate) fn advance(&self, from: Stage, to: Stage) -> bool {
         self.stage.send_if_modified(|stage| {
             let is_due = *stage == from;

@@ -1,6 +1,7 @@
-//! The leadership and the health of a member, as its application sees them.
+//! The watch channels that publish a member's leadership and health to the application.
 //!
-//! Invariant: each watch gets a last value and closes when the member ends. Later changes of the node do not reach it.
+//! Invariant: when the member shuts down, each channel receives a final value and closes. Later changes in the node are
+//! not published.
 
 use parking_lot::Mutex;
 use raft_node::{Health, Leadership, Trouble};
@@ -9,7 +10,7 @@ use tokio::sync::watch;
 pub(crate) struct Watches {
     pub leadership: watch::Receiver<Leadership>,
     pub health: watch::Receiver<Health>,
-    /// `None` after the end.
+    /// `None` after shutdown.
     senders: Mutex<Option<(watch::Sender<Leadership>, watch::Sender<Health>)>>,
 }
 
@@ -43,7 +44,7 @@ impl Watches {
     }
 }
 
-/// A receiver for which only later values are changes.
+/// Clones a receiver with its current value marked as seen.
 pub(crate) fn from_now<T>(watch: &watch::Receiver<T>) -> watch::Receiver<T> {
     let mut watch = watch.clone();
     watch.mark_unchanged();

@@ -1,4 +1,4 @@
-//! Raft's messages between the node and the transport, in both directions.
+//! Adapters that carry raft messages between the node and the transport, in both directions.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ impl<S: Application> Raft for Inbound<S> {
 
     fn try_process(&self, message: Message) -> Tried {
         if !self.shared.hears() && message.kind() != Some(MessageType::Snapshot) {
-            // Raft repeats what is lost.
+            // Drop the message. Raft retransmits whatever is lost.
             return Tried::Done(Ok(()));
         }
         NodeAdapter(&self.shared.node).try_process(message)

@@ -1,7 +1,7 @@
-//! Recovery from quorum loss: the directory of a surviving member becomes the first state of a new cluster.
+//! Recovery from quorum loss: a surviving member's directory provides the initial state of a new cluster.
 //!
-//! Invariants: the log is only read. Every entry of its log counts: an acknowledged one need not be known as
-//! committed here. No member that answers has a newer log.
+//! Invariants: the old log is never modified. Every entry in it is applied, because this member may not know that an
+//! acknowledged entry was committed. Recovery proceeds only if no responding member has a newer log.
 
 use std::{io, path::Path};
 
@@ -21,16 +21,16 @@ use crate::{
 };
 
 pub(crate) struct Survivor {
-    /// The settings of the new member, but `dir` is the old directory.
+    /// The new member's settings, except that `dir` is the old directory.
     settings: Settings,
     log: DurableLog,
     snapshots: Snapshots,
-    /// The other members of the old cluster.
+    /// URLs of the other members of the old cluster.
     urls: Vec<String>,
 }
 
 impl Survivor {
-    /// Opens and locks the directory. `stored` is the bookmark on the state's own disk. Blocks.
+    /// Opens and locks the old directory. `stored` is the bookmark in the application's storage. This function blocks.
     pub(crate) fn open(
         new: &Settings,
         dir: &Path,
@@ -50,7 +50,7 @@ impl Survivor {
             dir: options.snap_dir,
             cluster: log.metadata().cluster_id,
         };
-        // An error shows in `replay`, if the file is needed.
+        // Ignore errors here. `replay` reports them if the file is needed.
         let of_file = log
             .snapshot()
             .and_then(|snapshot| snapshots.open(snapshot).ok());
@@ -65,7 +65,8 @@ impl Survivor {
         })
     }
 
-    /// Asks the other members. Fails if the cluster can go on, or if one of them may have commands that this one lacks.
+    /// Queries the other members. Fails if the old cluster still has a quorum, or if another member may have commands
+    /// that this one is missing.
     pub(crate) async fn check(&self, client: &Client) -> Result<(), StartError> {
         let (id, cluster) = (self.settings.id, self.snapshots.cluster);
         let answers = port::ask(client, &self.urls, self.settings.report_timeout()).await;
@@ -114,7 +115,7 @@ impl Survivor {
         }
     }
 
-    /// Brings the state to the end of the log.
+    /// Replays the entire log into the state.
     pub(super) fn replay<S: Application>(
         self,
         new: ClusterId,
@@ -123,7 +124,7 @@ impl Survivor {
     ) -> Result<(Box<S>, Bookmark), StartError> {
         let (mut state, mut bookmark, _) =
             directory::load(&self.snapshots, &self.log, state, stored)?;
-        // Before the first command, which a state may commit.
+        // Check before applying any command, because the application may commit it immediately.
         super::check_name(&bookmark, new)?;
         let (first, ahead) = (bookmark.index, directory::applied_index(&*state)?);
         for entry in self

@@ -1,19 +1,23 @@
-//! A guard against split brain: a member that has bootstrapped a cluster alone watches for signs that it exists already.
+//! A split-brain guard: a member that bootstrapped a single-member cluster watches for signs that the cluster already
+//! exists.
 //!
-//! A wiped member whose settings name only itself cannot know of the members that were added later. But they ask it for
-//! their streams ten times a second, with the id of its cluster. `stranger` returns such a caller.
+//! A wiped member whose settings list only itself cannot know about members that were added later. However, those
+//! members try to open streams to it ten times per second, using its cluster ID. The `stranger` callback returns such a
+//! member.
 
 use std::{future::pending, time::Duration};
 
 use raft_node::MemberId;
 use tokio::time::{Instant, sleep};
 
-/// How long a founder listens before it serves clients: three requests of each running member.
+/// How long a newly bootstrapped member listens before serving clients. This covers three connection attempts from each
+/// running member.
 const LISTEN: Duration = Duration::from_millis(300);
-/// Interval between two checks while it listens.
+/// Interval between checks during the listening period.
 const LISTEN_STEP: Duration = Duration::from_millis(50);
 
-/// Returns after a moment in which no stranger has called. Otherwise it never returns, and [`watch`] ends this member.
+/// Returns after the listening period if no unknown member has connected. Otherwise it never returns, and [`watch`]
+/// shuts this member down.
 pub async fn listen(stranger: impl Fn() -> Option<MemberId>) {
     sleep(LISTEN).await;
     if stranger().is_some() {
@@ -21,14 +25,14 @@ pub async fn listen(stranger: impl Fn() -> Option<MemberId>) {
     }
 }
 
-/// Resolves when a stranger has called. After the time of [`listen`], it checks once per `interval`.
+/// Resolves when an unknown member has connected. After the [`listen`] period, it checks once per `interval`.
 pub async fn watch(
     interval: Duration,
     is_alone: impl Fn() -> bool,
     stranger: impl Fn() -> Option<MemberId>,
 ) -> MemberId {
     let begun = Instant::now();
-    // Once the cluster has grown, others can add members that this one does not know yet.
+    // Stop once the cluster has grown, because other members can then add peers that this one does not know yet.
     while is_alone() {
         if let Some(stranger) = stranger() {
             return stranger;

@@ -1,7 +1,10 @@
-//! Self-fencing: a marker file keeps a member down once it is known that its data is not the cluster's.
+//! Self-fencing: a marker file prevents a member from restarting once its data is known to be inconsistent with the
+//! cluster.
 //!
-//! A wiped member would found a second cluster (split brain) at each start, and the real one may not reach it in time.
-//! All functions block. Invariant: a marker names a member id, so it does not hinder a member that was added anew.
+//! Without it, a wiped member would bootstrap a second cluster (split brain) on every start, and the real cluster might
+//! not reach it in time. All functions block.
+//!
+//! Invariant: a marker applies to one member ID, so it does not block a member that was re-added under a new ID.
 
 use std::{
     io,
@@ -13,27 +16,27 @@ use raft_node::{
     disk::{Access, Disk},
 };
 
-/// The extension of the marker of lost data.
+/// File extension of the marker for lost data.
 pub const LOST: &str = "lost";
-/// Longest text of a marker that is read, in bytes.
+/// Maximum number of bytes read from a marker.
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// The marker of a member in its directory.
+/// Returns the path of a member's marker in its directory.
 pub fn path(dir: &Path, id: MemberId, extension: &str) -> PathBuf {
     dir.join(format!("{id}.{extension}"))
 }
 
-/// Writes a marker durably. Its text is only for the operator.
+/// Writes a marker durably. The text is only informational, for the operator.
 pub fn write(disk: &dyn Disk, path: &Path, text: &str) -> io::Result<()> {
     let file = disk.create(path)?;
-    // The name counts, and needs less space than the text.
+    // Sync the directory even if the write fails: only the file's existence matters, and that needs less space.
     let written = file
         .write_at(text.as_bytes(), 0)
         .and_then(|()| file.sync_data());
     disk.sync_dir(path.parent().unwrap_or(path)).and(written)
 }
 
-/// The text of a marker, if there is one. A text that cannot be read is empty.
+/// Returns the marker's text if the marker exists. Unreadable text is returned as an empty string.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<String>> {
     let file = match disk.open(path, Access::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

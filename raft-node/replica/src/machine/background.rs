@@ -1,6 +1,6 @@
-//! Concurrent snapshots (Raft thesis, §5.1.1): writes the view of a state to a file, on a thread of its own.
+//! Concurrent snapshots (Raft thesis, §5.1.1): writes a view of the state to a file on a background thread.
 //!
-//! Invariant: the thread is joined before its [`Writing`] is gone.
+//! Invariant: dropping a [`Writing`] joins its thread.
 
 use std::{
     io::{self, Write},
@@ -43,7 +43,8 @@ impl Writing {
         let write = move || {
             let written = snapshots.write(&head, is_kept, |to| {
                 view(&mut Cancellable(to, &flag))?;
-                // The view may have ignored the error, and left the file incomplete.
+                // Check for cancellation again, because the view may have ignored the error and left the file
+                // incomplete.
                 Cancellable(to, &flag).flush()
             });
             let _ = done.send(written);
@@ -62,7 +63,7 @@ impl Writing {
         })
     }
 
-    /// The file, if the thread ends within this time.
+    /// Waits up to `within` for the thread to finish, and returns its result if it does.
     pub(super) fn result(&self, within: Duration) -> Option<io::Result<Arc<SnapshotFile>>> {
         match self.result.recv_timeout(within) {
             Ok(written) => Some(written),
@@ -77,7 +78,7 @@ impl Writing {
 impl Drop for Writing {
     fn drop(&mut self) {
         self.is_cancelled.store(true, Relaxed);
-        // `result` tells of a panic.
+        // Panics are reported through `result`.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

@@ -1,6 +1,7 @@
-//! Saves the state, for a start, another member or a backup, and replaces it with a snapshot.
+//! Saving the state (for restarts, other members and backups) and replacing it with a snapshot.
 //!
-//! Invariants: a snapshot is given to raft only when the state is durable at its index. One file is written at a time.
+//! Invariants: a snapshot is passed to raft only once the state is durable at its index. Only one file is written at a
+//! time.
 
 use std::{
     io::{self, Write},
@@ -19,37 +20,40 @@ use crate::{
     state::{Application, View},
 };
 
-/// Least pause after a snapshot has failed. Commands may wait during each try, so a long one gets a longer pause.
+/// Minimum delay before retrying a failed snapshot. Each attempt may block commands, so slower attempts get a longer
+/// delay.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Snapshots in a row that may fail for another reason than a full disk. Beyond it, the member ends: without snapshots
-/// its log grows for ever.
+/// Number of consecutive snapshot failures to tolerate for causes other than a full disk. If exceeded, the member shuts
+/// down, because its log would grow indefinitely without snapshots.
 const FAILURES_MAX: u32 = 30;
-/// Bytes of commands that may be applied while a snapshot is due. Beyond it, commands wait for the snapshot.
+/// Maximum bytes of commands applied while a snapshot is overdue. If exceeded, commands wait for the snapshot.
 const OVERDUE_BYTES_MAX: usize = 256 << 20;
-/// How long commands wait for a view that another member needs. That saves a small state a second try.
+/// How long commands wait while a view is written for another member. This lets a small state be sent on the first
+/// attempt.
 const SEND_WAIT: Duration = Duration::from_millis(50);
-/// How long the log is kept for a file that was written in the background, until raft asks for it again.
+/// How long log compaction is deferred for a file that was written in the background, while waiting for raft to request
+/// it again.
 const UNSENT_MAX: Duration = Duration::from_secs(10);
 
-/// The saved form of a state, and the snapshots that hold it.
+/// Tracks how much of the state is saved, and the snapshots that hold it.
 pub(crate) struct Saved {
     snapshots: Snapshots,
-    /// The last snapshot that was written or read, unless the log may no longer reach back to it.
+    /// The last snapshot written or read, unless the log may have been compacted past it.
     newest: Option<(Snapshot, Arc<SnapshotFile>)>,
     writing: Option<Writing>,
-    /// A durable snapshot that raft does not have yet.
+    /// A durable snapshot that has not been passed to raft yet.
     ready: Option<Snapshot>,
-    /// When `newest` was finished for another member, until it is sent.
+    /// When `newest` was completed for another member. Cleared once it is sent.
     unsent: Option<Instant>,
-    /// The bytes that were applied since raft has asked for a snapshot, until it gets one.
+    /// Bytes applied since raft requested a snapshot. Cleared once raft receives one.
     pub(super) overdue: Option<usize>,
-    /// The index of the last commit of a state with its own disk.
+    /// Index of the last commit of an `OnDisk` state.
     committed: u64,
-    /// Whether this run has failed to save a state that differs.
+    /// Whether saving a diverged state has failed since startup.
     cannot_keep: bool,
     failures: u32,
     retry_at: Option<Instant>,
-    /// Why the file of a received snapshot could not be opened.
+    /// The damage that prevented a received snapshot file from being opened.
     pub(super) damage: Option<Damage>,
 }
 
@@ -70,7 +74,7 @@ impl Saved {
         }
     }
 
-    /// Gives a snapshot to the application. A state with its own disk commits it.
+    /// Restores the application's state from a snapshot. An `OnDisk` state then commits it.
     pub(crate) fn restore<S: Application>(
         &mut self,
         old: Box<S>,
@@ -85,14 +89,14 @@ impl Saved {
         Ok((state, opened.bookmark))
     }
 
-    /// Drops the view, and with it what it shares with the state.
+    /// Cancels any snapshot in progress, which drops the view and whatever it shares with the state.
     pub(super) fn cancel(&mut self) {
         (self.writing, self.ready, self.overdue) = (None, None, None);
     }
 }
 
 impl<S: Application> Machine<S> {
-    /// Makes the state durable. After `None`, raft asks again at its next tick.
+    /// Makes the state durable. If this returns `None`, raft asks again on its next tick.
     pub(super) fn save(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         let is_urgent = *self.saved.overdue.get_or_insert(0) > OVERDUE_BYTES_MAX;
         self.finish_writing(if is_urgent {
@@ -101,7 +105,7 @@ impl<S: Application> Machine<S> {
             Duration::ZERO
         })?;
         if self.saved.ready.is_some() || self.saved.writing.is_some() {
-            // Nothing to begin.
+            // A snapshot is already finished or in progress.
         } else if S::HAS_DISK {
             if is_urgent || self.saved.unsent.is_none_or(|at| at.elapsed() > UNSENT_MAX) {
                 self.commit_or_give_up();
@@ -124,10 +128,11 @@ impl<S: Application> Machine<S> {
         Ok(ready)
     }
 
-    /// The newest file if it has the present members, or else a new one.
+    /// Returns the newest snapshot file if it has the current membership, and otherwise writes a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
         let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
-        // It is about to hand the leadership over. In a tie nobody has a better claim, and the receiver may be needed.
+        // An outvoted leader is about to transfer leadership. In a tie it still sends, because no member has a better
+        // claim and the cluster may need the recipient.
         if *self.shared.standing.borrow() == HashAgreement::Outvoted {
             return Err(not_yet(
                 "the state of this member differs from that of most others",
@@ -140,7 +145,7 @@ impl<S: Application> Machine<S> {
             } else if self.is_ahead() {
                 return Err(not_yet("the log is still being replayed"));
             }
-            // A damaged file that a start needs is replaced, too.
+            // If the file needed for a restart is corrupt, replace that too.
             let unfit = self.saved.newest.take();
             if unfit.is_some_and(|(_, file)| file.is_damaged())
                 && let Some(node) = self.shared.node()
@@ -168,7 +173,7 @@ impl<S: Application> Machine<S> {
         newest.filter(|(snapshot, file)| members(snapshot) == now && !file.is_damaged())
     }
 
-    /// Writes a backup, or gives its caller a view to write.
+    /// Writes a backup, or hands the requester a view to write it from.
     pub(super) fn back_up(&mut self, BackupWish { path, reply }: BackupWish) {
         self.commit_or_give_up();
         let head = self.bookmark.head();
@@ -180,8 +185,9 @@ impl<S: Application> Machine<S> {
         });
     }
 
-    /// Saves the state once it is known to differ from another. It may be the last right one, and a snapshot may replace it.
-    /// A failure is not repeated in this run, because commands wait meanwhile.
+    /// Saves the state once it is known to differ from another member's. It may be the last correct copy, and a
+    /// snapshot could overwrite it. A failed attempt is not retried until the next restart, because each attempt blocks
+    /// commands.
     pub(super) fn keep_if_different(&mut self) {
         if self.shared.different.lock().is_empty() || self.is_ahead() || self.saved.cannot_keep {
             return;
@@ -206,7 +212,7 @@ impl<S: Application> Machine<S> {
 
     pub(super) fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         self.keep_if_different();
-        // They are of the state that goes.
+        // These hashes belong to the state that is being replaced.
         self.shared.hashes.lock().clear();
         self.saved.cancel();
         self.shared.turn.reset();
@@ -215,7 +221,7 @@ impl<S: Application> Machine<S> {
         let opened = self.saved.snapshots.open(snapshot);
         self.saved.damage = opened.as_ref().err().and_then(Damage::of_read);
         let mut opened = opened.map_err(failed)?;
-        // A sender of an earlier release has dropped how the cluster began.
+        // A sender running an earlier release omits how the cluster was bootstrapped, so keep the local record.
         let (own, sent) = (
             &self.bookmark.membership.beginning,
             &mut opened.bookmark.membership.beginning,
@@ -223,7 +229,7 @@ impl<S: Application> Machine<S> {
         if own.is_continued && !sent.is_continued {
             sent.clone_from(own);
         }
-        // Without the lock, so that readers wait without blocking their threads.
+        // Restore without holding the lock, so that readers can wait without blocking their threads.
         let old = self.shared.state.write().take();
         let old = old.ok_or(io::ErrorKind::NotFound.into()).map_err(failed)?;
         let (state, bookmark) = self.saved.restore(old, opened).map_err(failed)?;
@@ -234,7 +240,8 @@ impl<S: Application> Machine<S> {
         Ok(())
     }
 
-    /// Spares the next start some commands. After a failure, the state may not be as the bookmark says.
+    /// Commits at shutdown so that the next start replays fewer commands. Skipped after a failure, because the state
+    /// may not match the bookmark.
     pub(super) fn commit_at_stop(&mut self) {
         let is_whole = !thread::panicking() && self.shared.state.read().is_some();
         if is_whole
@@ -254,7 +261,7 @@ impl<S: Application> Machine<S> {
         Ok(())
     }
 
-    /// After a failed commit, nobody knows which commands the state has.
+    /// Commits the state. A failure is fatal, because it is then unknown which commands the state contains.
     fn commit_or_give_up(&mut self) {
         if let Err(error) = self.commit() {
             give_up(format!("cannot commit the state: {error}"));
@@ -284,7 +291,7 @@ impl<S: Application> Machine<S> {
     }
 
     fn begin_writing(&mut self, is_kept: bool, view: View) -> Result<(), SnapshotError> {
-        // A state need not have a view each time.
+        // The state may not offer a view every time, so release any snapshot slot requested earlier.
         self.shared.turn.reset();
         match Writing::start(&self.saved.snapshots, &self.bookmark, is_kept, view) {
             Ok(writing) => self.saved.writing = Some(writing),
@@ -317,7 +324,7 @@ impl<S: Application> Machine<S> {
         )
     }
 
-    /// Takes note of how a try to write a file has ended.
+    /// Records the outcome of an attempt to write a snapshot file.
     fn note(
         &mut self,
         snapshot: Snapshot,
@@ -342,7 +349,7 @@ impl<S: Application> Machine<S> {
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
         );
-        // Only these are sure to be tried again, which ends the trouble.
+        // Only kept snapshots are guaranteed to be retried, and a successful retry is what clears the fault.
         if is_kept {
             self.report_full_disk(is_full);
         }

@@ -1,4 +1,4 @@
-//! Snapshots on request, and backups.
+//! On-demand snapshots and backups.
 
 use std::{io, path::PathBuf};
 
@@ -15,8 +15,8 @@ use crate::{
 };
 
 impl<S: Application> Replica<S> {
-    /// Takes a snapshot with all that this member has applied, so that its log gets shorter and its next start faster.
-    /// Returns the index of the snapshot. It waits for the disk and the application, without a timeout.
+    /// Takes a snapshot of everything that this member has applied, which shortens its log and speeds up its next
+    /// restart. Returns the snapshot's index. This waits for the disk and the application, with no timeout.
     pub async fn snapshot(&self) -> Result<u64, Error> {
         let wanted = self.status().applied;
         self.running.node.force_snapshot(wanted);
@@ -30,13 +30,17 @@ impl<S: Application> Replica<S> {
         Ok(self.status().snapshot_index)
     }
 
-    /// Saves the state to a file, for [`restore_from`](crate::Builder::restore_from). It has every command that was
-    /// acknowledged before this call, and the used tokens. Returns the index of its last entry.
+    /// Saves the state to a file that can be passed to [`restore_from`](crate::Builder::restore_from). The backup
+    /// includes every command acknowledged before this call, as well as the used tokens. Returns the index of its last
+    /// entry.
     ///
-    /// It needs a majority. Once the state is being written, there is no timeout. The file is durable on return, and replaces
-    /// an older one only when it is complete; that may also happen if this future is dropped. Unless the state has a
-    /// [view](crate::Replicated::snapshot_view), this member's commands wait meanwhile, so call a follower. After members have
-    /// [differed](crate::Builder::compare_states_every), it replaces no file.
+    /// This requires a quorum. The timeout no longer applies once the state is being written. The file is durable on
+    /// return. An existing file is replaced only when the new one is complete, which may still happen if this future is
+    /// dropped.
+    ///
+    /// Unless the state provides a [view](crate::Replicated::snapshot_view), commands on this member are blocked during
+    /// the backup, so run it on a follower. If members have [diverged](crate::Builder::compare_states_every), this
+    /// method refuses to overwrite an existing file.
     pub async fn backup(&self, path: impl Into<PathBuf>) -> Result<u64, Error> {
         let (shared, path, deadline) = (&self.running.shared, path.into(), self.deadline());
         let (known, snapshots) = (path.clone(), self.running.snapshots.clone());
@@ -63,7 +67,7 @@ impl<S: Application> Replica<S> {
                 },
             );
         }
-        // The apply thread takes the wish when it gets to the mark.
+        // The apply thread removes the request from `backups` when it reaches the mark.
         while shared.backups.lock().contains_key(&request) {
             let tried = async {
                 self.await_leader(deadline).await?;

@@ -1,6 +1,6 @@
 //! Membership changes and leadership transfer.
 //!
-//! Invariant: a change applies only to the members that it was checked against.
+//! Invariant: a change is applied only to the membership that it was validated against.
 
 use raft_node::{MemberId, TransferError};
 use tokio::time::{Instant, timeout_at};
@@ -13,13 +13,13 @@ use crate::{
     state::Application,
 };
 
-/// Each change of the members works at any member, and needs a majority. It succeeds if it was made before, so it can be
-/// repeated after any error.
+/// Membership changes can be made on any member, and require a quorum. They are idempotent, so it is safe to retry
+/// after any error.
 ///
 /// ```
 /// use raft_node_replica::{Error, Replica, Replicated};
 ///
-/// /// Replaces member 3, whose machine is lost. Member 4 is started meanwhile, with `join`.
+/// /// Replaces member 3, whose machine was lost. Start member 4 with `join` while this runs.
 /// async fn replace<S: Replicated>(replica: &Replica<S>) -> Result<(), Error> {
 ///     replica.remove(3).await?;
 ///     replica.add_learner(4, "http://10.0.0.4:2380").await?;
@@ -27,12 +27,13 @@ use crate::{
 /// }
 /// ```
 impl<S: Application> Replica<S> {
-    /// The members as this one knows them, ascending by id. After a [`read`](Replica::read) the list is up to date.
+    /// Returns this member's view of the membership, sorted by ID. The list is up to date after a
+    /// [`read`](Replica::read).
     pub fn members(&self) -> Vec<Member> {
         self.running.shared.membership().members().collect()
     }
 
-    /// Adds a learner. Start it with [`join`](crate::Builder::join), and [`promote`](Replica::promote) it to a voter.
+    /// Adds a learner. Start it with [`join`](crate::Builder::join), then [`promote`](Replica::promote) it to a voter.
     pub async fn add_learner(
         &self,
         id: impl Into<MemberId>,
@@ -42,18 +43,19 @@ impl<S: Application> Replica<S> {
             .await
     }
 
-    /// Makes a learner a voter. It waits until the learner has caught up, at most for the timeout.
+    /// Promotes a learner to a voter. Waits for the learner to catch up, for at most the timeout.
     pub async fn promote(&self, id: impl Into<MemberId>) -> Result<(), Error> {
         self.change(id.into(), Change::Promote).await
     }
 
-    /// Removes a member for good, unless the voters that answer would then be no majority. The member
-    /// [ends](Replica::ended) when it learns of it, also if that is at its next start.
+    /// Permanently removes a member, unless the responsive voters would no longer form a majority. The member [shuts
+    /// down](Replica::ended) when it learns of its removal, which may be at its next start.
     pub async fn remove(&self, id: impl Into<MemberId>) -> Result<(), Error> {
         self.change(id.into(), Change::Remove).await
     }
 
-    /// Gives a member another URL. Stop it first, and then start it there with its directory.
+    /// Changes a member's URL. Stop the member first, and afterwards start it at the new URL with its existing
+    /// directory.
     pub async fn set_url(
         &self,
         id: impl Into<MemberId>,
@@ -70,8 +72,8 @@ impl<S: Application> Replica<S> {
         self.change(id, Change::Move(url)).await
     }
 
-    /// Makes another voter the leader. Only the leader can do this. Commands wait meanwhile, at most for an election
-    /// timeout.
+    /// Transfers leadership to another voter. This must be called on the leader. Commands wait during the transfer, for
+    /// at most one election timeout.
     pub async fn hand_over(&self, to: impl Into<MemberId>) -> Result<(), Error> {
         let (to, until) = (to.into(), self.end_of_try(self.deadline()));
         self.check_running()?;
@@ -95,8 +97,8 @@ impl<S: Application> Replica<S> {
             .ok_or(Error::new(ErrorKind::Timeout, true))
     }
 
-    /// Hands over if this member leads. That saves an election timeout. A voter with another state than most is asked only
-    /// if no other one answers.
+    /// Transfers leadership if this member is the leader, which saves the cluster an election timeout. A voter whose
+    /// state has diverged from the majority is chosen only if no other voter responds.
     pub(super) async fn step_down(&self) {
         let running = &self.running;
         let mut excluded = Vec::from_iter(
@@ -111,7 +113,7 @@ impl<S: Application> Replica<S> {
         if running.shared.is_diverged() || running.node.successor(&excluded).await.is_none() {
             excluded.clear();
         }
-        // After a failure, the others elect a leader by themselves.
+        // If the transfer fails, the remaining members elect a leader on their own.
         running.move_to_successor(excluded, "a stop").await;
     }
 
@@ -130,7 +132,7 @@ impl<S: Application> Replica<S> {
             else {
                 return Ok(());
             };
-            // Another member may tell this one of its removal before the log does.
+            // This member may learn of its removal from a peer before it applies the entry.
             if (id, &change, &error.kind)
                 == (
                     self.id(),
@@ -142,7 +144,7 @@ impl<S: Application> Replica<S> {
             }
             match &error.kind {
                 ErrorKind::Refused(_) => refusal = Some(error.kind.clone()),
-                // The deadline has only cut the last check short.
+                // The deadline merely interrupted the last check, so report the previous refusal instead.
                 ErrorKind::Timeout if !error.may_still_apply => {
                     error.kind = refusal.take().unwrap_or(error.kind)
                 }
@@ -160,7 +162,8 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// `first_index` is the commit index at the first try. A learner must reach that, not one that moves on.
+    /// Makes one attempt at a change. `first_index` is the commit index at the first attempt, which gives a learner a
+    /// fixed target to catch up to.
     async fn try_change(
         &self,
         id: MemberId,
@@ -191,7 +194,8 @@ impl<S: Application> Replica<S> {
             .map(drop)
     }
 
-    /// Checks that a majority of the next voters is well, and that a promoted learner has applied an index.
+    /// Checks that a majority of the new voters is healthy, and that a learner being promoted has applied the given
+    /// index.
     async fn check_voters(
         &self,
         next: &Membership,

@@ -1,4 +1,4 @@
-//! A file that ends with the checksum of its content, written and read as a stream.
+//! Streaming reads and writes of files with a trailing checksum.
 
 use std::{
     io::{self, Read, Write},
@@ -15,10 +15,10 @@ use transport_http::SnapshotSource;
 use crate::codec::invalid;
 
 pub(super) const CHECKSUM_BYTES: u64 = 4;
-/// Bytes between two syncs. One sync of a large file would hold up those of the log.
+/// Number of bytes written between syncs. Syncing a large file all at once would delay WAL syncs.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// A file that is being written. It is removed when it is dropped, unless it has got its name.
+/// A file that is being written. It is removed on drop unless it was given its final name.
 pub(super) struct Temporary {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -26,7 +26,7 @@ pub(super) struct Temporary {
     file: Box<dyn DiskFile>,
     bytes: u64,
     checksum: u32,
-    /// The first error of the disk.
+    /// The first I/O error.
     failure: Option<io::Error>,
 }
 
@@ -44,7 +44,7 @@ impl Temporary {
         })
     }
 
-    /// Fails if a write has failed.
+    /// Returns an error if any write has failed.
     pub(super) fn check(&self) -> io::Result<()> {
         let copy = |error: &io::Error| Err(io::Error::new(error.kind(), error.to_string()));
         self.failure.as_ref().map_or(Ok(()), copy)
@@ -54,12 +54,12 @@ impl Temporary {
         self.write_all(&self.checksum.to_be_bytes())
     }
 
-    /// A handle that outlives the name.
+    /// Opens a read handle that remains valid after the file is renamed or removed.
     pub(super) fn open(&self) -> io::Result<Arc<SnapshotFile>> {
         SnapshotFile::new(self.disk.open(&self.path, Access::Read)?)
     }
 
-    /// Makes the file durable under a name in the same directory.
+    /// Syncs the file and durably renames it to `path`, which must be in the same directory.
     pub(super) fn keep_as(&self, path: &Path) -> io::Result<()> {
         self.file.sync_data()?;
         self.disk.rename(&self.path, path)?;
@@ -94,12 +94,12 @@ impl Write for Temporary {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // It fails if the file has got its name. After another failure, the next start removes the file.
+        // This fails if the file was renamed. If it fails for another reason, the file is removed at the next startup.
         let _ = self.disk.remove(&self.path);
     }
 }
 
-/// A complete file, open for any number of readers.
+/// A complete snapshot file that any number of readers can share.
 pub(crate) struct SnapshotFile {
     file: Box<dyn DiskFile>,
     pub bytes: u64,
@@ -119,17 +119,18 @@ impl SnapshotFile {
         }))
     }
 
-    /// Whether a reader has failed.
+    /// Returns whether any read of this file has failed.
     pub(crate) fn is_damaged(&self) -> bool {
         self.is_damaged.load(Relaxed)
     }
 }
 
-/// Reads a whole file, with its checksum. The read that reaches a wrong checksum fails.
+/// Reads an entire file, including its checksum. If the checksum is wrong, the read that reaches it fails.
 pub(crate) struct Reader {
     file: Arc<SnapshotFile>,
     at: u64,
-    /// The checksum covers the bytes before this offset. Those that are read again are checked only by their receiver.
+    /// Offset up to which the checksum has been computed. Bytes that are re-read after a seek are verified only by the
+    /// recipient.
     summed: u64,
     checksum: u32,
 }

@@ -1,7 +1,9 @@
-//! Detects divergent states. The leader commits a mark, each member hashes its state there, and all ask each other.
+//! Divergence detection. The leader commits a mark, each member hashes its state at that mark, and the members then
+//! exchange their hashes.
 //!
-//! Invariants: only hashes of one index are compared. A hash proves that states differ, not which one is right: a faulty
-//! `restore` or a snapshot can make a majority. So no result deletes anything, or tells a person which member must go.
+//! Invariants: hashes are only compared at the same index. A mismatch proves that states differ, but not which one is
+//! correct, because a faulty `restore` or a snapshot can produce an incorrect majority. A comparison therefore never
+//! deletes anything, and never tells the operator which member to remove.
 
 use std::{cmp::Ordering, collections::BTreeMap, mem, sync::atomic::Ordering::Relaxed};
 
@@ -24,7 +26,7 @@ impl<S: Application> Running<S> {
     async fn propose_mark(&self) {
         let request = self.shared.request_id();
         let mark = entry::mark(request, self.shared.id, Mark::Compare);
-        // A failure only puts the comparison off.
+        // A failure only postpones the comparison.
         let _ = timeout(self.settings.timeout, self.node.propose(request, mark)).await;
     }
 
@@ -34,7 +36,8 @@ impl<S: Application> Running<S> {
         gauge.set(0);
         let mut last = Comparison::default();
         loop {
-            // Marks come slowly enough for all members to hash at each. Otherwise they might never choose the same one.
+            // Space the marks far enough apart that every member hashes at each one. Otherwise, members might never
+            // hash at the same mark.
             let half = (self.settings.compare_states_every / 2).max(*shared.hash_pause.lock());
             sleep(half).await;
             if !shared.offers_hash.load(Relaxed) {
@@ -80,7 +83,7 @@ impl<S: Application> Running<S> {
 #[derive(Debug, Default, PartialEq)]
 struct Comparison {
     own: Hash,
-    /// The hashes of the other members at that index, by their ids.
+    /// The other members' hashes at the same index, keyed by member ID.
     others: BTreeMap<u64, u64>,
 }
 
@@ -108,7 +111,8 @@ impl Comparison {
         }
     }
 
-    /// A member that is down must not turn a majority into a tie, or end a doubt.
+    /// Returns whether this result should replace `last`. A member that is down must not turn a majority into a tie or
+    /// clear a known difference.
     fn overrules(&self, last: &Comparison) -> bool {
         let known = last.different();
         let is_news = self.different().iter().any(|id| !known.contains(id));
@@ -117,7 +121,8 @@ impl Comparison {
     }
 }
 
-/// The newest comparison with the most members, or with a difference.
+/// Picks the best comparison, preferring one that shows a difference, then the one with the most members, then the
+/// newest.
 fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
     let at = |own: &Hash| {
         let hash = |report: &Report| {
@@ -132,7 +137,7 @@ fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
             others: reports.iter().filter_map(hash).collect(),
         }
     };
-    // A member that has stopped long ago must not hide a later difference.
+    // A member that stopped long ago must not hide a later difference.
     let rank = |found: &Comparison| {
         (
             !found.different().is_empty(),

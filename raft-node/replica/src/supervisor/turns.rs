@@ -1,7 +1,9 @@
-//! Lets the members write their snapshots one after the other, the leader last and after a leadership transfer.
+//! Snapshot staggering: members write blocking snapshots one at a time. The leader goes last, after transferring
+//! leadership.
 //!
-//! A member shows its claim before it looks at those of the others. So two that reach each other do not write at once.
-//! Nothing but latency depends on that: a member that gets no turn in time writes anyway.
+//! A member publishes its claim on the snapshot slot before it checks the other members' claims, so two members that
+//! can reach each other never write at the same time. This only affects latency, not correctness: a member that does
+//! not get the slot in time writes its snapshot anyway.
 
 use std::time::Duration;
 
@@ -28,12 +30,12 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Returns when it is this member's turn, or when it needs none any more.
+    /// Waits until this member gets the snapshot slot or no longer needs it.
     async fn claim(&self) {
         let (turn, tick) = (&self.shared.turn, self.settings.election_timeout / 10);
         let leads = || self.node.status().leader == Some(self.shared.id);
         if leads() && self.shared.membership().members().count() > 1 {
-            // The followers learn a moment later that their snapshots are due.
+            // Let the followers claim first, because they learn slightly later that their snapshots are due.
             sleep(tick * 2).await;
         }
         while turn.advance(Stage::Wanted, Stage::Claimed) {
@@ -57,9 +59,9 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Gives the leadership to a voter that reports no trouble. After a failure this member goes on leading.
+    /// Transfers leadership to a voter that reports no fault. If that fails, this member remains the leader.
     pub(super) async fn hand_over(&self, reports: &[Report], cause: &str) {
-        // A lack of commits makes all members unwell, so it disqualifies none.
+        // When nothing is being committed, all members are unhealthy, so that fault disqualifies no one.
         let is_blocked = self.node.health().borrow().trouble() == Some(Trouble::NoCommits);
         let able = reports
             .iter()
@@ -70,7 +72,8 @@ impl<S: Application> Running<S> {
         self.move_to_successor(excluded.collect(), cause).await;
     }
 
-    /// If this member leads, asks the voters other than `excluded` in turn, the best one first.
+    /// If this member is the leader, tries to transfer leadership to each voter not in `excluded`, best candidate
+    /// first.
     pub(crate) async fn move_to_successor(&self, mut excluded: Vec<MemberId>, cause: &str) {
         while let Some(to) = self.node.successor(&excluded).await
             && self.node.transfer_leadership(to).await.is_ok()
@@ -82,7 +85,7 @@ impl<S: Application> Running<S> {
                     .await
                     .is_ok()
             };
-            // raft gives a transfer up after an election timeout, unless the election has begun.
+            // Raft aborts a transfer after one election timeout, unless the election has already started.
             let is_done =
                 elected().await || (self.node.status().role != Role::Leader && elected().await);
             tracing::info!(

@@ -1,4 +1,4 @@
-//! Checks that a restored state goes on like its original.
+//! Checks that a restored state behaves like the original.
 
 use std::fmt::Debug;
 
@@ -7,12 +7,12 @@ use crate::{
     state::Replicated,
 };
 
-/// Checks that `restore(snapshot(state))` goes on like `state`. It makes such a copy before each command, and each copy
-/// must give the same output as the original for all later commands. Give the state a
-/// [hash](Replicated::state_hash), or end with commands whose outputs show all of it.
+/// Checks that `restore(snapshot(state))` behaves like `state`. A restored copy is made before each command, and every
+/// copy must produce the same outputs as the original for all later commands. For a thorough check, implement
+/// [`state_hash`](Replicated::state_hash), or finish with commands whose outputs reveal the entire state.
 ///
-/// It also finds an `apply` that depends on chance, and commands and outputs that change when they are encoded. The time
-/// grows with the square of the number of commands. The error says what differs.
+/// This also detects a nondeterministic `apply`, and commands or outputs that do not survive encoding and decoding. The
+/// running time is quadratic in the number of commands. The error describes the difference that was found.
 ///
 /// ```
 /// # use std::io::{self, Read, Write};

@@ -1,4 +1,4 @@
-//! The network in memory, with a plug for each member.
+//! An in-memory network in which each member can be disconnected.
 
 use std::{
     collections::BTreeMap,
@@ -17,11 +17,11 @@ use transport_http::net::{
     memory::{CONNECTION_BYTES_MAX, MemoryListener, MemoryNetwork},
 };
 
-/// Clones are the same network.
+/// Clones share the same network.
 #[derive(Clone, Default)]
 pub(super) struct Network {
     memory: MemoryNetwork,
-    /// By host and port. A plug is cancelled while its member is cut off.
+    /// One token per host and port, which is cancelled while that member is partitioned.
     plugs: Arc<Mutex<BTreeMap<String, CancellationToken>>>,
 }
 
@@ -34,7 +34,7 @@ pub(super) fn url(id: MemberId) -> String {
 }
 
 impl Network {
-    /// What a member needs to take part.
+    /// Returns the connector and the listener for a member.
     pub(super) fn join(&self, id: MemberId) -> (Port, MemoryListener) {
         let listener = self.memory.listen(address(id));
         let port = Port {
@@ -47,7 +47,7 @@ impl Network {
         )
     }
 
-    /// Returns whether the member was cut off before.
+    /// Partitions a member, and returns whether it was already partitioned.
     pub(super) fn cut(&self, id: MemberId) -> bool {
         let plug = self.plug(&address(id).to_string());
         let was_cut = plug.is_cancelled();
@@ -55,7 +55,7 @@ impl Network {
         was_cut
     }
 
-    /// Ends the cut of one member.
+    /// Reconnects one member.
     pub(super) fn mend(&self, id: MemberId) {
         self.plugs.lock().remove(&address(id).to_string());
     }
@@ -69,7 +69,7 @@ impl Network {
     }
 }
 
-/// Where a member opens its connections.
+/// The connector through which a member opens its connections.
 pub(super) struct Port {
     network: Network,
     own: String,
@@ -91,7 +91,7 @@ impl Connector for Port {
             }
             let mut far = self.network.memory.connect(to, user_timeout).await?;
             let (near, mut cable) = duplex(CONNECTION_BYTES_MAX);
-            // The task ends with the connection, at the latest with the member's runtime.
+            // The task exits when the connection closes, or at the latest when the member's runtime shuts down.
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
