@@ -1,7 +1,8 @@
-//! Input validation: the rules that a received message must pass before raft sees it.
+//! Input validation for incoming raft messages, before they reach raft-rs.
 //!
-//! raft-rs panics on some well-formed but impossible messages. [`admit`] rejects those, and messages that would
-//! corrupt the log. It is a pure function of the message and a [`View`] of raft's state.
+//! raft-rs panics on some messages that are well-formed but that a correct peer would never send. [`admit`] rejects
+//! those, as well as messages that would corrupt the log. It is a pure function of the message and a [`View`] of the
+//! raft state.
 //!
 //! Invariant: `RawNode::step` never panics on a message that [`admit`] accepts.
 
@@ -14,22 +15,22 @@ use transport_core::{
     },
 };
 
-/// Upper bound of terms and indexes in messages. It leaves space for arithmetic without overflow.
+/// Upper bound for terms and indexes in messages. It leaves enough headroom that arithmetic cannot overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// Largest context of a read, in bytes; etcd uses 8, this crate 24.
+/// Maximum size of a ReadIndex request context, in bytes. etcd uses 8 bytes and this crate uses 24.
 const READ_CONTEXT_BYTES_MAX: usize = 1024;
 
 macro_rules! drop_reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// Why a received message was dropped.
+        /// The reason why an incoming message was dropped.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum DropReason { $($(#[$doc])* $name,)* }
 
         impl DropReason {
             pub(crate) const ALL: [DropReason; [$($text),*].len()] = [$(DropReason::$name),*];
 
-            /// The value of the metric's `reason` label.
+            /// Returns the value of the metric's `reason` label.
             pub fn as_str(self) -> &'static str {
                 match self { $(DropReason::$name => $text),* }
             }
@@ -40,53 +41,53 @@ macro_rules! drop_reasons {
 drop_reasons! {
     /// The message type is unknown to this version.
     UnknownType = "unknown_type",
-    /// The message type is only valid inside one member.
+    /// The message type is internal to a member and must not arrive over the network.
     Local = "local",
     /// The message is addressed to another member.
     NotForUs = "not_for_us",
-    /// The sender is missing, or is this member itself.
+    /// The sender ID is missing, or is this member's own ID.
     InvalidSender = "invalid_sender",
     /// The sender was removed from the cluster.
     RemovedSender = "removed_sender",
-    /// A term or index is too large to be real.
+    /// A term or index is implausibly large.
     OutOfRange = "out_of_range",
-    /// The message has a term and must not have one, or the other way round.
+    /// The term is set although the message type forbids it, or is missing although the type requires it.
     InvalidTerm = "invalid_term",
-    /// The entries have a gap, go back in term, or have an unknown type.
+    /// The entries have a gap, a decreasing term or an unknown type.
     InvalidEntries = "invalid_entries",
     /// A configuration change cannot be decoded.
     InvalidConfChange = "invalid_conf_change",
-    /// An entry belongs to joint consensus, which etcd's members refuse.
+    /// An entry uses joint consensus, which etcd does not support.
     JointConsensus = "joint_consensus",
-    /// The message contradicts entries that are committed here.
+    /// The message conflicts with entries that this member has committed.
     ConflictsCommitted = "conflicts_committed",
     /// A follower acknowledges entries that the leader does not have.
     AheadOfLog = "ahead_of_log",
     /// The leader has committed entries that this member acknowledged and no longer has.
     LogLost = "log_lost",
-    /// The snapshot has no position, or an impossible configuration.
+    /// The snapshot has no valid index and term, or its configuration is invalid.
     InvalidSnapshot = "invalid_snapshot",
     /// Only a leader can handle the message.
     NotLeader = "not_leader",
-    /// A read index message must have exactly one entry.
+    /// A ReadIndex message does not have exactly one entry, or its context is too large.
     InvalidRead = "invalid_read",
-    /// The state machine is too far behind.
+    /// Too many committed entries are waiting to be applied.
     ApplyBacklog = "apply_backlog",
-    /// The disk is too far behind.
+    /// Too many entries are waiting to be written to the WAL.
     WalBacklog = "wal_backlog",
     /// The sender is not in raft's configuration.
     UnknownMember = "unknown_member",
-    /// raft cannot take the proposal now: there is no leader, or too much is uncommitted.
+    /// Raft cannot accept the proposal now, because there is no leader or too much data is uncommitted.
     ProposalDropped = "proposal_dropped",
 }
 
-/// The state of raft that [`admit`] needs.
+/// The parts of the raft state that [`admit`] needs.
 pub struct View<'a> {
-    /// This member.
+    /// This member's ID.
     pub id: MemberId,
     /// This member's term.
     pub term: u64,
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub is_leader: bool,
     /// This member's commit index.
     pub committed: u64,
@@ -94,13 +95,13 @@ pub struct View<'a> {
     pub last_index: u64,
     /// Returns the term of the entry at an index, if it is known.
     pub term_at: &'a dyn Fn(u64) -> Option<u64>,
-    /// Returns whether a member was removed for good.
+    /// Returns whether a member was permanently removed from the cluster.
     pub is_removed: &'a dyn Fn(MemberId) -> bool,
-    /// Set while this member accepts no entries, because its disk or state machine is too far behind.
+    /// Set while this member rejects new entries because its disk or state machine is too far behind.
     pub backlog: Option<DropReason>,
 }
 
-/// Checks a received message. Returns its type if raft may step it.
+/// Validates an incoming message, and returns its type if it is safe to pass to raft.
 pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReason> {
     let kind = message.kind().ok_or(DropReason::UnknownType)?;
     if kind.is_local() {
@@ -109,7 +110,7 @@ pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReas
     envelope(message, kind, view)?;
     match kind {
         MessageType::Append => append(message, view)?,
-        // raft-rs would accept this, and later count the follower for entries that it does not have.
+        // raft-rs would accept this and later count the follower toward the quorum for entries that it does not have.
         MessageType::AppendResponse
             if view.is_leader
                 && message.term == view.term
@@ -130,7 +131,7 @@ pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReas
     Ok(kind)
 }
 
-/// Checks sender, receiver and term, and the range of all numbers.
+/// Validates the sender, the recipient, the term and the range of all numeric fields.
 fn envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Result<(), DropReason> {
     if message.to != view.id.0 {
         return Err(DropReason::NotForUs);
@@ -153,8 +154,8 @@ fn envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Result<(),
     if numbers.iter().any(|n| *n > NUMBER_MAX) {
         return Err(DropReason::OutOfRange);
     }
-    // raft-rs cannot forward a proposal or a read that has a term. It takes every other message without a term for a
-    // local one.
+    // raft-rs cannot forward a proposal or a read that carries a term. It treats any other message without a term as a
+    // local message.
     let without_term = matches!(kind, MessageType::Propose | MessageType::ReadIndex);
     if (message.term == 0) != without_term {
         return Err(DropReason::InvalidTerm);
@@ -166,8 +167,8 @@ fn append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     if let Some(reason) = view.backlog {
         return Err(reason);
     }
-    // Only the position before the first entry has term 0. raft-rs also reports term 0 for positions that it does not
-    // have, so it would accept such an append as a match.
+    // Only index 0 has term 0. raft-rs also reports term 0 for indexes that are not in its log, so it would treat such
+    // an append as a match.
     if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term {
         return Err(DropReason::InvalidEntries);
     }
@@ -188,7 +189,7 @@ fn append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     Ok(())
 }
 
-/// A leader's log contains all entries that are committed here. If it differs, one of the two logs is damaged.
+/// Checks that the leader's log agrees with every entry committed here. A conflict means that one log is corrupt.
 fn agrees_with_committed(
     positions: impl Iterator<Item = (u64, u64)>,
     view: &View<'_>,
@@ -232,7 +233,7 @@ fn snapshot(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     Ok(())
 }
 
-/// Whether raft-rs restores exactly this configuration: it has voters, no duplicates, and is not joint.
+/// Returns whether raft-rs can restore this configuration exactly: it has voters, has no duplicates and is not joint.
 pub(crate) fn is_plain(state: &ConfState) -> bool {
     let mut ids: Vec<u64> = state
         .voters
@@ -270,14 +271,14 @@ fn read(message: &Message) -> Result<(), DropReason> {
     }
 }
 
-/// Decodes a configuration change; `None` if it is malformed or of an unknown type.
+/// Decodes a configuration change. Returns `None` if it is malformed or has an unknown type.
 pub(crate) fn parse_conf_change(data: &Bytes) -> Option<ConfChange> {
     let change = decode_conf_change(data.clone()).ok()?;
     let known: Option<ConfChangeType> = change.kind();
     known.map(|_| change)
 }
 
-/// Whether a node may start from this snapshot or install it.
+/// Returns whether a node can start from this snapshot or install it.
 pub(crate) fn is_usable(snapshot: &Snapshot) -> bool {
     snapshot
         .metadata

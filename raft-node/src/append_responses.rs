@@ -1,16 +1,17 @@
-//! Append responses: one for the newest entries answers for the older ones, too.
+//! Coalescing of append responses: acknowledging the newest entry also acknowledges all earlier ones.
 
 use std::collections::HashMap;
 
 use transport_core::raftpb::{Message, MessageType};
 
-/// Keeps only the newest append response to each member, and older ones that acknowledge more.
+/// Keeps the newest append response to each member, plus any older ones that acknowledge a higher index.
 pub(crate) fn keep_newest(messages: &mut Vec<Message>) {
     let is_response = |m: &Message| m.msg_type == MessageType::AppendResponse as i32;
     if messages.iter().filter(|m| is_response(m)).nth(1).is_none() {
         return;
     }
-    // Walking backwards: up to which index the later responses to each member answer. A rejection answers for all.
+    // Walk backwards, tracking the index that later responses cover for each member. A rejection supersedes all earlier
+    // responses.
     let mut answered: HashMap<u64, u64> = HashMap::new();
     let mut is_needed = |message: &Message| {
         let known = answered.get(&message.to);

@@ -1,11 +1,13 @@
 //! The apply loop: passes committed entries to the state machine (etcd: etcdserver/server.go, `applyAll`).
 //!
-//! Results and the applied index are reported only after a batch is published, so that a client finds its write in
-//! the next read.
+//! Results and the applied index are reported only after a batch is published, so a client's next read always sees its
+//! own write.
 //!
-//! Invariant: entries are applied in order and once. After a restart, only configuration changes may be passed again.
+//! Invariant: entries are applied in order and exactly once. Only configuration changes may be passed to the state
+//! machine again after a restart.
 //!
-//! Invariant: an entry that the log had at the start answers no proposal. Its id may be in use again.
+//! Invariant: an entry that was already in the log at startup never completes a proposal, because its request ID may
+//! have been reused.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
@@ -22,42 +24,42 @@ use crate::{
     shared::Shared,
 };
 
-/// Drives the state machine, and reports to the node.
+/// Drives the state machine and reports progress to the node.
 ///
-/// A configuration change stops it until raft has returned the new configuration.
+/// After a configuration change, the loop pauses until raft has returned the new configuration.
 pub(crate) struct ApplyLoop<S: StateMachine, T> {
     shared: Arc<Shared<S::Response>>,
     pub mailbox: Arc<Mailbox<ApplyTask>>,
     machine: S,
     transport: Arc<T>,
-    /// Last entry in the state machine when the node started.
+    /// Index of the last entry that the state machine contained at startup.
     contained: u64,
-    /// Term and index of the log's last entry when the node started.
+    /// Term and index of the last log entry at startup.
     log_end_at_start: (u64, u64),
-    /// Last entry in the state machine now.
+    /// Index of the last applied entry.
     applied: u64,
     queue: VecDeque<ApplyTask>,
-    /// The rest of the current batch.
+    /// The remaining entries of the current batch.
     entries: VecDeque<Entry>,
-    /// Size of the current batch; reported when all of it is applied.
+    /// Size of the current batch, reported once the entire batch is applied.
     bytes: usize,
-    /// Last entry that is applied and not yet published.
+    /// Index of the last entry that is applied but not yet published.
     last: Option<u64>,
-    /// Results of entries that are not yet published, by request id.
+    /// Results of entries that are not yet published, with their request IDs.
     responses: Vec<(u64, S::Response)>,
     waiting: Option<PendingConfChange<S::Response>>,
-    /// The last snapshot that was too old for its receiver, and that receiver.
+    /// Index and recipient of the last snapshot that was too old to send. Used to avoid repeating the warning.
     too_old: Option<(u64, MemberId)>,
 }
 
-/// A configuration change that waits for raft's new configuration.
+/// A configuration change that is waiting for raft to return the new configuration.
 struct PendingConfChange<R> {
     entry: Entry,
-    /// Request id and result for the proposer.
+    /// The request ID and the result for the proposer.
     response: Option<(u64, R)>,
 }
 
-/// An entry or snapshot that the node cannot apply; it ends the node.
+/// A failure to apply an entry or a snapshot. It is fatal to the node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error("committed entry {index} is of kind {kind}, which no member of etcd can apply")]
@@ -117,11 +119,11 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         }
     }
 
-    /// Works on all tasks until none is left, or a configuration change waits for raft.
+    /// Runs tasks until the queue is empty or a configuration change has to wait for raft.
     pub(crate) fn run_once(&mut self) -> Result<(), ApplyError> {
         self.mailbox.take(&mut self.queue);
         if self.waiting.is_some() {
-            // Raft's answer overtakes the tasks that wait for it.
+            // Handle raft's reply first, because the tasks queued ahead of it are blocked on it.
             let is_answer = |task: &ApplyTask| matches!(task, ApplyTask::ConfState(_));
             let at = self.queue.iter().position(is_answer);
             if let Some(answer) = at.and_then(|at| self.queue.remove(at)) {
@@ -190,10 +192,10 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             return Err(ApplyError::Order { index, last });
         }
         self.applied = self.applied.max(index);
-        // The simulator compares the members by these events.
+        // The simulator uses these events to check that all members apply the same entries.
         #[cfg(debug_assertions)]
         tracing::trace!(target: "applied", index, entry.term, entry.entry_type, data = &entry.data[..]);
-        // The term comes first: a later leader may replace the end of the log with new proposals.
+        // Compare terms first, because a later leader may replace the tail of the log with new proposals.
         let is_new = !is_contained && (entry.term, index) > self.log_end_at_start;
         match entry.kind() {
             Some(EntryType::Normal) => {
@@ -215,7 +217,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
     fn conf_change(&mut self, entry: Entry, is_new: bool) -> Result<(), ApplyError> {
         let index = entry.index;
         let mut change = parse_conf_change(&entry.data).ok_or(ApplyError::ConfChange { index })?;
-        // Nothing may become durable between the change and raft's answer.
+        // Publish now, because nothing may become durable between the change and raft's reply.
         self.publish(0);
         let verdict = self.machine.conf_change(&entry, &change);
         self.waiting = Some(PendingConfChange {
@@ -243,7 +245,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         }
     }
 
-    /// Makes the applied entries visible, then reports them and `bytes`.
+    /// Makes the applied entries visible to readers, then reports them along with their size, `bytes`.
     fn publish(&mut self, bytes: usize) {
         if let Some(index) = self.last.take() {
             self.machine.publish();
@@ -258,7 +260,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         for (id, response) in self.responses.drain(..) {
             shared.waiters.answer(id, Ok(response));
         }
-        // After the results: on this event, the raft loop fails proposals that were forwarded to a lost leader.
+        // This must follow the results, because it makes the raft loop fail proposals forwarded to a former leader.
         shared.inbox.event(Event::Applied { index, bytes });
     }
 
@@ -270,7 +272,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         })
     }
 
-    /// Sends the current snapshot, which may be newer than the one raft asked for. Returns whether that was possible.
+    /// Sends the current snapshot, which may be newer than the one raft asked for. Returns false if it cannot be sent.
     fn send(&mut self, mut message: Message) -> bool {
         let to = MemberId(message.to);
         let wanted = message.snapshot.as_ref().map_or(0, |s| s.index());
@@ -285,9 +287,9 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         let metadata = snapshot.metadata.as_ref();
         let members = metadata.and_then(|m| m.conf_state.as_ref());
         let knows = members.is_some_and(|s| s.voters.contains(&to.0) || s.learners.contains(&to.0));
-        // A new member refuses an image whose configuration does not contain it.
+        // A new member rejects a snapshot whose configuration does not include it.
         if index < wanted || !knows {
-            // raft asks again several times a second.
+            // Warn only once, because raft retries several times per second.
             if self.too_old.replace((index, to)) != Some((index, to)) {
                 tracing::warn!(remote_peer_id = %to, index, wanted, knows, "the snapshot image is too old to be sent");
             }
@@ -304,7 +306,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         &self.machine
     }
 
-    /// Whether a snapshot waits to be installed.
+    /// Returns whether a snapshot is waiting to be installed.
     #[cfg(test)]
     pub(crate) fn installs_next(&self) -> bool {
         let installs = |task: &ApplyTask| matches!(task, ApplyTask::Install(_));

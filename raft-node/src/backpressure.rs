@@ -1,22 +1,22 @@
-//! Backpressure: budgets that bound how much may wait in the node.
+//! Backpressure: budgets that limit how much work can be queued in the node.
 //!
-//! Invariant: the reservations of a [`Budget`] exceed it by at most one reservation.
+//! Invariant: a [`Budget`] is exceeded by at most one reservation.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
-/// A budget of bytes or of requests.
+/// A limit on the number of outstanding bytes or requests.
 #[derive(Debug)]
 pub(crate) struct Budget {
     taken: Arc<AtomicUsize>,
     max: usize,
 }
 
-/// A share of a [`Budget`]; returned on drop.
+/// A share of a [`Budget`], released on drop.
 ///
-/// It moves along with its request. If a caller gives up while the request is still queued, its share stays taken.
+/// The reservation travels with its request, so it is still held if the caller cancels while the request is queued.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     taken: Arc<AtomicUsize>,
@@ -31,12 +31,12 @@ impl Budget {
         }
     }
 
-    /// The sum of all reservations.
+    /// Returns the sum of all reservations.
     pub(crate) fn taken(&self) -> usize {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// Reserves `amount`, unless the budget is used up. The last reservation may exceed the budget.
+    /// Reserves `amount`, unless the budget is exhausted. The last reservation may exceed the budget.
     pub(crate) fn take(&self, amount: usize) -> Option<Reservation> {
         let reservation = Reservation {
             taken: self.taken.clone(),

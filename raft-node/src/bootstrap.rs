@@ -1,9 +1,10 @@
-//! Bootstrap: the first raft log of a new cluster.
+//! Cluster bootstrap: the initial raft log of a new cluster.
 //!
-//! Every member writes the same entries on its own: one per member, in ascending order of ids, all committed.
+//! Every member independently writes the same entries: one configuration change per member, in ascending ID order, all
+//! marked as committed.
 //!
-//! Invariant: the bytes equal those of etcd up to 3.6 (etcd: server/etcdserver/bootstrap.go, go.etcd.io/raft:
-//! bootstrap.go).
+//! Invariant: the entries are byte-for-byte identical to those that etcd writes, up to version 3.6 (etcd:
+//! server/etcdserver/bootstrap.go, go.etcd.io/raft: bootstrap.go).
 
 use bytes::Bytes;
 use transport_core::{
@@ -11,8 +12,8 @@ use transport_core::{
     raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState},
 };
 
-/// The entries and hard state of a new cluster. Each member comes with its context, which in etcd is its description
-/// in JSON.
+/// Returns the initial entries and hard state of a new cluster. Each member ID is paired with the context of its
+/// configuration change, which in etcd is the member's JSON description.
 pub fn bootstrap_entries(members: &[(MemberId, Bytes)]) -> (Vec<Entry>, HardState) {
     let mut members = members.to_vec();
     members.sort_unstable_by_key(|(id, _)| *id);
@@ -27,7 +28,7 @@ pub fn bootstrap_entries(members: &[(MemberId, Bytes)]) -> (Vec<Entry>, HardStat
     (entries, state)
 }
 
-/// The entries after `last` (index and term) that change these members. Each comes with its context.
+/// Builds one configuration change entry for each of `changes`, starting after `last` (index and term).
 fn entries_after(
     last: (u64, u64),
     changes: impl Iterator<Item = (ConfChangeType, u64, Bytes)>,
@@ -49,8 +50,9 @@ fn entries_after(
     (last.0 + 1..).zip(changes).map(entry).collect()
 }
 
-/// The entries that make `own` the only member, after the other members are lost for good. They remove all others,
-/// and add `own` with its context if it is not a voter. They follow `last` (index and term) and count as committed.
+/// Builds the entries that make `own` the only member, for use when the other members are permanently lost. The entries
+/// remove all other members, and add `own` with `context` if it is not already a voter. They follow `last` (index and
+/// term) and are treated as committed.
 ///
 /// etcd: server/etcdserver/raft.go, `createConfigChangeEnts`.
 pub(crate) fn sole_member_entries(
@@ -64,7 +66,7 @@ pub(crate) fn sole_member_entries(
     let members = state.voters.iter().chain(&state.learners);
     let others = members.filter(|id| **id != own.0);
     let remove = others.map(|id| (ConfChangeType::RemoveNode, *id, Bytes::new()));
-    // The addition comes first: raft-rs never removes the last voter.
+    // Add before removing, because raft-rs never removes the last voter.
     entries_after(last, add.into_iter().chain(remove))
 }
 

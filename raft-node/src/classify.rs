@@ -1,12 +1,14 @@
-//! What a failure proves about a member's files. The server and `Replica` judge their failures here.
+//! Error classification: maps each error to the [`Damage`] that it proves, if any. Both the server and `Replica` use
+//! it.
 //!
-//! Invariants: only the type of an error decides, never its text. A failure of the system, of the settings or of versions
-//! is no damage. The matches have no wildcard for this crate's errors, so a new error must be sorted in.
+//! Invariants: classification depends only on an error's type, never on its message. Operating system errors, invalid
+//! settings and version incompatibilities are not damage. Matches on this crate's errors have no wildcard arm, so every
+//! new variant has to be classified.
 
 use crate::{Damage, DurableLogError, FatalError, StartError, snap::SnapError, wal::WalError};
 
 impl DurableLogError {
-    /// The damage that this error shows, if any.
+    /// Returns the damage that this error indicates, if any.
     pub fn damage(&self) -> Option<Damage> {
         use DurableLogError::*;
         match self {
@@ -34,7 +36,7 @@ fn of_wal(error: &WalError) -> Option<Damage> {
 }
 
 impl FatalError {
-    /// The damage that this error shows, if any.
+    /// Returns the damage that this error indicates, if any.
     pub fn damage(&self) -> Option<Damage> {
         use FatalError::*;
         match self {
@@ -48,12 +50,12 @@ impl FatalError {
 }
 
 impl StartError {
-    /// The damage that this error shows, if any.
+    /// Returns the damage that this error indicates, if any.
     pub fn damage(&self) -> Option<Damage> {
         use StartError::*;
         match self {
             Damaged(_) => Some(Damage::Corrupt),
-            // An old log beside a newer state machine looks like one that has lost its tail.
+            // A stale log paired with a newer state machine is indistinguishable from a log that has lost its tail.
             LogLost { .. } | Mismatch { .. } => Some(Damage::Mismatch),
             SnapshotDamaged { damage, .. } => Some(*damage),
             Storage(error) => error.damage(),

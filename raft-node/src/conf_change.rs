@@ -1,7 +1,8 @@
-//! Membership changes of one member at a time (Raft thesis, §4.1), from etcd's numbering to raft-rs. No joint consensus.
+//! Single-server membership changes (Raft thesis, §4.1), translated from etcd's change types to those of raft-rs. Joint
+//! consensus is not supported.
 //!
-//! Invariant: a leader always has a progress of its own, even after its removal. Without one, raft-rs panics when the
-//! next entry becomes durable or committed.
+//! Invariant: a leader always has a `Progress` entry for itself, even after it is removed. Without one, raft-rs panics
+//! when the next entry becomes durable or is committed.
 
 use std::fmt::Display;
 
@@ -11,14 +12,14 @@ use transport_core::raftpb::{ConfChange, ConfState, conf_change_to_raft};
 
 use crate::{admit::parse_conf_change, log::Log};
 
-/// Whether a change removes the last voter. Such a change is never applied: no later entry could be committed, not
-/// even one that reverts it. (Go etcd's members exit at such an entry, at every start.)
+/// Returns whether a change removes the last voter. Such a change is never applied, because no later entry could be
+/// committed, not even one that reverts it. (An etcd member exits on such an entry, and again on every restart.)
 pub(crate) fn removes_last_voter(state: &ConfState, change: &ConfChange) -> bool {
     !state.voters.is_empty() && state.after(change).voters.is_empty()
 }
 
-/// The configuration after an accepted change, ids ascending. A change of node 0 has no effect, nor has one that
-/// [removes the last voter](removes_last_voter).
+/// Returns the configuration after an accepted change, with IDs in ascending order. A change has no effect if its node
+/// ID is 0 or it [removes the last voter](removes_last_voter).
 pub(crate) fn next_conf_state(state: &ConfState, change: &ConfChange) -> ConfState {
     if removes_last_voter(state, change) {
         return state.after(&ConfChange::default());
@@ -26,21 +27,21 @@ pub(crate) fn next_conf_state(state: &ConfState, change: &ConfChange) -> ConfSta
     state.after(change)
 }
 
-/// Whether a leader without a pending change may append a configuration change with this data.
+/// Returns whether a leader with no pending change may append the configuration change encoded in `data`.
 pub(crate) fn may_append(raft: &Raft<Log>, data: &Bytes) -> bool {
     let state = raft.prs().conf().to_conf_state().into();
     parse_conf_change(data).is_some_and(|change| !removes_last_voter(&state, &change))
 }
 
-/// Applies a committed and validated change to raft. Returns the new configuration, ids ascending; or why the node
-/// cannot continue.
+/// Applies a committed and validated change to raft. Returns the new configuration with IDs in ascending order, or the
+/// reason why the node cannot continue.
 pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfState, String> {
     let refused =
         |reason: &dyn Display| format!("applying {change:?} to the raft configuration: {reason}");
     let theirs = conf_change_to_raft(change).ok_or_else(|| refused(&"unknown kind of change"))?;
     let current = raw.raft.prs().conf().to_conf_state();
     let state = if theirs.node_id == 0 {
-        // raft-rs skips such a change, too, but fails on it in an empty configuration.
+        // raft-rs also skips such a change, but returns an error if the configuration is empty.
         current
     } else if removes_last_voter(&current.clone().into(), change) {
         tracing::error!(
@@ -59,8 +60,8 @@ pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfS
     Ok(state)
 }
 
-/// Gives a removed leader a progress that counts in no quorum. The leader continues to replicate until its process
-/// ends, so that the others learn of its removal.
+/// Gives a removed leader a `Progress` entry that does not count toward any quorum. The leader keeps replicating until
+/// its process exits, so that the other members learn of its removal.
 fn keep_own_progress(raw: &mut RawNode<Log>) -> raft::Result<()> {
     let raft = &mut raw.raft;
     let id = raft.id;
@@ -79,7 +80,7 @@ fn keep_own_progress(raw: &mut RawNode<Log>) -> raft::Result<()> {
     Ok(())
 }
 
-/// Whether this member is a voter in raft's current configuration.
+/// Returns whether this member is a voter in raft's current configuration.
 pub(crate) fn is_voter(raw: &RawNode<Log>) -> bool {
     raw.raft.prs().conf().voters().contains(raw.raft.id)
 }

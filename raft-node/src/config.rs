@@ -1,6 +1,6 @@
-//! The configuration of a node.
+//! Node configuration.
 //!
-//! Invariant: a field of [`NodeConfig`] bounds each queue of this crate.
+//! Invariant: every queue in this crate is bounded by a field of [`NodeConfig`].
 
 use std::time::Duration;
 
@@ -18,71 +18,76 @@ use transport_core::{ClusterId, MemberId, metrics::SharedRecorder};
 /// ```
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// This member's id.
+    /// This member's ID.
     pub id: MemberId,
-    /// The cluster's id. A start fails if the log belongs to another cluster.
+    /// The cluster ID. Startup fails if the log belongs to another cluster.
     pub cluster_id: ClusterId,
-    /// Length of a tick; etcd's heartbeat interval.
+    /// Duration of one raft tick. It corresponds to etcd's heartbeat interval.
     pub tick: Duration,
-    /// Ticks without a leader after which a member may start an election.
+    /// Number of ticks without hearing from a leader before a member may start an election.
     pub election_ticks: usize,
-    /// Ticks between two heartbeats of a leader.
+    /// Number of ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Whether a candidate asks for pre-votes before it increases its term.
+    /// Whether a candidate runs a pre-vote round before it increments its term.
     pub pre_vote: bool,
-    /// Largest size of the entries in one append, in bytes. A larger entry is sent alone.
+    /// Maximum size of the entries in one append message, in bytes. A larger entry is sent on its own.
     pub append_bytes_max: u64,
-    /// Appends that may be in flight to one follower.
+    /// Maximum number of append messages in flight to one follower.
     pub appends_in_flight_max: usize,
-    /// Largest batch of committed entries for the state machine, in bytes.
+    /// Maximum size of a batch of committed entries passed to the state machine, in bytes.
     pub committed_bytes_max: u64,
-    /// Bytes of uncommitted entries in a leader's log. Above this, proposals are refused.
+    /// Maximum size of the uncommitted entries in a leader's log, in bytes. If exceeded, proposals are rejected.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of received messages that wait for the raft task. Above this, [`step`](crate::Node::step) waits.
+    /// Maximum size of the incoming messages queued for the raft task, in bytes. If exceeded,
+    /// [`step`](crate::Node::step) waits.
     ///
-    /// A leader has at most half as many bytes of entries in flight to one follower. Give the transport a queue of this size.
+    /// A leader keeps at most half this many bytes of entries in flight to each follower. Give the transport a queue of
+    /// this size.
     pub inbox_bytes_max: usize,
-    /// Bytes of local proposals that wait for raft. Above this, proposals are refused.
+    /// Maximum size of the local proposals queued for raft, in bytes. If exceeded, proposals are rejected.
     pub proposal_bytes_max: usize,
-    /// Local proposals that wait for their result. Above this, proposals are refused.
+    /// Maximum number of local proposals awaiting a result. If exceeded, proposals are rejected.
     pub proposals_max: usize,
-    /// Bytes of committed entries that are not applied yet. Above this, received appends are dropped.
+    /// Maximum size of the committed but unapplied entries, in bytes. If exceeded, incoming appends are dropped.
     pub apply_backlog_bytes_max: usize,
-    /// Bytes of received entries that are not durable yet, and of the answers that wait for them. Above this, received appends are dropped.
+    /// Maximum size of the received entries that are not yet durable, plus the responses waiting on them, in bytes. If
+    /// exceeded, incoming appends are dropped.
     pub wal_backlog_bytes_max: usize,
-    /// Linearizable reads that wait for their index. Above this, reads are refused.
+    /// Maximum number of linearizable reads awaiting their read index. If exceeded, reads are rejected.
     pub reads_max: usize,
-    /// Committed entries that are not applied yet. Above this, proposals are refused. etcd:
+    /// Maximum number of committed but unapplied entries. If exceeded, proposals are rejected. etcd:
     /// server/etcdserver/v3_server.go, `maxGapBetweenApplyAndCommitIndex`.
     pub commit_gap_max: u64,
-    /// Applied entries after which the node takes a snapshot.
+    /// Number of applied entries that triggers a snapshot.
     pub snapshot_count: u64,
-    /// Bytes of log after which the node takes a snapshot.
+    /// Log size, in bytes, that triggers a snapshot.
     pub snapshot_bytes: u64,
-    /// Entries before a snapshot that stay in memory for slow followers.
+    /// Number of entries preceding a snapshot that are kept in memory for slow followers.
     pub catch_up_entries: u64,
-    /// Bytes of such entries. For a follower that is catching up, the log in memory may grow to eight times as much.
+    /// Maximum size of the entries kept for slow followers, in bytes. While a follower is catching up, the in-memory
+    /// log may grow to eight times this size.
     pub catch_up_bytes: u64,
-    /// A write of the log that takes longer is a [trouble](crate::Trouble) if the other members commit faster. Otherwise it
-    /// may take `request_timeout`. A member with a trouble is [behind](crate::Health::Behind) once it has lacked a committed
-    /// entry for this time.
+    /// How long a WAL write may take before the disk is reported as [stalled](crate::Trouble), provided that the other
+    /// members are committing faster. Otherwise the limit is `request_timeout`. An unhealthy member is reported as
+    /// [behind](crate::Health::Behind) once it has been missing a committed entry for this long.
     pub disk_stall_max: Duration,
-    /// How long a proposal waits for a leader, and a read for its index.
+    /// How long a proposal waits for a leader, and how long a read waits for its read index.
     pub request_timeout: Duration,
-    /// After this time, an unanswered read index request is repeated.
+    /// How long to wait for a response before retrying a ReadIndex request.
     pub read_retry: Duration,
-    /// How long a new commit index may wait for an append that takes it to the followers.
+    /// How long the leader may delay a new commit index in order to piggyback it on the next append.
     pub commit_delay: Duration,
-    /// Seed of election timeouts and read contexts; `None` uses the system's randomness.
+    /// Random seed for election timeouts and read contexts. `None` uses the system's random source.
     pub seed: Option<u64>,
-    /// Where metrics are registered. By default this is the global recorder of the `metrics` crate, if there is one.
+    /// The recorder that metrics are registered with. Defaults to the global recorder of the `metrics` crate, if any.
     pub recorder: SharedRecorder,
 }
 
 const MIB: usize = 1 << 20;
 
 impl NodeConfig {
-    /// etcd's defaults: ticks of 100 ms, elections after 10 ticks, pre-vote on.
+    /// Creates a configuration with etcd's defaults: 100 ms ticks, an election timeout of 10 ticks, and pre-vote
+    /// enabled.
     pub fn new(id: MemberId, cluster_id: ClusterId) -> Self {
         NodeConfig {
             id,
@@ -115,12 +120,12 @@ impl NodeConfig {
         }
     }
 
-    /// Largest log in memory that is kept for followers that catch up: 512 MiB by default.
+    /// Maximum size of the in-memory log retained for followers that are catching up (512 MiB by default).
     pub(crate) fn kept_bytes_max(&self) -> u64 {
         self.catch_up_bytes.saturating_mul(8)
     }
 
-    /// The shortest time without a leader after which an election may start.
+    /// Returns the minimum time without a leader before an election may start.
     pub fn election_timeout(&self) -> Duration {
         self.tick * u32::try_from(self.election_ticks).unwrap_or(u32::MAX)
     }

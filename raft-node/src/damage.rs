@@ -1,8 +1,8 @@
-//! The kinds of damage to a member's files. `classify` finds them in this crate's errors.
+//! Categories of damage to a member's files. The `classify` module maps this crate's errors to them.
 
 use std::io;
 
-/// What is wrong with a member's files.
+/// The way in which a member's files are damaged: missing, corrupt or inconsistent.
 ///
 /// ```
 /// use raft_node::{Damage, StartError};
@@ -20,19 +20,21 @@ use std::io;
 pub enum Damage {
     /// A file is missing.
     Missing,
-    /// A file fails its own checks: a checksum, or its structure.
+    /// A file has a checksum mismatch or an invalid structure.
     Corrupt,
-    /// Each file may be whole, but the files do not fit each other or the cluster. They may be the last copy of a write.
+    /// Each file may be intact, but the files are inconsistent with each other or with the cluster. They may hold the
+    /// only remaining copy of a write.
     Mismatch,
 }
 
 impl Damage {
-    /// Whether this member's files alone prove that they are unusable.
+    /// Returns whether the files can be proven unusable without consulting other members.
     pub fn is_proved_locally(self) -> bool {
         matches!(self, Damage::Missing | Damage::Corrupt)
     }
 
-    /// The damage that a failed read proves. The file must be needed, and its checks must fail with `InvalidData`.
+    /// Returns the damage that a read error proves. Use this only for a required file whose validation failures are
+    /// reported as `InvalidData`.
     pub fn of_read(error: &io::Error) -> Option<Damage> {
         match error.kind() {
             io::ErrorKind::NotFound => Some(Damage::Missing),

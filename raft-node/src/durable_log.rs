@@ -1,6 +1,6 @@
 //! Raft's persistent state (Raft thesis, §3.8): the write-ahead log (WAL) and the `.snap` files, opened together.
 //!
-//! Invariants: a start uses a snapshot only if the log records it. Opening changes no file.
+//! Invariants: a snapshot is used at startup only if the WAL has a record of it. Opening the log modifies no files.
 
 mod beginning;
 
@@ -21,7 +21,7 @@ use crate::{
     wal::{self, Metadata, Prepare, WAY_OUT, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
 };
 
-/// Where and how a member keeps its log.
+/// Locations and settings for a member's [`DurableLog`].
 #[derive(Clone)]
 pub struct DurableLogOptions {
     /// The file system.
@@ -30,20 +30,21 @@ pub struct DurableLogOptions {
     pub wal_dir: PathBuf,
     /// Directory of the `.snap` and `.snap.db` files; etcd: `member/snap`. It must exist.
     pub snap_dir: PathBuf,
-    /// Size of a segment, in bytes.
+    /// Size of a WAL segment, in bytes.
     pub segment_bytes: u64,
-    /// Largest number of segments to keep, with those that no start needs; 0 keeps all. etcd: `--max-wals`.
+    /// Number of segments to retain. Only segments that recovery no longer needs are purged; 0 retains all. etcd:
+    /// `--max-wals`.
     pub segments_max: usize,
-    /// Snapshot files to keep; 0 keeps all. etcd: `--max-snapshots`.
+    /// Number of snapshot files to retain; 0 retains all. etcd: `--max-snapshots`.
     pub snapshots_max: usize,
-    /// Which thread prepares new segments.
+    /// Which thread preallocates new segments.
     pub prepare: Prepare,
-    /// Where metrics are registered. By default this is the global recorder of the `metrics` crate, if there is one.
+    /// The recorder that metrics are registered with. Defaults to the global recorder of the `metrics` crate, if any.
     pub recorder: SharedRecorder,
 }
 
 impl DurableLogOptions {
-    /// etcd's defaults: segments of 64 MB, and five segments and snapshot files to keep.
+    /// Creates options with etcd's defaults: 64 MB segments, retaining five segments and five snapshot files.
     pub fn new(
         disk: Arc<dyn Disk>,
         wal_dir: impl Into<PathBuf>,
@@ -77,17 +78,17 @@ impl DurableLogOptions {
     }
 }
 
-/// Why a log cannot be opened or written.
+/// An error opening or writing a [`DurableLog`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DurableLogError {
-    /// The write-ahead log failed.
+    /// A write-ahead log operation failed.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// A snapshot file failed.
+    /// A snapshot file operation failed.
     #[error(transparent)]
     Snap(#[from] SnapError),
-    /// The snapshot that the log starts from cannot be read, and no older one can replace it.
+    /// The snapshot that the log starts from cannot be read, and no older snapshot can be used instead.
     #[error(
         "{} is needed to start, and it cannot be read: {reason} ({source}); put the file back; or, {WAY_OUT}",
         path.display()
@@ -95,12 +96,12 @@ pub enum DurableLogError {
     SnapshotLost {
         /// The `.snap` file.
         path: PathBuf,
-        /// Why it cannot be read.
+        /// The reason why the file cannot be read.
         reason: String,
-        /// The error of the log.
+        /// The underlying WAL error.
         source: WalError,
     },
-    /// The log and the state machine's database are not from one history, or one of them has lost a part.
+    /// The log and the state machine's database come from different histories, or one of them has lost data.
     #[error(
         "the log in {} and the database do not belong together: {reason}. If one of them was replaced or moved, use \
          the one that belongs to the other. If one is damaged: {WAY_OUT}", dir.display()
@@ -111,10 +112,11 @@ pub enum DurableLogError {
         /// How they differ.
         reason: String,
     },
-    /// An earlier run has found that this log is not the cluster's; see [`Status::log_lost`](crate::Status::log_lost).
+    /// An earlier run found that this log is inconsistent with the cluster; see
+    /// [`Status::log_lost`](crate::Status::log_lost).
     #[error("{0}")]
     Lost(String),
-    /// There is no log, but a backup that the member has saved when its files were deleted.
+    /// The log is missing, but there is a rescue backup that the member saved when its files were deleted.
     #[error(
         "the files of this member were deleted or moved, and it founds no new cluster while {} exists. If they were \
          moved, stop this service, and move the folder `member` back beside that file. If the other members have a \
@@ -122,13 +124,13 @@ pub enum DurableLogError {
          directory away, and restore a backup; that file is one if it ends in .db", .0.display()
     )]
     Rescued(PathBuf),
-    /// [`DurableLog::bootstrap`] needs an empty log.
+    /// [`DurableLog::bootstrap`] was called on a log that is not empty.
     #[error("the log of member {0} is not empty")]
     NotEmpty(MemberId),
 }
 
 impl DurableLogError {
-    /// Whether the disk is full. Nothing was written then, and the call may be repeated.
+    /// Returns whether the disk is full. In that case nothing was written, and the operation can be retried.
     pub(crate) fn is_full(&self) -> bool {
         match self {
             DurableLogError::Wal(WalError::Full { .. }) => true,
@@ -138,7 +140,7 @@ impl DurableLogError {
     }
 }
 
-/// The log as the WAL loop writes it.
+/// The write side of the log, owned by the WAL loop.
 #[derive(Debug)]
 pub(crate) struct LogStore {
     pub wal: Wal,
@@ -146,10 +148,10 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// Saves a received snapshot and its record. Both are durable on return, with everything appended before.
+    /// Saves a received snapshot and its WAL record. On return, both are durable, as is everything appended earlier.
     pub(crate) fn save_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), DurableLogError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
-        // The file comes first, so that each recorded snapshot has one.
+        // Write the file first, so that every snapshot recorded in the WAL has a file.
         self.snapshotter.save(snapshot)?;
         self.wal.save_snapshot(&metadata.into())?;
         Ok(self.wal.sync()?)
@@ -182,7 +184,7 @@ pub struct DurableLog {
     pub(crate) snapshots_max: usize,
     pub(crate) metadata: Metadata,
     pub(crate) contents: Contents,
-    /// Names of the invalid snapshot files, until the repair.
+    /// Names of the invalid snapshot files, or `None` if there is nothing left to repair.
     broken: Option<Vec<String>>,
 }
 
@@ -196,7 +198,7 @@ pub(crate) struct Contents {
 }
 
 impl DurableLog {
-    /// Whether a log exists.
+    /// Returns whether a log exists.
     pub fn exists(options: &DurableLogOptions) -> Result<bool, DurableLogError> {
         Ok(wal::exists(&*options.disk, &options.wal_dir)?)
     }
@@ -212,8 +214,8 @@ impl DurableLog {
         Ok(DurableLog::assemble(options, wal, metadata, contents))
     }
 
-    /// Opens the log, or creates an empty one and its directories. An existing log keeps its own metadata:
-    /// [`Node::start`](crate::Node::start) refuses that of another member.
+    /// Opens the log, or creates an empty log and its directories if none exists. An existing log keeps its stored
+    /// metadata, so [`Node::start`](crate::Node::start) still rejects a log that belongs to another member.
     pub fn open_or_create(
         options: &DurableLogOptions,
         metadata: Metadata,
@@ -230,7 +232,7 @@ impl DurableLog {
         DurableLog::create(options, metadata)
     }
 
-    /// The entries after the newest snapshot of a log that no member uses. Changes nothing.
+    /// Reads the entries after the newest snapshot, without modifying any file. The log must not be in use.
     pub fn read_entries(options: &DurableLogOptions) -> Result<Vec<Entry>, DurableLogError> {
         let recorded = wal::snapshots(&*options.disk, &options.wal_dir)?;
         let (snapshot, _) = options.snapshotter().find_newest(&recorded)?;
@@ -239,14 +241,14 @@ impl DurableLog {
         Ok(wal::entries(&*options.disk, &options.wal_dir, start)?)
     }
 
-    /// Opens a log and replays it from the newest snapshot that is intact and recorded. Changes no file; see
-    /// [`repair`](DurableLog::repair).
+    /// Opens a log and replays it from the newest snapshot that is both intact and recorded in the WAL. This modifies
+    /// no files; see [`repair`](DurableLog::repair).
     pub fn open(options: &DurableLogOptions) -> Result<Self, DurableLogError> {
         DurableLog::open_from(options, false)
     }
 
-    /// As [`open`](DurableLog::open), for a state machine that keeps its own state on disk. The log starts from the
-    /// newest snapshot that it records. If the `.snap` file is missing or invalid, the snapshot has no data.
+    /// Like [`open`](DurableLog::open), but for a state machine that persists its own state. Replay starts from the
+    /// newest snapshot recorded in the WAL. If the `.snap` file is missing or invalid, the snapshot has no data.
     pub fn open_from_record(options: &DurableLogOptions) -> Result<Self, DurableLogError> {
         DurableLog::open_from(options, true)
     }
@@ -272,10 +274,10 @@ impl DurableLog {
         })
     }
 
-    /// Cleans up after the last process: moves a torn write and invalid snapshot files to `.broken`, removes temporary
-    /// files, and makes the contents durable. Call it when all checks of a start have passed.
+    /// Cleans up after the previous process: moves a torn write and invalid snapshot files to `.broken` files, removes
+    /// temporary files, and makes the contents durable. Call this once all startup checks have passed.
     ///
-    /// [`Node::start`](crate::Node::start) and the methods that write do this themselves.
+    /// [`Node::start`](crate::Node::start) and the methods that write to the log call this automatically.
     pub fn repair(&mut self) -> Result<(), DurableLogError> {
         self.store.wal.repair()?;
         if let Some(broken) = self.broken.take() {
@@ -302,19 +304,19 @@ impl DurableLog {
         }
     }
 
-    /// The entries after the snapshot that [`force_new_cluster`](DurableLog::force_new_cluster) keeps.
+    /// Returns the entries after the snapshot that [`force_new_cluster`](DurableLog::force_new_cluster) would keep.
     pub fn committed_entries(&self, applied: u64) -> &[Entry] {
         &self.contents.entries[..self.committed(applied).0]
     }
 
-    /// The number of committed entries after the snapshot, and the configuration after them.
+    /// Returns the number of committed entries after the snapshot, and the configuration that results from them.
     fn committed(&self, applied: u64) -> (usize, ConfState) {
         let base = self.snapshot().and_then(|s| s.metadata.as_ref());
         let mut state = base.and_then(|m| m.conf_state.clone()).unwrap_or_default();
         let committed = self.contents.hard_state.commit.max(applied);
         let mut kept = 0;
         for entry in &self.contents.entries {
-            // What the only voter has stored is committed, even if its commit index was lost.
+            // Any entry that the sole voter has stored is committed, even if the commit index was lost.
             if entry.index > committed && state.voters != [self.metadata.node_id.0] {
                 break;
             }
@@ -328,31 +330,32 @@ impl DurableLog {
         (kept, state)
     }
 
-    /// The member and cluster that the log belongs to.
+    /// Returns the member and cluster that the log belongs to.
     pub fn metadata(&self) -> Metadata {
         self.metadata
     }
 
-    /// The snapshot that the log starts from.
+    /// Returns the snapshot that the log starts from.
     pub fn snapshot(&self) -> Option<&Snapshot> {
         self.contents.snapshot.as_ref()
     }
 
-    /// The entries after that snapshot.
+    /// Returns the entries after the snapshot.
     pub fn entries(&self) -> &[Entry] {
         &self.contents.entries
     }
 
-    /// Whether the log has no valid contents: the member joins a cluster, or its bootstrap was interrupted.
+    /// Returns whether the log has no valid contents, because the member is joining a cluster or its bootstrap was
+    /// interrupted.
     ///
-    /// Entries without a hard state are the rest of a torn first write, which was never acknowledged. They must not
-    /// be used: after a torn bootstrap, members are missing and no member could win an election.
+    /// Entries without a hard state are left over from a torn first write, which was never acknowledged. They must not
+    /// be used: a torn bootstrap is missing some members, so no member could win an election.
     pub fn is_empty(&self) -> bool {
         self.contents.snapshot.is_none() && self.contents.hard_state == HardState::default()
     }
 
-    /// Whether the log shows that its member has founded the cluster alone, and has never added another one. A log that
-    /// begins with a snapshot does not.
+    /// Returns whether the log shows that this member bootstrapped a single-member cluster and never added another
+    /// member. Always false for a log that starts from a snapshot.
     pub fn has_founded_alone(&self) -> bool {
         let entries = self.entries().iter();
         let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
@@ -360,13 +363,13 @@ impl DurableLog {
         self.snapshot().is_none() && changed.eq([Some(self.metadata.node_id.0)])
     }
 
-    /// Index of the last entry; of the snapshot if no entry follows it.
+    /// Returns the index of the last entry, or of the snapshot if no entry follows it.
     pub fn last_index(&self) -> u64 {
         let base = self.snapshot().map_or(0, Snapshot::index);
         base + self.contents.entries.len() as u64
     }
 
-    /// Term of the entry or snapshot at `index`; `None` if the log does not contain it.
+    /// Returns the term of the entry or snapshot at `index`, or `None` if the log does not contain it.
     pub fn term(&self, index: u64) -> Option<u64> {
         let entry = self.entries().iter().find(|entry| entry.index == index);
         let metadata = self.snapshot().and_then(|s| s.metadata.as_ref());
@@ -375,8 +378,8 @@ impl DurableLog {
     }
 }
 
-/// The newest recorded snapshot, without data, if it is newer than the one `of_file`. Records of etcd 3.4 have no
-/// configuration, and need their file.
+/// Returns the newest snapshot recorded in the WAL, without data, if it is newer than `of_file`. Records written by
+/// etcd 3.4 are skipped, because they have no configuration and are unusable without their file.
 fn newest_record(recorded: &[WalSnapshot], of_file: &Option<Snapshot>) -> Option<Snapshot> {
     let after = of_file.as_ref().map_or(0, Snapshot::index);
     let usable = |record: &&WalSnapshot| record.index > after && record.conf_state.is_some();
@@ -391,13 +394,13 @@ fn newest_record(recorded: &[WalSnapshot], of_file: &Option<Snapshot>) -> Option
     })
 }
 
-/// Where the log after a snapshot begins.
+/// Returns the WAL position from which to replay after a snapshot.
 fn start(snapshot: &Option<Snapshot>) -> Option<WalSnapshot> {
     let metadata = snapshot.as_ref()?.metadata.clone()?;
     Some(metadata.into())
 }
 
-/// Names the missing snapshot file if the log cannot be replayed without it.
+/// Turns a WAL error into one that names the unreadable snapshot file, if the log cannot be replayed without that file.
 fn name_lost_snapshot(
     options: &DurableLogOptions,
     snapshotter: &Snapshotter,
@@ -413,7 +416,7 @@ fn name_lost_snapshot(
         Err(SnapError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             source.to_string()
         }
-        // The file may be whole.
+        // The file may be intact, so do not report it as lost.
         Err(other) => return other.into(),
     };
     DurableLogError::SnapshotLost {

@@ -1,11 +1,11 @@
-//! Errors of [`Node`](crate::Node).
+//! Errors returned by [`Node`](crate::Node).
 
 use transport_core::MemberId;
 
 use crate::Trouble;
 
-/// Why a proposal has no result. Each variant says whether the entry may still be applied. That is also open after
-/// the caller drops the future, for example at a deadline.
+/// The reason why a proposal returned no result. Each variant states whether the entry may still be applied. The
+/// outcome is also unknown if the caller drops the future, for example on a timeout.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
@@ -18,19 +18,20 @@ pub enum ProposeError {
     /// The type of the configuration change is unknown. It was never proposed.
     #[error("unknown kind of configuration change: {0}")]
     InvalidConfChange(i32),
-    /// The disk of this member is full. The entry may still be applied.
+    /// This member's disk is full. The entry may still be applied.
     #[error("{}", Trouble::DiskFull)]
     DiskFull,
-    /// This member is [behind](crate::Health::Behind) for another reason than a full disk. The entry may still be applied.
+    /// This member is [behind](crate::Health::Behind) for a reason other than a full disk. The entry may still be
+    /// applied.
     #[error("{0}")]
     Behind(Trouble),
-    /// Another configuration change is not applied yet. This one was never proposed.
+    /// Another configuration change has not been applied yet. This one was never proposed.
     #[error("another configuration change is in progress")]
     ConfChangePending,
     /// The configuration change would remove the last voter. It was never proposed.
     #[error("the last voter cannot be removed")]
     LastVoter,
-    /// This member does not lead in the requested term. The entry was never proposed.
+    /// This member is not the leader in the requested term. The entry was never proposed.
     #[error("not the leader of that term any more")]
     TermOver,
     /// A new leader has replaced the entry. It will never be applied.
@@ -42,7 +43,7 @@ pub enum ProposeError {
     /// This member was removed from the cluster. The entry was never proposed.
     #[error("this member was removed from the cluster")]
     Removed,
-    /// Another proposal with this id is in progress. This one was never proposed.
+    /// Another proposal with the same request ID is in progress. This one was never proposed.
     #[error("request id {0:x} is in use")]
     DuplicateId(u64),
     /// The node stopped. The entry may still be applied.
@@ -59,19 +60,19 @@ impl From<Trouble> for ProposeError {
     }
 }
 
-/// Why [`change_members`](crate::Node::change_members) has not changed them; `R` is the state machine's response.
+/// An error from [`change_members`](crate::Node::change_members). `R` is the state machine's response type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError<R> {
-    /// The change was committed, and the state machine refused it with this response. It has no effect.
+    /// The change was committed, but the state machine rejected it with this response, so it has no effect.
     #[error("the state machine refused the change of members")]
     Refused(R),
-    /// The change has no result.
+    /// The proposal failed without a response from the state machine.
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
 
-/// Why a linearizable read got no index. The read can be repeated.
+/// The reason why a linearizable read failed. It is safe to retry the read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
@@ -89,7 +90,7 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Why a message was refused. `Ok` does not mean that raft took it: a message that a rule drops later is no error.
+/// The reason why a message was rejected. `Ok` only means that the message was queued; validation may still drop it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StepError {
@@ -108,11 +109,11 @@ pub enum StepError {
     Stopped,
 }
 
-/// Why a leadership transfer did not start.
+/// The reason why a leadership transfer did not start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// This member does not lead.
+    /// This member is not the leader.
     #[error("not leader")]
     NotLeader,
     /// The target is not a voter.
@@ -127,14 +128,14 @@ pub enum TransferError {
 #[derive(Debug, thiserror::Error)]
 #[error("{action}: {reason}")]
 pub struct SnapshotError {
-    /// What was being done, and to what.
+    /// The operation that failed, and what it was operating on.
     pub action: String,
     /// What went wrong.
     pub reason: String,
 }
 
 impl SnapshotError {
-    /// An error with the failed action and the reason.
+    /// Creates an error from the failed operation and the reason.
     pub fn new(action: impl Into<String>, reason: impl ToString) -> Self {
         SnapshotError {
             action: action.into(),

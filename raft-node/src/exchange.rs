@@ -1,7 +1,7 @@
-//! What the handles and loops of a node say to each other.
+//! The messages exchanged between a node's handles and its loops.
 //!
-//! The raft loop decides. It gives tasks to the WAL loop, the apply loop and the loop for snapshot files, and they
-//! report with events.
+//! The raft loop makes all decisions. It sends tasks to the WAL loop, the apply loop and the snapshot file loop, which
+//! report back with events.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -12,80 +12,80 @@ use transport_core::{
 
 use crate::{TransferError, backpressure::Reservation, wal::WalSnapshot};
 
-/// A local proposal, for the raft loop.
+/// A local proposal, sent to the raft loop.
 #[derive(Debug)]
 pub(crate) struct Proposal {
-    /// Request id, under which its caller waits.
+    /// The request ID under which the caller is registered.
     pub id: u64,
     pub kind: EntryType,
     pub data: Bytes,
-    /// If set, only this member may append the entry, as the leader of this term.
+    /// If set, the entry may be appended only by this member, and only while it is the leader in this term.
     pub term: Option<u64>,
-    /// Its share of the budget for proposals, until raft has the entry.
+    /// The proposal's share of the byte budget, held until raft has accepted the entry.
     pub _reservation: Option<Reservation>,
 }
 
-/// A report of another loop, or a request from a handle of the node, for the raft loop.
+/// An input to the raft loop: a report from another loop, or a request from a node handle.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// This Ready and all earlier ones are durable.
     Persisted { number: u64 },
     /// The state machine has published all entries up to `index`. `bytes` were applied since the last report.
     Applied { index: u64, bytes: usize },
-    /// A committed and validated configuration change; of node 0 if it was refused. The answer is
-    /// [`ApplyTask::ConfState`].
+    /// A committed and validated configuration change. Its node ID is 0 if the state machine rejected it. The raft loop
+    /// replies with [`ApplyTask::ConfState`].
     ConfChange(ConfChange),
     /// The state machine's snapshot for a `.snap` file, if it has one.
     SnapshotTaken(Option<Box<Snapshot>>),
-    /// The `.snap` file is durable; `None` if writing failed.
+    /// The `.snap` file is durable. Holds `None` if the write failed.
     SnapshotFile(Option<Box<Snapshot>>),
-    /// The log's record of the `.snap` file is durable.
+    /// The WAL record for the `.snap` file is durable.
     SnapshotSaved { index: u64 },
     /// Messages to a member were lost.
     Unreachable(MemberId),
     /// The image that is being sent to a member has this index.
     SnapshotImage { to: MemberId, index: u64 },
-    /// A snapshot was sent to a member, or not.
+    /// Sending a snapshot to a member succeeded or failed.
     SnapshotReport { to: MemberId, ok: bool },
     /// Transfer leadership to a member.
     Transfer {
         to: MemberId,
         reply: oneshot::Sender<Result<(), TransferError>>,
     },
-    /// Name the best successor that is not among `excluded`.
+    /// Choose the best leadership transfer target that is not in `excluded`.
     Successor {
         excluded: Vec<MemberId>,
         reply: oneshot::Sender<Option<MemberId>>,
     },
-    /// Report the index up to which each member's log matches; empty if this member does not lead.
+    /// Report each member's match index. The reply is empty if this member is not the leader.
     Progress(oneshot::Sender<Vec<(MemberId, u64)>>),
     /// Take a snapshot that contains `index`.
     ForceSnapshot { index: u64 },
-    /// The disk is full or nearly so: free what the log can spare.
+    /// The disk is full or nearly full, so free any space that the log does not need.
     GiveBackSpace,
     /// Shorten the time to the first election.
     AdvanceElection { ticks: usize },
 }
 
-/// Work for the WAL loop.
+/// A task for the WAL loop.
 pub(crate) enum WalTask {
     /// The writes of one Ready.
     Ready(Job),
-    /// Record a snapshot of this member; its file is durable.
+    /// Record a local snapshot whose file is already durable.
     Snapshot(WalSnapshot),
-    /// Free the space that the log does not need now.
+    /// Free any space that the log does not currently need.
     GiveBackSpace,
 }
 
 /// The writes of one Ready.
 #[derive(Default)]
 pub(crate) struct Job {
-    /// Number of the Ready.
+    /// Sequence number of the Ready.
     pub number: u64,
-    /// A snapshot from the leader; written before the entries.
+    /// A snapshot from the leader, written before the entries.
     pub snapshot: Option<Snapshot>,
     pub entries: Vec<Entry>,
-    /// Written after the entries, so that it never commits a missing entry.
+    /// Written after the entries, so that the commit index never points to a missing entry.
     pub hard_state: Option<HardState>,
     /// Whether a sync is needed.
     pub sync: bool,
@@ -93,28 +93,28 @@ pub(crate) struct Job {
     pub messages: Vec<Message>,
 }
 
-/// Work for the apply loop.
+/// A task for the apply loop.
 pub(crate) enum ApplyTask {
     /// Entries that are committed and durable.
     Entries { entries: Vec<Entry>, bytes: usize },
-    /// A received snapshot; it is durable.
+    /// A received snapshot that is already durable.
     Install(Box<Snapshot>),
-    /// A snapshot message that still needs its image.
+    /// An outgoing snapshot message that still needs the state machine's image.
     Send(Box<Message>),
-    /// Asks for the snapshot of the next `.snap` file.
+    /// Take a snapshot for the next `.snap` file.
     TakeSnapshot,
-    /// raft's configuration after a configuration change.
+    /// The raft configuration that results from a configuration change.
     ConfState(ConfState),
     /// This member won or lost leadership.
     Leadership { is_leader: bool, term: u64 },
 }
 
-/// Work for the loop that keeps the `.snap` files.
+/// A task for the loop that manages the `.snap` files.
 pub(crate) enum FileTask {
-    /// Write the file of a snapshot.
+    /// Write a snapshot to its file.
     Save(Box<Snapshot>),
-    /// The state machine contains the snapshot at this index: remove the databases of older ones.
+    /// The state machine contains the snapshot at this index, so remove the database files of older snapshots.
     Release(u64),
-    /// The log records a snapshot at this index: remove the oldest `.snap` files before it.
+    /// The WAL has recorded a snapshot at this index, so remove the oldest `.snap` files before it.
     Purge(u64),
 }

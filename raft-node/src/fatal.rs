@@ -1,10 +1,10 @@
-//! Why a node has ended by itself.
+//! Fatal errors, which make a node shut itself down.
 
 use std::sync::Arc;
 
 use crate::{Damage, DurableLogError, SnapshotError, snap::SnapError};
 
-/// Why a node cannot continue; see [`Node::failure`](crate::Node::failure).
+/// The reason why a node cannot continue; see [`Node::failure`](crate::Node::failure).
 ///
 /// ```
 /// use raft_node::{FatalError, Node};
@@ -20,7 +20,7 @@ use crate::{Damage, DurableLogError, SnapshotError, snap::SnapError};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FatalError {
-    /// The WAL cannot be written, or one of its files is gone.
+    /// The WAL cannot be written, or one of its files has disappeared.
     #[error("raft-wal thread: {0}")]
     Log(#[source] Arc<DurableLogError>),
     /// Several `.snap` files in a row could not be written.
@@ -32,27 +32,27 @@ pub enum FatalError {
     Install {
         /// The index of the snapshot.
         index: u64,
-        /// The error of the state machine.
+        /// The error returned by the state machine.
         source: Arc<SnapshotError>,
-        /// Its [`install_damage`](crate::StateMachine::install_damage).
+        /// The result of the state machine's [`install_damage`](crate::StateMachine::install_damage).
         damage: Option<Damage>,
     },
-    /// Another member has shown that this one has lost entries or votes. Do not start it again.
+    /// A message from another member proved that this member has lost entries or votes. Do not restart it.
     #[error("{0}")]
     LogLost(String),
-    /// An entry or a snapshot breaks the rules of raft, or of this crate.
+    /// An entry or a snapshot violates an invariant of raft or of this crate.
     #[error("{0}")]
     Invalid(String),
     /// The node, the state machine or the transport has panicked.
     #[error("{place} panicked: {message}")]
     #[non_exhaustive]
     Panic {
-        /// The thread or task.
+        /// The thread or task that panicked.
         place: String,
-        /// The message of the panic.
+        /// The panic message.
         message: String,
     },
-    /// The owner has called [`Node::fail`](crate::Node::fail) with this damage and reason.
+    /// The application called [`Node::fail`](crate::Node::fail) with this damage and reason.
     #[error("{1}")]
     Reported(Damage, String),
 }

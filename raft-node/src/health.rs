@@ -1,22 +1,22 @@
-//! The health of a member: whether it can do its work, and why not.
+//! Member health: whether a member can serve requests, and which fault prevents it.
 
 use std::fmt;
 
-/// Whether a member can do its work. A member without a leader may be well.
+/// The health of a member. Having no leader does not by itself make a member unhealthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
-    /// The member has no trouble.
+    /// The member is healthy.
     #[default]
     Well,
-    /// The member has a trouble, but also everything that is committed. It still answers reads.
+    /// The member has a fault, but is up to date with all committed entries. It still serves reads.
     Unwell(Trouble),
-    /// A trouble keeps the member behind what is committed. Proposals and linearizable reads fail at once, and a leader
-    /// hands over. Clients should use another member until this one has caught up.
+    /// A fault prevents the member from keeping up with committed entries. Proposals and linearizable reads fail
+    /// immediately, and a leader transfers leadership. Clients should use another member until this one has caught up.
     Behind(Trouble),
 }
 
 impl Health {
-    /// The trouble, unless the member is well.
+    /// Returns the fault, or `None` if the member is healthy.
     pub fn trouble(self) -> Option<Trouble> {
         match self {
             Health::Well => None,
@@ -24,7 +24,7 @@ impl Health {
         }
     }
 
-    /// The trouble, if it keeps the member behind.
+    /// Returns the fault if it is keeping the member behind.
     pub fn behind(self) -> Option<Trouble> {
         match self {
             Health::Behind(trouble) => Some(trouble),
@@ -33,30 +33,32 @@ impl Health {
     }
 }
 
-/// The reason why a member is not well. The member recovers by itself when the cause is gone.
+/// A fault that makes a member unhealthy. The member recovers automatically once the cause is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Trouble {
-    /// The log, a snapshot file or the state machine lacks space.
+    /// There is no disk space for the log, a snapshot file or the state machine.
     DiskFull,
-    /// A write does not end.
+    /// A disk write is not completing.
     DiskStalled,
-    /// Committed entries wait, and none was applied for a whole [request timeout](crate::NodeConfig::request_timeout).
+    /// Committed entries are pending, but none has been applied for a full [request
+    /// timeout](crate::NodeConfig::request_timeout).
     Stuck,
-    /// There is a leader and entries wait, but none was committed for a whole
-    /// [request timeout](crate::NodeConfig::request_timeout). The members that answer it cannot store entries.
+    /// There is a leader and entries are pending, but none has been committed for a full [request
+    /// timeout](crate::NodeConfig::request_timeout). The members that respond to the leader cannot store entries.
     NoCommits,
-    /// The member has ended. Only `raft-node-replica` reports it, so it is not in [`ALL`](Trouble::ALL).
+    /// The member has shut down. Only `raft-node-replica` reports this, so it is not in [`ALL`](Trouble::ALL).
     Ended,
-    /// The state of this member has another hash than those of most others. Only `raft-node-replica` reports it, too.
+    /// This member's state hash differs from that of most other members. Only `raft-node-replica` reports this.
     Diverged,
-    /// The state machine has found damage in its data. The member keeps its vote, is never behind for this, and leads
-    /// only if no other member can. Its owner [reports](crate::Node::report_trouble) it.
+    /// The state machine has detected corruption in its data, which the application
+    /// [reports](crate::Node::report_trouble) to the node. The member keeps voting and is not considered behind because
+    /// of this fault, but it acts as leader only if no other member can.
     Damaged,
 }
 
 impl Trouble {
-    /// Every trouble.
+    /// All faults that this crate reports.
     pub const ALL: &[Trouble] = &[
         Trouble::DiskFull,
         Trouble::DiskStalled,
@@ -65,7 +67,7 @@ impl Trouble {
         Trouble::Damaged,
     ];
 
-    /// The value of the metric's `cause` label.
+    /// Returns the value of the metric's `cause` label.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Trouble::DiskFull => "disk_full",
@@ -78,7 +80,7 @@ impl Trouble {
         }
     }
 
-    /// A number for an atomic variable; 0 stands for no trouble.
+    /// Encodes a fault for storage in an atomic variable. 0 means no fault.
     pub(crate) fn encode(trouble: Option<Trouble>) -> u8 {
         let place = Trouble::ALL.iter().position(|any| Some(*any) == trouble);
         place.map_or(0, |place| place as u8 + 1)

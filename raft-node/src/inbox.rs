@@ -1,6 +1,7 @@
-//! The raft loop's queue.
+//! The raft loop's input queue.
 //!
-//! Invariant: budgets bound messages, proposals and reads; the raft loop's own work bounds events.
+//! Invariant: messages, proposals and reads are bounded by budgets. Events are bounded by the amount of work that the
+//! raft loop itself has issued.
 
 use std::{
     mem,
@@ -17,7 +18,7 @@ use crate::{
     waiters::ReadWaiter,
 };
 
-/// Above this number of events, those that may get lost are dropped.
+/// Number of queued events above which best-effort events are dropped.
 const LOSSY_EVENTS_MAX: usize = 4096;
 
 /// Everything that arrived since the last iteration.
@@ -33,14 +34,15 @@ pub(crate) struct Batch {
 struct State {
     batch: Batch,
     message_bytes: usize,
-    /// The raft task, while it sleeps.
+    /// The raft task's waker, set while the task is asleep.
     sleeper: Option<Waker>,
-    /// Whether durable writes should wake the task.
+    /// Whether a completed WAL write should wake the task.
     awaits_disk: bool,
     stopped: bool,
 }
 
-/// Producers hold its lock only for a push, and wake the raft task only if it sleeps. The task takes everything at once.
+/// A multi-producer queue that the raft task drains in batches. Producers hold the lock only to push, and wake the task
+/// only if it is asleep.
 pub(crate) struct Inbox {
     state: Mutex<State>,
     space_freed: Notify,
@@ -64,7 +66,7 @@ impl Inbox {
         }
     }
 
-    /// Adds a received message; waits while the inbox is full.
+    /// Adds an incoming message, waiting while the inbox is full.
     pub(crate) async fn message(&self, message: Message) -> Result<(), StepError> {
         let mut message = Some(message);
         loop {
@@ -77,7 +79,7 @@ impl Inbox {
         }
     }
 
-    /// Adds a received message if there is space. An empty inbox takes a message of any size.
+    /// Adds an incoming message if there is space. An empty inbox accepts a message of any size.
     pub(crate) fn try_message(&self, message: &mut Option<Message>) -> Result<(), StepError> {
         let bytes = message.as_ref().map_or(0, footprint);
         let mut state = self.state.lock();
@@ -103,7 +105,7 @@ impl Inbox {
         Ok(())
     }
 
-    /// Adds a reader. After a stop, the reader is dropped, which tells its caller.
+    /// Adds a read request. After shutdown the request is dropped, which the caller sees as a closed channel.
     pub(crate) fn read(&self, reader: ReadWaiter) {
         let mut state = self.state.lock();
         if !state.stopped {
@@ -112,7 +114,7 @@ impl Inbox {
         }
     }
 
-    /// Adds an event. After a stop, the event is dropped, which tells a caller that waits for a reply.
+    /// Adds an event. After shutdown the event is dropped, which closes its reply channel, if it has one.
     pub(crate) fn event(&self, event: Event) {
         let mut state = self.state.lock();
         let is_lossy = matches!(event, Event::Unreachable(_) | Event::AdvanceElection { .. });
@@ -120,7 +122,7 @@ impl Inbox {
             return;
         }
         let wakes = match event {
-            // The next iteration takes it, at the latest with the next tick.
+            // This can wait for the next iteration, which runs no later than the next tick.
             Event::Applied { .. } => false,
             Event::Persisted { .. } => state.awaits_disk,
             _ => true,
@@ -142,8 +144,8 @@ impl Inbox {
         }
     }
 
-    /// Registers the task to be woken, unless something has arrived already. `awaits_disk` says whether durable
-    /// writes wake it.
+    /// Registers the task's waker, unless input has already arrived. `awaits_disk` controls whether completed WAL
+    /// writes wake the task.
     pub(crate) fn wake_when_arrived(&self, cx: &Context<'_>, awaits_disk: bool) -> Arrived {
         let mut state = self.state.lock();
         state.awaits_disk = awaits_disk;
@@ -163,7 +165,7 @@ impl Inbox {
         state.stopped = true;
         let batch = mem::take(&mut state.batch);
         wake(state);
-        // Dropped outside the lock, because this wakes the callers that wait.
+        // Drop outside the lock, because this wakes the waiting callers.
         drop(batch);
         self.space_freed.notify_waiters();
     }

@@ -1,21 +1,24 @@
 #![doc = include_str!("../README.md")]
-//! # How a proposal travels
+//! # The path of a proposal
 //!
-//! 1. [`Node::propose`] registers the proposer in `waiters` and pushes the entry into the `inbox`.
-//! 2. The `raft_loop` feeds the `driver`, which wraps raft-rs. `exchange` lists what the loops say to each other.
-//! 3. The entry goes to the transport and to the `wal_loop` at the same time. One sync covers all entries that wait.
-//! 4. Once committed, `apply` hands the entry to the state machine and the result to the proposer.
+//! 1. [`Node::propose`] registers the caller in `waiters` and pushes the entry into the `inbox`.
+//! 2. The `raft_loop` feeds the entry to the `driver`, which wraps raft-rs. The messages that the loops send each other
+//!    are defined in `exchange`.
+//! 3. The entry goes to the transport and to the `wal_loop` in parallel. A single fsync covers all queued entries.
+//! 4. Once the entry is committed, `apply` passes it to the state machine and returns the result to the caller.
 //!
-//! The loops have no threads, clocks or I/O of their own: `threads` runs them, and the simulation in `sim` runs the same
-//! loops in virtual time.
+//! The loops do not spawn threads. The `threads` module runs them in production, and the simulation in `sim` runs the
+//! same loops in virtual time. The raft loop receives the current time as an argument, and all file I/O goes through
+//! the [`disk::Disk`] trait. The WAL loop does read the system clock, to schedule its file checks and to retry writes
+//! on a full disk. So does `threads`, to drive ticks and to decide when a thread should yield.
 //!
 //! # Architecture invariants
 //!
-//! * Nothing is acknowledged before it is durable: no proposal to a client, no entry to a leader, no vote.
-//! * Raft never waits for the disk or the state machine. Ticks, heartbeats and step-down continue while either stalls.
-//!   A member that falls behind says so in its [`Health`], and hands leadership over.
-//! * Every queue has a bound in [`NodeConfig`].
-//! * This crate does not know what an entry means, and speaks no HTTP.
+//! * Nothing is acknowledged before it is durable. This applies to proposal results, append responses and votes.
+//! * Raft never waits for the disk or the state machine. Ticks, heartbeats and step-down continue while either is
+//!   stalled. A member that falls behind reports this in its [`Health`] and transfers leadership to another member.
+//! * Every queue is bounded by a setting in [`NodeConfig`].
+//! * This crate treats entry payloads as opaque bytes and contains no HTTP code.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
-//! The part of the raft log that raft reads: entries in memory since the last compaction.
+//! The in-memory raft log, which holds the entries since the last compaction.
 //!
-//! raft-rs reads it through its `Storage` trait; only the driver writes it. Invariant: entries are contiguous after
-//! `base`.
+//! raft-rs reads it through the `Storage` trait, and only the driver writes to it.
+//!
+//! Invariant: the entries after `base` are contiguous.
 
 use std::collections::VecDeque;
 
@@ -10,12 +11,12 @@ use raft::{
     eraftpb::{ConfState, Entry, HardState, Snapshot},
 };
 
-/// Memory used by an entry besides its payload, in bytes.
+/// Memory overhead of an entry in addition to its payload, in bytes.
 pub(crate) const ENTRY_BYTES: usize = 64;
-/// A compaction shrinks a ring of entries that uses less than this share of its memory.
+/// Compaction shrinks the ring buffer if less than `1 / SLACK_SHARE` of its capacity is in use.
 const SLACK_SHARE: usize = 4;
 
-/// The log in memory. The limits on uncommitted, unapplied and catch-up entries bound its size.
+/// The in-memory log. Its size is bounded by the limits on uncommitted, unapplied and catch-up entries.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     hard_state: HardState,
@@ -27,7 +28,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The log as found on disk. `conf_state` is the configuration at the applied index.
+    /// Creates the log from the contents recovered from disk. `conf_state` is the configuration at the applied index.
     pub(crate) fn new(
         base: (u64, u64),
         entries: Vec<Entry>,
@@ -44,7 +45,7 @@ impl Log {
         }
     }
 
-    /// Term and vote that the log was opened with.
+    /// Returns the term and vote that the log was opened with.
     pub(crate) fn ballot(&self) -> (u64, u64) {
         (self.hard_state.term, self.hard_state.vote)
     }
@@ -57,7 +58,7 @@ impl Log {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// Size of all entries in memory.
+    /// Returns the total size of the entries in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -70,7 +71,7 @@ impl Log {
         self.entries.get(at as usize).map(|e| e.term)
     }
 
-    /// Appends entries. They replace all existing entries from the same index on.
+    /// Appends entries, replacing any existing entries at or after the first new index.
     pub(crate) fn append(&mut self, entries: &[Entry]) -> Result<(), String> {
         let Some(start) = entries.first().map(|e| e.index) else {
             return Ok(());
@@ -101,8 +102,8 @@ impl Log {
         self.conf_state = conf_state;
     }
 
-    /// The index up to which the log can be compacted after a snapshot at `index`. At most `entries_max` entries and
-    /// `bytes_max` bytes before `index` are kept for slow followers.
+    /// Returns the index up to which the log can be compacted after a snapshot at `index`. At most `entries_max`
+    /// entries and `bytes_max` bytes before `index` are kept for slow followers.
     pub(crate) fn catch_up_from(&self, index: u64, entries_max: u64, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         let mut kept = 0;
@@ -117,7 +118,7 @@ impl Log {
         index - kept.min(index)
     }
 
-    /// Removes entries up to and including `index`. Does nothing if they are gone already.
+    /// Removes entries up to and including `index`. Does nothing if they were already compacted.
     pub(crate) fn compact(&mut self, index: u64) -> Result<(), String> {
         if index <= self.base.0 {
             return Ok(());
@@ -131,14 +132,14 @@ impl Log {
             .map(|e| entry_bytes(&e))
             .sum::<usize>();
         self.base = (index, term);
-        // A burst leaves a long ring, and the next entries would touch all of its memory.
+        // A burst leaves a large ring buffer behind, and later entries would cycle through all of its memory.
         if self.entries.len() < self.entries.capacity() / SLACK_SHARE {
             self.entries.shrink_to(2 * self.entries.len());
         }
         Ok(())
     }
 
-    /// Describes an append or compaction outside of the log. It would be a bug in raft-rs or the driver.
+    /// Describes an out-of-range append or compaction, which indicates a bug in raft-rs or the driver.
     fn gap(&self, action: &str, index: u64) -> String {
         let (first, last) = (self.first(), self.last());
         format!("{action} at {index} does not fit the log [{first}, {last}]")
@@ -202,9 +203,11 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// Returns only position and configuration; the apply thread adds the rest when it sends the snapshot. The
-    /// position is the start of the log, the lowest index that helps a follower. Images always reach it, because only
-    /// durable entries are compacted. Under load, they may never reach the last applied index.
+    /// Returns only the index, term and configuration; the apply thread adds the data when it sends the snapshot.
+    ///
+    /// The index is the start of the log, which is the lowest index that lets a follower catch up. The state machine's
+    /// image always reaches that index, because only durable entries are compacted. Under load, the image might never
+    /// reach the last applied index.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let (index, term) = self.base;
         if index == 0 || index < request_index || self.conf_state.voters.is_empty() {

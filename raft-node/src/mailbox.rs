@@ -1,10 +1,10 @@
-//! A queue from the raft loop to the thread of another loop, which takes all items at once.
+//! A blocking queue from the raft loop to another loop's thread, which drains it in batches.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// The queue. The raft loop closes it when it ends.
+/// A task queue for one thread. The raft loop closes it on exit.
 pub(crate) struct Mailbox<T> {
     state: Mutex<State<T>>,
     wake: Condvar,
@@ -57,7 +57,7 @@ impl<T> Mailbox<T> {
         true
     }
 
-    /// As [`wait`](Mailbox::wait), but returns `None` if nothing has happened until `deadline`.
+    /// Like [`wait`](Mailbox::wait), but returns `None` if `deadline` passes first.
     pub(crate) fn wait_until(&self, deadline: Instant) -> Option<bool> {
         let mut state = self.state.lock();
         while state.queue.is_empty() {
@@ -70,7 +70,7 @@ impl<T> Mailbox<T> {
         Some(true)
     }
 
-    /// Waits for `time`. Returns false once the queue is closed.
+    /// Sleeps for `time`. Returns false early if the queue is closed.
     pub(crate) fn pause(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut state = self.state.lock();
@@ -78,12 +78,12 @@ impl<T> Mailbox<T> {
         !state.closed
     }
 
-    /// Moves all items of the queue to the end of `items`.
+    /// Moves all queued items to the end of `items`.
     pub(crate) fn take(&self, items: &mut impl Extend<T>) {
         items.extend(self.state.lock().queue.drain(..));
     }
 
-    /// Sums up a number of each queued item.
+    /// Returns the sum of `of` over all queued items.
     pub(crate) fn sum(&self, of: impl FnMut(&T) -> usize) -> usize {
         self.state.lock().queue.iter().map(of).sum()
     }

@@ -1,4 +1,4 @@
-//! Metrics of the node. Most have etcd's names; our own begin with `raft_node_`.
+//! Node metrics. Most use etcd's names; those that etcd does not have start with `raft_node_`.
 
 use transport_core::metrics::{Buckets, Counter, Gauge, Histogram, Metric, SharedRecorder};
 
@@ -53,7 +53,7 @@ transport_core::declare_metrics! {
         "Steady growth means overload, or a member that sends impossible messages.";
 }
 
-/// The metrics that a node and its log can record, with their buckets and help texts.
+/// Returns the metrics that a node and its log can record, with their buckets and help texts.
 pub fn declared_metrics() -> Vec<Metric> {
     [ALL, &raft_node_wal::declared_metrics()].concat()
 }
@@ -114,7 +114,7 @@ impl Metrics {
         metrics
     }
 
-    /// Sets the gauges of this member's health.
+    /// Updates the health gauges.
     pub(crate) fn show(&self, health: Health) {
         self.behind.set(f64::from(health.behind().is_some()));
         for (gauge, cause) in self.troubles.iter().zip(Trouble::ALL) {
@@ -122,7 +122,7 @@ impl Metrics {
         }
     }
 
-    /// Counts a received message that was dropped.
+    /// Counts a dropped incoming message.
     pub(crate) fn message_dropped(&self, reason: DropReason) {
         self.dropped[reason as usize].increment(1);
     }

@@ -1,6 +1,6 @@
-//! The public handle of a node.
+//! [`Node`], the public handle to a running raft member.
 //!
-//! Invariant: no call blocks a thread except [`Node::start`], and every future ends when the node does.
+//! Invariant: no method except [`Node::start`] blocks a thread, and pending requests complete when the node stops.
 
 use std::{
     fmt,
@@ -31,13 +31,13 @@ use crate::{
     waiters::ReadWaiter,
 };
 
-/// An id for [`Node::propose`] that is safe across members and restarts. It has 64 random bits.
+/// Returns a random 64-bit request ID for [`Node::propose`], which is safe to use across members and restarts.
 pub fn request_id() -> u64 {
     rand::random()
 }
 
-/// A running node; `R` is the state machine's response. Clones share the node, which stops when the last one is
-/// dropped.
+/// A handle to a running node. `R` is the state machine's response type. Clones share the node, which stops when the
+/// last clone is dropped.
 ///
 /// ```
 /// use raft_node::{ConfChange, ConfChangeType, Node};
@@ -70,12 +70,12 @@ impl<R> Clone for Node<R> {
 }
 
 impl<R: Send + 'static> Node<R> {
-    /// Starts a node from its log. The state machine must belong to the same log: missing entries are applied to it,
-    /// and a newer snapshot is installed first. That installation blocks the caller.
+    /// Starts a node from its log. The state machine must belong to the same log. If the log has a newer snapshot, it
+    /// is installed first, which blocks the caller. Any missing entries are then applied.
     ///
-    /// Raft runs as a task on the current tokio runtime, and a task that blocks there can cost an election. So give raft
-    /// and the transport a runtime of their own, with one thread, and call this within its `enter`. The methods of the node
-    /// work on any runtime.
+    /// Raft runs as a task on the current tokio runtime, where a blocking task can trigger an election. Give raft and
+    /// the transport a dedicated single-threaded runtime, and call this inside that runtime's `enter` guard. The node's
+    /// other methods work on any runtime.
     pub fn start<S, T>(
         config: NodeConfig,
         storage: DurableLog,
@@ -94,7 +94,7 @@ impl<R: Send + 'static> Node<R> {
         Ok(node)
     }
 
-    /// A handle for loops that the caller runs.
+    /// Creates a handle for loops that the caller runs itself.
     pub(crate) fn new(shared: Arc<Shared<R>>) -> Self {
         let running = Mutex::new(None);
         Node {
@@ -102,29 +102,29 @@ impl<R: Send + 'static> Node<R> {
         }
     }
 
-    /// Proposes an entry and returns the state machine's result. `id` must be the id that the state machine returns
-    /// with the result. Take it from [`request_id`].
+    /// Proposes an entry and returns the state machine's result. `id` must match the request ID that the state machine
+    /// returns with the result. Use [`request_id`] to generate it.
     ///
-    /// The first applied entry with this id answers the call, unless the log had it when the node started. So the id must
-    /// differ from that of every proposal that this member may still apply: of any member, also after its caller has given
-    /// up or its process has ended. A counter that begins anew in each process is not enough.
+    /// The first applied entry with this ID completes the call, unless it was already in the log at startup. The ID
+    /// must therefore be unique among all proposals that this member may still apply, including those from other
+    /// members, cancelled calls and earlier processes. A counter that restarts with each process is not sufficient.
     ///
-    /// Waits for a leader if there is none, as etcd does. The caller should set a deadline. Dropping the future
-    /// withdraws an entry that is still [held](Node::holds_proposals); any other may still be applied.
+    /// Like etcd, this waits if there is no leader, so the caller should set a deadline. Dropping the future withdraws
+    /// the entry if it is still [held back](Node::holds_proposals); otherwise it may still be applied.
     pub async fn propose(&self, id: u64, data: Bytes) -> Result<R, ProposeError> {
         self.submit(id, EntryType::Normal, data, None, Space::Needed)
             .await
     }
 
-    /// As [`propose`](Node::propose), for an entry that does not make the state larger, such as a deletion. It is taken on
-    /// a [full disk](Node::disk_is_full), too, as long as the log has space.
+    /// Like [`propose`](Node::propose), but for an entry that does not grow the state, such as a deletion. It is
+    /// accepted even on a [full disk](Node::disk_is_full), as long as the log has space.
     pub async fn propose_on_full_disk(&self, id: u64, data: Bytes) -> Result<R, ProposeError> {
         self.submit(id, EntryType::Normal, data, None, Space::NotNeeded)
             .await
     }
 
-    /// As [`propose_on_full_disk`](Node::propose_on_full_disk), but only if this member leads in `term`; otherwise it fails with
-    /// [`ProposeError::TermOver`]. For decisions that a new leader may take differently, such as the end of a lease.
+    /// Like [`propose_on_full_disk`](Node::propose_on_full_disk), but fails with [`ProposeError::TermOver`] unless this
+    /// member is the leader in `term`. Use it for decisions that a new leader may make differently, like lease expiry.
     pub async fn propose_in_term(
         &self,
         id: u64,
@@ -135,12 +135,12 @@ impl<R: Send + 'static> Node<R> {
             .await
     }
 
-    /// Proposes a configuration change, with the change's own id as request id; see [`propose`](Node::propose).
+    /// Proposes a configuration change, using `change.id` as the request ID; see [`propose`](Node::propose).
     ///
-    /// A change that the state machine refuses is `Ok`, too. [`change_members`](Node::change_members) makes it an error.
+    /// Returns `Ok` even if the state machine rejects the change, unlike [`change_members`](Node::change_members).
     ///
-    /// A member that is removed from a cluster of two completes its removal only when the other one confirms it. End it
-    /// also when that member refuses it as removed.
+    /// A member removed from a two-member cluster completes its removal only when the other member confirms it. You
+    /// should therefore also stop the member if its peer rejects its messages as coming from a removed member.
     pub async fn propose_conf_change(&self, change: ConfChange) -> Result<R, ProposeError> {
         if change.kind().is_none() {
             return Err(ProposeError::InvalidConfChange(change.change_type));
@@ -156,7 +156,7 @@ impl<R: Send + 'static> Node<R> {
         .await
     }
 
-    /// As [`propose_conf_change`](Node::propose_conf_change), but a change that the state machine refuses is an error.
+    /// Like [`propose_conf_change`](Node::propose_conf_change), but fails if the state machine rejects the change.
     pub async fn change_members(&self, change: ConfChange) -> Result<R, ChangeError<R>> {
         let watched = self.inner.shared.refusals.watch(change.id)?;
         let response = self.propose_conf_change(change).await?;
@@ -178,7 +178,7 @@ impl<R: Send + 'static> Node<R> {
         shared.admits_proposals(space)?;
         let full = || ProposeError::TooManyRequests;
         let _seat = shared.proposals.take(1).ok_or_else(full)?;
-        // An empty entry also needs space.
+        // Add one byte so that empty entries also count against the budget.
         let bytes = shared.proposal_bytes.take(data.len() + 1);
         let proposal = Proposal {
             id,
@@ -196,9 +196,9 @@ impl<R: Send + 'static> Node<R> {
         result
     }
 
-    /// Returns an index that covers every write acknowledged before this call, by any member. That index is applied
-    /// here on return, so a read of the local state is linearizable. Concurrent calls share a request to the leader.
-    /// After an error, the call can be repeated.
+    /// Returns an index that covers every write acknowledged by any member before this call (ReadIndex). On return, the
+    /// index has been applied locally, so reading the local state is linearizable. Concurrent calls share one request
+    /// to the leader. It is safe to retry after an error.
     pub async fn read_index(&self) -> Result<u64, ReadError> {
         if let Some(trouble) = self.inner.shared.behind() {
             return Err(ReadError::Behind(trouble));
@@ -207,8 +207,8 @@ impl<R: Send + 'static> Node<R> {
             .await
     }
 
-    /// Returns when a majority has confirmed the leader since this call began. It waits for no disk and not for the state
-    /// machine, so the local state may be older.
+    /// Waits until a majority has confirmed the leader at some point after this call started. This does not wait for
+    /// the disk or the state machine, so the local state may be stale.
     pub async fn confirm_leader(&self) -> Result<(), ReadError> {
         let confirmed = self.wait(1, |shared, mut reader| {
             reader.needs_state = false;
@@ -223,15 +223,15 @@ impl<R: Send + 'static> Node<R> {
         applied.await.map(|_| ())
     }
 
-    /// As [`wait_applied`](Self::wait_applied), for a background task of the member. It does not count as a
-    /// request in progress, which would make raft wait for further ones.
+    /// Like [`wait_applied`](Self::wait_applied), but for background tasks. It does not count as an in-flight request,
+    /// which would make raft wait for more requests to batch.
     #[doc(hidden)]
     pub async fn wait_applied_in_background(&self, index: u64) -> Result<(), ReadError> {
         let applied = self.wait(0, |shared, reader| shared.when_applied(index, vec![reader]));
         applied.await.map(|_| ())
     }
 
-    /// Passes a reader to `start`, and waits for its index. It counts as this many open `reads`.
+    /// Passes a waiter to `start` and awaits its index. The waiter counts as `reads` pending reads.
     async fn wait(
         &self,
         reads: usize,
@@ -244,21 +244,21 @@ impl<R: Send + 'static> Node<R> {
         waiting.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// Passes a message from another member to raft. Waits while the inbox is full. As in etcd, a message that a rule
-    /// drops later is `Ok`.
+    /// Passes a message from another member to raft, waiting while the inbox is full. As in etcd, this returns `Ok`
+    /// even if validation later drops the message.
     ///
-    /// The body of a snapshot must have arrived before its message.
+    /// For a snapshot message, the snapshot body must already have been received.
     pub async fn step(&self, message: Message) -> Result<(), StepError> {
         self.check(&message)?;
         self.inner.shared.inbox.message(message).await
     }
 
-    /// As [`step`](Node::step), but returns [`StepError::Full`] instead of waiting.
+    /// Like [`step`](Node::step), but returns [`StepError::Full`] instead of waiting.
     pub fn try_step(&self, message: Message) -> Result<(), StepError> {
         self.step_now(&mut Some(message))
     }
 
-    /// As [`try_step`](Node::try_step), but takes the message only on success, so that the caller can retry.
+    /// Like [`try_step`](Node::try_step), but takes the message only on success, so that the caller can retry.
     pub fn step_now(&self, message: &mut Option<Message>) -> Result<(), StepError> {
         if let Some(message) = message {
             self.check(message)?;
@@ -277,18 +277,18 @@ impl<R: Send + 'static> Node<R> {
         Ok(())
     }
 
-    /// Starts a transfer of leadership to `to`; only the leader can do this. The transfer fails after an election
-    /// timeout. Watch [`leadership`](Node::leadership) for the outcome.
+    /// Starts transferring leadership to `to`. Only the leader can do this, and the transfer is aborted after one
+    /// election timeout. Watch [`leadership`](Node::leadership) for the outcome.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), TransferError> {
         let (reply, waiting) = oneshot::channel();
         self.event(Event::Transfer { to, reply });
         waiting.await.unwrap_or(Err(TransferError::Stopped))
     }
 
-    /// The best member to [transfer the leadership](Node::transfer_leadership) to, other than `excluded`: of the voters that
-    /// answer, the one that has the most of the log. `None` if there is none, or if this member does not lead.
+    /// Returns the best target for a [leadership transfer](Node::transfer_leadership): the responsive voter with the
+    /// most up-to-date log, ignoring `excluded`. Returns `None` if there is none or this member is not the leader.
     ///
-    /// A member that is [behind](Health::Behind) declines. So after a failed transfer, exclude its target and ask again.
+    /// A member that is [behind](Health::Behind) declines. After a failed transfer, exclude its target and try again.
     pub async fn successor(&self, excluded: &[MemberId]) -> Option<MemberId> {
         let ((reply, waiting), excluded) = (oneshot::channel(), excluded.to_vec());
         self.event(Event::Successor { excluded, reply });
@@ -305,45 +305,45 @@ impl<R: Send + 'static> Node<R> {
         self.event(Event::SnapshotReport { to: id, ok });
     }
 
-    /// The health of this member and its changes. It is at most a tick old.
+    /// Subscribes to this member's health. The value is at most one tick old.
     pub fn health(&self) -> watch::Receiver<Health> {
         self.inner.shared.health.subscribe()
     }
 
-    /// From now on, proposals and reads wait while this member is [behind](Health::Behind), unless its disk is full. The
-    /// caller must limit their time.
+    /// Makes proposals and reads wait instead of failing while this member is [behind](Health::Behind), unless its disk
+    /// is full. Callers must apply their own timeouts.
     #[doc(hidden)]
     pub fn let_callers_wait(&self) {
         let numbers = &self.inner.shared.numbers;
         numbers.callers_wait.store(true, Ordering::Relaxed);
     }
 
-    /// The last entry that is committed and on this member's disk.
+    /// Returns the index of the last entry that is both committed and durable on this member.
     #[doc(hidden)]
     pub fn applicable(&self) -> u64 {
         self.inner.shared.applicable()
     }
 
-    /// Whether the disk of this member is full. [`propose`](Node::propose) then fails at once. Everything continues when
-    /// there is space again.
+    /// Returns whether this member's disk is full, in which case [`propose`](Node::propose) fails immediately. The node
+    /// resumes automatically when space becomes available.
     pub fn disk_is_full(&self) -> bool {
         self.inner.shared.disk_is_full()
     }
 
-    /// Whether new proposals wait before raft, because there is no leader or the leadership is being transferred.
+    /// Returns whether new proposals are held back because there is no leader or a leadership transfer is in progress.
     pub fn holds_proposals(&self) -> bool {
         let numbers = &self.inner.shared.numbers;
         numbers.holds_proposals.load(Ordering::Relaxed)
     }
 
-    /// Reports a trouble of the state machine's disk or data, or its end. The node watches the log and its snapshot files by
-    /// itself.
+    /// Reports a fault in the state machine's disk or data, or clears it with `None`. The node monitors its log and
+    /// snapshot files itself.
     pub fn report_trouble(&self, trouble: Option<Trouble>) {
         let reported = &self.inner.shared.numbers.machine_trouble;
         reported.store(Trouble::encode(trouble), Ordering::Relaxed);
     }
 
-    /// As [`report_trouble`](Node::report_trouble), for a state machine that only notices a full disk.
+    /// Like [`report_trouble`](Node::report_trouble), for a state machine that only detects a full disk.
     pub fn report_full_disk(&self, is_full: bool) {
         self.report_trouble(is_full.then_some(Trouble::DiskFull));
     }
@@ -354,32 +354,32 @@ impl<R: Send + 'static> Node<R> {
         self.event(Event::ForceSnapshot { index });
     }
 
-    /// Makes the log free the disk space that it can spare, for a state machine that waits for space. Returns at once,
-    /// and may be called every second.
+    /// Asks the log to free any disk space that it does not need, on behalf of a state machine that has run out.
+    /// Returns immediately, and can be called as often as once per second.
     ///
-    /// The log removes the segments that a snapshot covers, unless it is to keep all, and the space that it has
-    /// reserved in advance. It takes a snapshot if that frees more. For half a minute, it reserves little at a time.
+    /// The log releases its preallocated space and, unless configured to retain all segments, removes those covered by
+    /// a snapshot. It takes a snapshot if that frees more. For the next 30 seconds, it preallocates in small steps.
     pub fn give_back_space(&self) {
         self.event(Event::GiveBackSpace);
     }
 
-    /// Shortens the time to the first election by some ticks, at most to one tick before the shortest timeout. Call
-    /// it when a starting member has met its peers; etcd leaves two ticks.
+    /// Advances the election timer by `ticks`, stopping at least one tick short of the minimum election timeout. Call
+    /// this once a starting member has connected to its peers. etcd leaves two ticks remaining.
     pub fn advance_election(&self, ticks: usize) {
         self.event(Event::AdvanceElection { ticks });
     }
 
-    /// The current status; does not wait.
+    /// Returns the current status without waiting.
     pub fn status(&self) -> Status {
         self.inner.shared.status()
     }
 
-    /// The current leader and its changes.
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.shared.leadership.subscribe()
     }
 
-    /// The term of the last entry in the log.
+    /// Returns the term of the last entry in the log.
     #[doc(hidden)]
     pub fn last_term(&self) -> u64 {
         self.inner
@@ -389,51 +389,51 @@ impl<R: Send + 'static> Node<R> {
             .load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// At the leader, the index up to which each member's log matches, at most a tick old; empty at other members.
+    /// Returns each member's match index, at most one tick old. Empty if this member is not the leader.
     pub fn progress(&self) -> Vec<(MemberId, u64)> {
         self.inner.shared.progress.lock().clone()
     }
 
-    /// As [`progress`](Node::progress), but asks raft, so that it contains everything that members have acknowledged so
-    /// far. Empty after a stop.
+    /// Like [`progress`](Node::progress), but queries raft, so the result includes every acknowledgement received so
+    /// far. Empty after the node has stopped.
     pub async fn current_progress(&self) -> Vec<(MemberId, u64)> {
         let (reply, waiting) = oneshot::channel();
         self.event(Event::Progress(reply));
         waiting.await.unwrap_or_default()
     }
 
-    /// The text of [`failure`](Node::failure).
+    /// Like [`failure`](Node::failure), but returns only the error message.
     pub async fn fatal(&self) -> Arc<str> {
         self.failure().await.to_string().into()
     }
 
-    /// Returns the cause when the node cannot continue, for example after a disk error or a panic. The process
-    /// should then exit. Otherwise this never returns.
+    /// Waits until the node fails, for example after a disk error or a panic, and returns the cause. The process should
+    /// then exit. If the node never fails, this never returns.
     pub async fn failure(&self) -> FatalError {
         let mut fatal = self.inner.shared.watch_fatal();
         let reason = fatal.wait_for(Option::is_some).await;
         let reason = reason.ok().and_then(|reason| reason.clone());
         match reason {
             Some(reason) => reason,
-            // Impossible: this handle owns the sender.
+            // Unreachable, because this handle owns the sender.
             None => pending().await,
         }
     }
 
-    /// The damage that has [ended](Node::fatal) the node. `None` while it runs, and after any other failure.
+    /// Returns the damage that made the node [fail](Node::fatal), or `None` if it is running or failed otherwise.
     pub fn damage(&self) -> Option<Damage> {
         self.inner.shared.watch_fatal().borrow().as_ref()?.damage()
     }
 
-    /// Ends the node, because the caller has found damage in the files of the state machine. The node watches the files
-    /// of its log itself. Only the first reason for an end is kept.
+    /// Shuts the node down because the caller has found damage in the state machine's files. The node monitors its log
+    /// files itself. Only the first failure reason is kept.
     pub fn fail(&self, damage: Damage, reason: impl fmt::Display) {
         let error = FatalError::Reported(damage, reason.to_string());
         self.inner.shared.fail(error);
     }
 
-    /// Stops the node. Writes what is in progress, closes the log, and returns when all threads have ended. Further
-    /// calls wait for that, too, even if the first one was cancelled.
+    /// Stops the node: finishes pending writes, closes the log, and returns when all threads have exited. Later calls
+    /// also wait for that, even if the first call was cancelled.
     pub async fn stop(&self) {
         self.inner.shared.close();
         self.inner.shared.ended().await;
@@ -443,7 +443,7 @@ impl<R: Send + 'static> Node<R> {
         // The task reports its panics itself.
         let _ = running.task.await;
         for thread in running.threads {
-            // The thread has finished its work and only has to return.
+            // The thread has already finished its work, so this blocks only briefly.
             let _ = thread.join();
         }
     }
@@ -467,7 +467,7 @@ impl<R> fmt::Debug for Node<R> {
     }
 }
 
-/// Counts a pending proposal, and a failed one at the end. A proposal whose caller gives up counts as failed.
+/// Tracks a proposal in the pending and failed metrics. A cancelled proposal counts as failed.
 struct Pending<'a> {
     metrics: &'a Metrics,
     has_failed: bool,

@@ -1,4 +1,5 @@
-//! The raft loop: passes inputs to the driver and its effects to the other loops and the transport.
+//! The raft loop: feeds inputs to the driver, and dispatches the resulting effects to the other loops and the
+//! transport.
 //!
 //! Invariant: an iteration never waits for the disk or the state machine.
 
@@ -34,20 +35,20 @@ pub(crate) struct Outputs {
 /// When the next iteration is due if nothing arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Next {
-    /// The latest time.
+    /// The deadline for the next iteration.
     pub at: Duration,
-    /// Whether it is due as soon as the disk has finished its current work.
+    /// Whether the iteration should also run as soon as the pending WAL write completes.
     pub awaits_disk: bool,
 }
 
-/// The raft loop, without a clock or a thread of its own. [`crate::threads`] runs it as a task, and the simulation in
-/// virtual time.
+/// The raft loop, which has no clock or thread of its own. [`crate::threads`] runs it as a task, and the simulation
+/// runs it in virtual time.
 pub(crate) struct RaftLoop<R> {
     shutdown: Arc<Shutdown<R>>,
     driver: Driver,
     outputs: Outputs,
     batch: Batch,
-    /// Readers that wait for an index, by the ticket that the driver knows.
+    /// Reads waiting for a read index, keyed by the ticket that identifies them to the driver.
     tickets: HashMap<u64, Vec<ReadWaiter>>,
     next_ticket: u64,
     tick: Duration,
@@ -96,7 +97,7 @@ impl<R> RaftLoop<R> {
         self.settle(now);
         if let Some(delay) = now.checked_sub(self.next_tick) {
             self.shared().metrics.tick_delay.record(delay.as_secs_f64());
-            // Missed ticks are not repeated: they could end in an election at once.
+            // Skip missed ticks, because replaying them could trigger an immediate election.
             self.next_tick = (self.next_tick + self.tick).max(now);
             self.tick(now);
         }
@@ -117,7 +118,7 @@ impl<R> RaftLoop<R> {
         for message in batch.messages.drain(..) {
             self.driver.message(now, message);
         }
-        // Only those that have waited, so a member with a leader pays nothing for this.
+        // Only held-back proposals are checked for cancellation, so this costs nothing while there is a leader.
         let waiters = &self.shutdown.shared().waiters;
         self.driver.withdraw(|id| waiters.has(id));
         self.driver.propose(now, batch.proposals.drain(..));
@@ -139,20 +140,21 @@ impl<R> RaftLoop<R> {
             readers.retain(ReadWaiter::is_waiting);
         }
         self.settle(now);
-        // At each tick, because a caller may have been admitted just before the change.
+        // Repeat this on every tick, because a request may have been admitted just before the health changed.
         if let Some(trouble) = self.shared().behind() {
             self.shared().send_callers_away(trouble);
         }
     }
 
-    /// Lets raft work, and carries out the effects.
+    /// Advances raft and carries out the resulting effects.
     fn settle(&mut self, now: Duration) {
         let mut effects = self.driver.settle(now);
         self.publish();
         if let Some(leadership) = effects.leadership {
             (self.outputs.leadership)(leadership);
         }
-        // Sends first: a follower can write the entries only after it has received them, so it finishes last.
+        // Send before writing locally: followers must receive the entries before they can write them, so they finish
+        // last.
         failpoint!("raftBeforeLeaderSend", if self.driver.is_leader());
         if !effects.send.is_empty() {
             (self.outputs.send)(effects.send);
@@ -220,7 +222,7 @@ impl<R> RaftLoop<R> {
     }
 }
 
-/// Also runs when the tokio runtime ends before the node.
+/// Also runs if the tokio runtime shuts down before the node is stopped.
 impl<R> Drop for RaftLoop<R> {
     fn drop(&mut self) {
         self.shutdown.shared().close();

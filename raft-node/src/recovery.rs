@@ -1,4 +1,4 @@
-//! Crash recovery at the start of a node: combines the WAL with the state machine.
+//! Crash recovery: reconciles the WAL with the state machine when a node starts.
 //!
 //! Invariant: raft starts at the state machine's applied index, with the configuration stored there. A snapshot newer
 //! than the state machine is installed first.
@@ -13,14 +13,14 @@ use crate::{
     wal::{Metadata, WAY_OUT},
 };
 
-/// Why a node does not start.
+/// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// [`Node::start`](crate::Node::start) was called outside of a tokio runtime.
     #[error("not inside a tokio runtime")]
     NoRuntime,
-    /// raft refuses the configuration.
+    /// raft-rs rejected the configuration.
     #[error("invalid configuration: {0}")]
     Config(String),
     /// The log belongs to another member or cluster.
@@ -29,9 +29,9 @@ pub enum StartError {
         found.node_id, found.cluster_id, expected.node_id, expected.cluster_id
     )]
     WrongMember {
-        /// In the log.
+        /// The IDs stored in the log.
         found: Metadata,
-        /// In the configuration.
+        /// The IDs in the configuration.
         expected: Metadata,
     },
     /// The log ends before the last committed or applied entry.
@@ -46,17 +46,17 @@ pub enum StartError {
         /// `committed` or `applied`.
         what: &'static str,
     },
-    /// Log and state machine do not belong together.
+    /// The log and the state machine come from different histories.
     #[error(
         "the state machine has applied index {index} in term {applied}, the log has term {logged} there; \
          {WAY_OUT}"
     )]
     Mismatch {
-        /// Last index in the state machine.
+        /// The state machine's applied index.
         index: u64,
-        /// Its term in the state machine.
+        /// The term of that entry according to the state machine.
         applied: u64,
-        /// Its term in the log.
+        /// The term of that entry according to the log.
         logged: u64,
     },
     /// The entries have a gap, or the snapshot is invalid.
@@ -65,12 +65,12 @@ pub enum StartError {
     /// The state machine could not install the snapshot that the log starts from.
     #[error("{0}")]
     Snapshot(#[from] SnapshotError),
-    /// As [`Snapshot`](StartError::Snapshot), because the body of the snapshot is missing or damaged.
+    /// Like [`Snapshot`](StartError::Snapshot), but the cause is a missing or corrupt snapshot body.
     #[error("{source}")]
     SnapshotDamaged {
         /// What is wrong with the body.
         damage: Damage,
-        /// The error of the state machine.
+        /// The error returned by the state machine.
         source: SnapshotError,
     },
     /// The log could not be read or written.
@@ -82,7 +82,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// The error for a snapshot that cannot be installed, with the damage that is its cause.
+    /// Creates the error for a snapshot that could not be installed, including the damage that caused it, if any.
     pub fn of_snapshot(source: SnapshotError, damage: Option<Damage>) -> StartError {
         match damage {
             Some(damage) => StartError::SnapshotDamaged { damage, source },
@@ -91,14 +91,14 @@ impl StartError {
     }
 }
 
-/// What raft starts with.
+/// The initial state for raft.
 pub(crate) struct Initial {
     pub log: Log,
-    /// The last entry in the state machine; the configuration is from this index.
+    /// The applied index. The initial configuration is the one at this index.
     pub applied: u64,
 }
 
-/// Checks that the log is usable, and fits a state machine that has applied this index and term. Changes nothing.
+/// Checks that the log is usable and consistent with a state machine at this applied index and term. Modifies nothing.
 pub(crate) fn check(contents: &Contents, (index, term): (u64, u64)) -> Result<(), StartError> {
     let mut last = base(contents);
     if contents.snapshot.as_ref().is_some_and(|s| !is_usable(s)) {
@@ -131,14 +131,14 @@ pub(crate) fn check(contents: &Contents, (index, term): (u64, u64)) -> Result<()
     }
 }
 
-/// Index and term of the snapshot that the log starts from.
+/// Returns the index and term of the snapshot that the log starts from.
 fn base(contents: &Contents) -> (u64, u64) {
     let metadata = contents.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
     metadata.map_or((0, 0), |metadata| (metadata.index, metadata.term))
 }
 
-/// Brings the state machine up to the log's snapshot, and returns what raft starts with. The log must have passed
-/// [`check`] and be durable.
+/// Brings the state machine up to the log's snapshot, and returns the initial state for raft. The log must be durable
+/// and must have passed [`check`].
 pub(crate) fn recover<S: StateMachine>(
     contents: Contents,
     machine: &mut S,
@@ -170,8 +170,8 @@ pub(crate) fn recover<S: StateMachine>(
     let last_term = entries.last().map_or(base.1, |entry| entry.term);
     complete(&mut hard_state, last_term, contained);
 
-    // Index and configuration come from the state machine. Without a stored configuration (etcd 3.4), raft starts at
-    // the snapshot and applies all later configuration changes again.
+    // The applied index and the configuration come from the state machine. If it has no stored configuration (etcd
+    // 3.4), raft starts at the snapshot and reapplies all later configuration changes.
     let stored = machine.stored_conf_state().filter(is_plain);
     let (applied, conf_state) = match stored {
         Some(stored) if contained > 0 => (contained, stored),
@@ -189,10 +189,11 @@ pub(crate) fn recover<S: StateMachine>(
     Ok(Initial { log, applied })
 }
 
-/// Corrects the hard state with what state machine and entries prove.
+/// Brings the hard state up to date with the state machine and the log entries.
 ///
-/// The commit index is written without a sync, so it may be older than the applied index. The term may be missing if
-/// only the entries of a torn write survived. This member has not voted in that term, or there would be a hard state.
+/// The commit index is written without an fsync, so it may lag behind the applied index. The term may be stale if only
+/// the entries of a torn write survived. This member cannot have voted in that term, because a vote would have
+/// persisted a hard state.
 fn complete(state: &mut HardState, last_term: u64, contained: u64) {
     state.commit = state.commit.max(contained);
     if state.term < last_term {

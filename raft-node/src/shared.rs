@@ -24,15 +24,15 @@ use crate::{
     waiters::{ReadWaiter, Refusals, Waiters},
 };
 
-/// Entries in progress for one request: one at a leader; at a follower also the next one, which arrived with the commit
-/// index.
+/// Maximum number of unapplied entries that a single request accounts for. A leader has one. A follower may also have
+/// the next entry, which arrived together with the commit index.
 const CALM_UNAPPLIED_MAX: usize = 2;
 
-/// Whether a proposal makes the state larger.
+/// Whether a proposal needs disk space in the state machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Space {
     Needed,
-    /// It only needs space in the log.
+    /// The proposal only needs space in the log.
     NotNeeded,
 }
 
@@ -52,20 +52,20 @@ pub(crate) struct Shared<R> {
     pub progress: Mutex<Vec<(MemberId, u64)>>,
     /// See [`NodeConfig::commit_gap_max`].
     commit_gap_max: u64,
-    /// Readers that wait until an index is applied; `None` after the end.
+    /// Readers waiting for an index to be applied, or `None` after shutdown.
     applied_waits: Mutex<Option<BTreeMap<u64, Vec<ReadWaiter>>>>,
     fatal: watch::Sender<Option<FatalError>>,
     ended: watch::Sender<bool>,
 }
 
-/// Written by the raft task, except for `applied`.
+/// Node status that can be read without a lock. The raft task writes it, except for `applied` and where noted.
 #[derive(Default)]
 pub(crate) struct AtomicStatus {
     pub term: AtomicU64,
     pub leader: AtomicU64,
     pub role: AtomicU8,
     pub committed: AtomicU64,
-    /// Committed entries that wait for the disk.
+    /// Number of committed entries that are not yet durable locally.
     pub unpersisted: AtomicU64,
     pub applied: AtomicU64,
     pub last_index: AtomicU64,
@@ -73,17 +73,17 @@ pub(crate) struct AtomicStatus {
     pub snapshot_index: AtomicU64,
     pub log_lost: AtomicBool,
     pub backlogged: AtomicBool,
-    /// Whether proposals wait, because raft cannot take them now.
+    /// Whether proposals are held back because raft cannot currently accept them.
     pub holds_proposals: AtomicBool,
-    /// Whether the log waits for free space. Written by the WAL thread.
+    /// Whether the log is waiting for free space. Written by the WAL thread.
     pub log_is_full: AtomicBool,
-    /// Whether the last `.snap` file found no space. Written by the thread for snapshot files.
+    /// Whether the last `.snap` file write ran out of space. Written by the snapshot file thread.
     pub snapshot_is_full: AtomicBool,
-    /// The state machine's trouble, encoded; see [`Node::report_trouble`](crate::Node::report_trouble).
+    /// The encoded fault of the state machine; see [`Node::report_trouble`](crate::Node::report_trouble).
     pub machine_trouble: AtomicU8,
     /// See [`Node::let_callers_wait`](crate::Node::let_callers_wait).
     pub callers_wait: AtomicBool,
-    /// The trouble for which callers are refused, encoded. Each request reads it, so it takes no lock.
+    /// The encoded fault because of which requests are rejected. It is an atomic because every request reads it.
     behind: AtomicU8,
 }
 
@@ -131,7 +131,7 @@ impl<R> Shared<R> {
         }
     }
 
-    /// The trouble that the threads or the owner have reported.
+    /// Returns the fault reported by the node's threads or by the application.
     pub(crate) fn reported_trouble(&self) -> Option<Trouble> {
         let numbers = &self.numbers;
         let is_full = numbers.log_is_full.load(Ordering::Relaxed)
@@ -140,7 +140,7 @@ impl<R> Shared<R> {
         is_full.then_some(Trouble::DiskFull).or(of_machine)
     }
 
-    /// Whether the log, a snapshot file or the state machine waits for free space.
+    /// Returns whether the log, a snapshot file or the state machine is waiting for free space.
     pub(crate) fn disk_is_full(&self) -> bool {
         self.reported_trouble() == Some(Trouble::DiskFull)
     }
@@ -153,12 +153,12 @@ impl<R> Shared<R> {
         self.health.send_replace(health);
     }
 
-    /// The trouble that keeps this member behind, if callers are refused for it.
+    /// Returns the fault that is keeping this member behind, if requests are rejected because of it.
     pub(crate) fn behind(&self) -> Option<Trouble> {
         Trouble::decode(self.numbers.behind.load(Ordering::Relaxed))
     }
 
-    /// Whether this member takes a proposal now. etcd: server/etcdserver/v3_server.go,
+    /// Checks whether this member can currently accept a proposal. etcd: server/etcdserver/v3_server.go,
     /// `processInternalRaftRequestOnce`.
     pub(crate) fn admits_proposals(&self, space: Space) -> Result<(), ProposeError> {
         let numbers = &self.numbers;
@@ -177,37 +177,37 @@ impl<R> Shared<R> {
         Ok(())
     }
 
-    /// The last entry that is committed and on this member's disk.
+    /// Returns the index of the last entry that is both committed and durable on this member.
     pub(crate) fn applicable(&self) -> u64 {
         let committed = self.numbers.committed.load(Ordering::Relaxed);
         committed.saturating_sub(self.numbers.unpersisted.load(Ordering::Relaxed))
     }
 
-    /// Entries in the log that are not applied yet.
+    /// Returns the number of log entries that are not yet applied.
     pub(crate) fn unapplied(&self) -> usize {
         let last = self.numbers.last_index.load(Ordering::Relaxed);
         let applied = self.numbers.applied.load(Ordering::Relaxed);
         usize::try_from(last.saturating_sub(applied)).unwrap_or(usize::MAX)
     }
 
-    /// Whether at most one request is in progress, as far as this member knows. Then no others will arrive together
-    /// with the next message.
+    /// Returns whether at most one request is in flight, as far as this member knows. In that case, there is nothing to
+    /// batch with the next message.
     pub(crate) fn is_calm(&self) -> bool {
         self.proposals.taken() <= 1
             && self.reads.taken() <= 1
             && self.unapplied() <= CALM_UNAPPLIED_MAX
     }
 
-    /// Answers the readers with `index` as soon as that is applied.
+    /// Responds to the readers with `index` as soon as that index is applied.
     pub(crate) fn when_applied(&self, index: u64, mut waiters: Vec<ReadWaiter>) {
         if self.numbers.applied.load(Ordering::Acquire) < index {
             for waiter in waiters.extract_if(.., |waiter| !waiter.needs_state) {
                 waiter.answer(Ok(index));
             }
             let mut waits = self.applied_waits.lock();
-            // Checked again under the lock: the apply thread raises the index first and then takes the lock.
+            // Check again under the lock, because the apply thread advances the index before it takes the lock.
             if self.numbers.applied.load(Ordering::Acquire) < index {
-                // After the end, dropping the readers tells their callers.
+                // After shutdown the readers are dropped instead, which closes their channels.
                 if let Some(waits) = &mut *waits {
                     waits.entry(index).or_default().extend(waiters);
                 }
@@ -219,7 +219,7 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Fails the callers that wait for the state machine, because this member is behind.
+    /// Fails all requests that are waiting for the state machine, because this member is behind.
     pub(crate) fn send_callers_away(&self, trouble: Trouble) {
         self.waiters.fail_all(&trouble.into());
         let readers = self.applied_waits.lock().as_mut().map(mem::take);
@@ -232,7 +232,7 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Removes readers whose callers gave up, and frees their share of the budget.
+    /// Removes cancelled readers and releases their share of the budget.
     pub(crate) fn forget_readers_that_gave_up(&self) {
         if let Some(waits) = &mut *self.applied_waits.lock() {
             waits.retain(|_, readers| {
@@ -242,7 +242,7 @@ impl<R> Shared<R> {
         }
     }
 
-    /// The state machine has published all entries up to `index`.
+    /// Records that the state machine has published all entries up to `index`, and wakes the waiting readers.
     pub(crate) fn applied(&self, index: u64) {
         self.numbers.applied.fetch_max(index, Ordering::AcqRel);
         let mut guard = self.applied_waits.lock();
@@ -261,7 +261,7 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Ends the node because it cannot continue. Only the first reason is kept.
+    /// Shuts the node down with a fatal error. Only the first error is kept.
     pub(crate) fn fail(&self, error: FatalError) {
         self.fatal.send_if_modified(|fatal| {
             let first = fatal.is_none();
@@ -275,28 +275,28 @@ impl<R> Shared<R> {
         self.fatal.subscribe()
     }
 
-    /// Closes the inbox, which ends the raft task and then the threads.
+    /// Closes the inbox, which stops the raft task and then the threads.
     pub(crate) fn close(&self) {
         self.inbox.close();
     }
 
-    /// Waits until all threads have ended and the files are closed.
+    /// Waits until all threads have exited and the files are closed.
     pub(crate) async fn ended(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
     }
 
-    /// Fails all callers that still wait, when no thread is left to answer them.
+    /// Fails all pending requests once no thread is left to respond to them.
     fn fail_waiters(&self) {
         self.waiters.fail_all(&ProposeError::Stopped);
         let readers = self.applied_waits.lock().take();
-        // Outside of the lock, because this wakes the callers.
+        // Drop outside the lock, because this wakes the callers.
         drop(readers);
     }
 }
 
-/// Held by every thread of a node. When the last copy is dropped, the node has ended, and callers that still wait get
-/// an error.
+/// A shutdown guard held by every thread of a node. Dropping the last reference marks the node as stopped and fails all
+/// pending requests.
 pub(crate) struct Shutdown<R>(Arc<Shared<R>>);
 
 impl<R> Shutdown<R> {

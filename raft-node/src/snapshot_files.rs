@@ -1,9 +1,10 @@
-//! Writes `.snap` files of this member's own snapshots, and removes old ones.
+//! The snapshot file loop: writes `.snap` files for local snapshots and removes old ones.
 //!
-//! This takes several syncs, so it has a thread of its own and never delays a commit. Without these files the log grows
-//! for ever. So a full disk is a trouble of the member, and another failure that lasts ends it.
+//! Writing a file takes several fsyncs, so this loop has its own thread and never delays a commit. Without these files,
+//! the log would grow indefinitely. A full disk therefore makes the member unhealthy, and any other persistent failure
+//! is fatal.
 //!
-//! Invariant: the log records a snapshot only after its file is durable.
+//! Invariant: the WAL records a snapshot only after its file is durable.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -18,16 +19,17 @@ use crate::{
 };
 
 const CANNOT_REMOVE: &str = "failed to remove old snapshot files; trying again later";
-/// Successive files that may fail for another reason than a full disk, such as a lack of file descriptors.
+/// Number of consecutive write failures to tolerate for causes other than a full disk, such as running out of file
+/// descriptors.
 const FAILURES_MAX: u32 = 30;
 
-/// Runs the tasks and reports to the raft loop.
+/// Runs snapshot file tasks and reports the results to the raft loop.
 pub(crate) struct SnapshotFileLoop<R> {
     pub shared: Arc<Shared<R>>,
     pub mailbox: Arc<Mailbox<FileTask>>,
     pub snapshotter: Snapshotter,
     pub snapshots_max: usize,
-    /// Successive files that could not be written.
+    /// Number of consecutive failed writes.
     pub failures: u32,
 }
 
@@ -43,7 +45,7 @@ impl<R> SnapshotFileLoop<R> {
                     self.shared.inbox.event(Event::SnapshotFile(written));
                 }
                 FileTask::Release(index) => {
-                    // A snapshot from the leader makes the failed file needless.
+                    // A snapshot from the leader supersedes any file that could not be written.
                     self.report_full_disk(false);
                     let released = self.snapshotter.release_dbs(index);
                     warn(released, CANNOT_REMOVE);
@@ -56,7 +58,7 @@ impl<R> SnapshotFileLoop<R> {
         }
     }
 
-    /// Writes a file. Returns whether it is durable.
+    /// Writes a snapshot file, and returns whether it is durable.
     fn save(&mut self, snapshot: &Snapshot) -> bool {
         let Err(error) = self.snapshotter.save(snapshot) else {
             self.failures = 0;

@@ -1,4 +1,4 @@
-//! Connects the parts of a node, without running them.
+//! Node assembly: wires the loops together without running them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,11 +22,11 @@ pub(crate) struct Loops<S: StateMachine, T> {
     pub wal: WalLoop<S::Response>,
     pub apply: ApplyLoop<S, T>,
     pub files: SnapshotFileLoop<S::Response>,
-    /// The node has ended when the last copy is dropped.
+    /// The node counts as stopped once the last reference is dropped.
     pub shutdown: Arc<Shutdown<S::Response>>,
 }
 
-/// Combines log and state machine, and connects the loops. The raft loop's clock starts at `now`.
+/// Recovers the log and the state machine, and wires up the loops. The raft loop's clock starts at `now`.
 pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     config: NodeConfig,
     mut storage: DurableLog,

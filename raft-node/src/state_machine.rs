@@ -1,4 +1,4 @@
-//! The replicated state machine: implemented by the user of this crate, driven by the apply thread.
+//! The state machine trait, which the application implements and the apply thread drives.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -6,28 +6,28 @@ use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
 use crate::{Damage, SnapshotError};
 
-/// What a [`Node`](crate::Node) replicates.
+/// The application state that a [`Node`](crate::Node) replicates.
 ///
-/// Only [`apply`](StateMachine::apply) and [`conf_change`](StateMachine::conf_change) are required. With the
-/// defaults for the rest, the state lives in memory: each start applies the whole log again, the log is never
-/// compacted, and snapshots are refused.
+/// Only [`apply`](StateMachine::apply) and [`conf_change`](StateMachine::conf_change) are required. With the default
+/// implementations of the other methods, the state lives in memory: every restart replays the entire log, the log is
+/// never compacted, and snapshots are rejected.
 ///
-/// A state in memory gets snapshots with [`is_saved_by_snapshots`](StateMachine::is_saved_by_snapshots), `applied`,
-/// `stored_conf_state`, `set_conf_state` and the three snapshot methods below.
+/// To add snapshots to an in-memory state machine, implement
+/// [`is_saved_by_snapshots`](StateMachine::is_saved_by_snapshots), `applied`, `stored_conf_state`, `set_conf_state` and
+/// the three snapshot methods: `image`, `durable_snapshot` and `install`.
 ///
-/// A state machine that keeps its data on disk implements `applied`, `stored_conf_state`, `set_conf_state` and
-/// `durable` together. To compact the log it also needs the snapshot methods: `image`, `durable_snapshot` and
-/// `install`.
+/// A state machine that keeps its data on disk must implement all of `applied`, `stored_conf_state`, `set_conf_state`
+/// and `durable`. Log compaction additionally requires the three snapshot methods.
 ///
 /// # Order of calls
 ///
-/// Calls never overlap. Entries come in order of index, each one once; entries up to `applied()` are not
-/// applied again after a restart. Each batch of entries ends with [`publish`](StateMachine::publish).
+/// Methods are never called concurrently. Each entry is applied once, in index order, and entries up to `applied()` are
+/// not reapplied after a restart. Each batch of entries ends with a call to [`publish`](StateMachine::publish).
 ///
 /// ```
 /// use raft_node::{ConfChange, ConfChangeVerdict, Entry, StateMachine};
 ///
-/// /// Keeps the last value. Each entry begins with its request id.
+/// /// Stores the last value. Each entry starts with its request ID.
 /// struct Register(Vec<u8>);
 ///
 /// impl StateMachine for Register {
@@ -47,105 +47,110 @@ use crate::{Damage, SnapshotError};
 pub trait StateMachine: Send + 'static {
     /// The result of a proposal.
     type Response: Send + 'static;
-    /// A consistent view of the state, from which a snapshot is sent; `()` without snapshots.
+    /// A consistent view of the state, from which a snapshot is sent. Use `()` if snapshots are not supported.
     type Image: Send + 'static;
 
-    /// Applies a normal entry. Returns the request id given to [`Node::propose`](crate::Node::propose) and the result
-    /// for the proposer; `None` if the entry carries no request. A new leader appends an entry without data.
+    /// Applies a normal entry. Returns the request ID that was passed to [`Node::propose`](crate::Node::propose) and
+    /// the result for the proposer, or `None` if the entry carries no request. Note that every new leader appends an
+    /// empty entry.
     fn apply(&mut self, entry: Entry) -> Option<(u64, Self::Response)>;
 
     /// Applies a configuration change to the membership and returns whether it is accepted. The removal of the last
-    /// voter must be refused; raft keeps that voter in any case.
+    /// voter must be rejected; raft keeps that voter regardless.
     ///
     /// The next call is [`set_conf_state`](StateMachine::set_conf_state) with raft's new configuration. The entry must
     /// not become durable before that call.
     ///
-    /// Without a [stored configuration](StateMachine::stored_conf_state), a restart passes changes up to `applied()`
-    /// once more. The answer must then be the same as before, the state must not change, and `set_conf_state` is not
-    /// called.
+    /// If there is no [stored configuration](StateMachine::stored_conf_state), the changes up to `applied()` are
+    /// replayed after a restart. A replayed change must get the same verdict as before and must not modify the state,
+    /// and `set_conf_state` is not called for it.
     fn conf_change(
         &mut self,
         entry: &Entry,
         change: &ConfChange,
     ) -> ConfChangeVerdict<Self::Response>;
 
-    /// Ends a batch: makes the applied entries visible to readers. Proposers get their results afterwards. By
-    /// default, does nothing.
+    /// Completes a batch by making the applied entries visible to readers. Proposers receive their results afterwards.
+    /// The default implementation does nothing.
     fn publish(&mut self) {}
 
-    /// Is never called: the apply thread applies all entries.
+    /// Never called, because the apply thread applies all entries.
     #[deprecated(note = "raft's thread applies no entry; remove this method")]
     fn applies_quickly(&self, entry: &Entry) -> bool {
         let _ = entry;
         false
     }
 
-    /// Leadership changed. `is_leader` is true once this member leads in `term` and has applied all entries of earlier
-    /// terms. By default, does nothing.
+    /// Called when leadership changes. `is_leader` is true once this member is the leader in `term` and has applied all
+    /// entries from earlier terms. The default implementation does nothing.
     fn leadership(&mut self, is_leader: bool, term: u64) {
         let _ = (is_leader, term);
     }
 
-    /// Index and term of the last entry in the state; by default (0, 0), for a state in memory.
+    /// Returns the index and term of the last applied entry. The default, (0, 0), suits an in-memory state machine.
     fn applied(&self) -> (u64, u64) {
         (0, 0)
     }
 
-    /// The configuration stored with the last applied entry: the last one given to
-    /// [`set_conf_state`](StateMachine::set_conf_state) or installed with a snapshot. By default `None`.
+    /// Returns the configuration stored with the last applied entry, which is the last one passed to
+    /// [`set_conf_state`](StateMachine::set_conf_state) or installed from a snapshot. Defaults to `None`.
     fn stored_conf_state(&self) -> Option<ConfState> {
         None
     }
 
-    /// Stores raft's configuration after the entry at `index`, together with that entry. Called for refused changes,
-    /// too. By default, does nothing.
+    /// Stores the raft configuration that results from the entry at `index`, atomically with that entry. This is also
+    /// called for rejected changes. The default implementation does nothing.
     fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
         let _ = (index, term, conf_state);
     }
 
-    /// The index up to which the state survives a crash; by default 0. Other threads read it, and it may rise between
-    /// calls. The log is compacted only up to this index.
+    /// Returns the index up to which the state survives a crash, which defaults to 0. Other threads read this value,
+    /// and it may increase between calls. The log is never compacted past this index.
     fn durable(&self) -> Arc<AtomicU64> {
         Arc::default()
     }
 
-    /// Whether [`durable_snapshot`](StateMachine::durable_snapshot) alone saves the state: the snapshot contains it, or the
-    /// call has put it on a disk. [`durable`](StateMachine::durable) is then not used, and a start gives the newest
-    /// snapshot to [`install`](StateMachine::install). By default false.
+    /// Returns whether [`durable_snapshot`](StateMachine::durable_snapshot) alone persists the state, either by
+    /// including it in the snapshot or by writing it to disk. If so, [`durable`](StateMachine::durable) is not used,
+    /// and the newest snapshot is passed to [`install`](StateMachine::install) at startup. Defaults to false.
     fn is_saved_by_snapshots(&self) -> bool {
         false
     }
 
-    /// A snapshot of all applied entries for another member: the message part, and the image that the transport sends
-    /// with it. Both must be at the same index. By default, an error.
+    /// Takes a snapshot of all applied entries to send to another member. Returns the snapshot for the raft message and
+    /// the image that the transport sends with it, which must be at the same index. The default implementation returns
+    /// an error.
     fn image(&mut self) -> Result<(Snapshot, Self::Image), SnapshotError> {
         Err(SnapshotError::unsupported("taking an image"))
     }
 
-    /// The snapshot for the `.snap` file, of the applied or of the durable state; `None` while nothing is durable, which
-    /// is the default. The file is written once [`durable`](StateMachine::durable) has reached its index.
+    /// Takes a snapshot of the applied or the durable state for the `.snap` file. Returns `None` while nothing is
+    /// durable, which is the default. The file is written once [`durable`](StateMachine::durable) has reached the
+    /// snapshot's index.
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         Ok(None)
     }
 
-    /// Replaces the whole state with a received snapshot. Its body arrived before this call. The new state must be
-    /// durable on return, unless the snapshot contains it. By default, an error, which ends the node.
+    /// Replaces the entire state with a received snapshot, whose body has already arrived. The new state must be
+    /// durable on return, unless the snapshot itself contains it. An error is fatal to the node, and the default
+    /// implementation returns one.
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let _ = snapshot;
         Err(SnapshotError::unsupported("installing a snapshot"))
     }
 
-    /// Is called after [`install`](StateMachine::install) has failed: the damage that was the cause. By default `None`.
+    /// Returns the damage that made [`install`](StateMachine::install) fail. Only called after a failure. Defaults to
+    /// `None`.
     fn install_damage(&self) -> Option<Damage> {
         None
     }
 }
 
-/// The answer of a state machine to a configuration change.
+/// A state machine's decision on a configuration change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfChangeVerdict<R> {
-    /// Whether raft applies the change. Raft applies a refused one as a change of node 0, which has no effect.
+    /// Whether raft should apply the change. A rejected change is applied with node ID 0, which has no effect.
     pub accepted: bool,
-    /// The result for the proposer, in both cases.
+    /// The result for the proposer, whether or not the change is accepted.
     pub response: R,
 }

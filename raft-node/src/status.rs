@@ -1,4 +1,4 @@
-//! What a node tells about itself.
+//! Status information that a node reports.
 
 use transport_core::MemberId;
 
@@ -20,18 +20,18 @@ pub enum Role {
     /// Follows a leader or waits for one. Learners are followers.
     #[default]
     Follower = 0,
-    /// Asks for pre-votes.
+    /// Requests pre-votes before starting an election.
     PreCandidate = 1,
-    /// Asks for votes.
+    /// Requests votes in an election.
     Candidate = 2,
-    /// Leads.
+    /// Accepts proposals and replicates the log.
     Leader = 3,
 }
 
-/// The status of a node. The values are read one by one, so they may be some microseconds apart.
+/// The status of a node. The fields are not read atomically, so they may be a few microseconds apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// This member's id.
+    /// This member's ID.
     pub id: MemberId,
     /// The leader, if one is known.
     pub leader: Option<MemberId>,
@@ -43,11 +43,11 @@ pub struct Status {
     pub committed: u64,
     /// The highest index that is applied and visible to readers.
     pub applied: u64,
-    /// The last index of the log; may not be durable yet.
+    /// The index of the last log entry, which may not be durable yet.
     pub last_index: u64,
     /// Index of the last snapshot on disk.
     pub snapshot_index: u64,
-    /// This member has lost entries or votes, so the node [has ended](crate::Node::fatal). Do not start it again: remove
-    /// the member and add a new one.
+    /// Whether the node [has failed](crate::Node::fatal) because this member lost entries or votes. Do not restart it;
+    /// remove the member and add a new one instead.
     pub log_lost: bool,
 }

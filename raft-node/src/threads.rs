@@ -1,10 +1,10 @@
 //! Runs the loops of a node: the raft loop as a tokio task, the others as threads.
 //!
-//! The raft loop is a task so that it can share a thread with the sockets to the other members: passing messages between
+//! The raft loop is a task so that it can share a thread with the peer sockets, because passing messages between
 //! threads costs more than raft's own work. It never touches the disk or the state machine.
 //!
-//! Invariants: an error or panic in one loop ends all of them, with one reason. When the raft loop ends, the threads
-//! finish the work they have from it.
+//! Invariants: an error or panic in any loop stops all of them, and only the first cause is reported. When the raft
+//! loop exits, the threads finish the tasks that it has already queued.
 
 use std::{
     any::Any,
@@ -28,17 +28,17 @@ use crate::{
     start::Loops, yielding::YieldPolicy,
 };
 
-/// The raft loop yields first if unapplied entries and open reads add up to at least this number. With fewer, the clients
-/// wait for each other's requests, and a yield adds nothing.
+/// Minimum number of unapplied entries plus pending reads at which the raft loop yields before an iteration. With
+/// fewer, clients are just waiting on each other's requests, so yielding does not grow the batch.
 const IN_PROGRESS_MIN: usize = 32;
-/// The WAL loop yields first if at least this many entries wait to be written.
+/// Minimum number of unwritten entries at which the WAL loop yields before a write.
 const UNWRITTEN_MIN: usize = 8;
 
-/// Does nothing: the node writes only on a thread of its own.
+/// Does nothing, because the node performs all writes on its own thread.
 #[deprecated(note = "it has no effect; remove the call, and the extra thread of the runtime")]
 pub fn lend_thread(_runtime: &Handle) {}
 
-/// The task and the threads of a node, to be joined at a stop.
+/// Handles to a node's task and threads, which are joined at shutdown.
 pub(crate) struct Running {
     pub task: task::JoinHandle<()>,
     pub threads: Vec<JoinHandle<()>>,
@@ -56,7 +56,7 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
         mut files,
         shutdown,
     } = loops;
-    // If one of them does not start, the raft loop is dropped, which ends the others.
+    // If a thread fails to spawn, the raft loop is dropped, which stops the others.
     let threads = vec![
         guarded("raft-wal", &shutdown, move || {
             let mut policy = YieldPolicy::new(UNWRITTEN_MIN);
@@ -84,7 +84,8 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
     Ok(Running { task, threads })
 }
 
-/// Starts a thread that ends the node when it ends. `body` drops everything it owns before the node counts as ended.
+/// Spawns a thread whose exit shuts the node down. Everything that `body` owns is dropped before the node counts as
+/// stopped.
 fn guarded<R: Send + 'static>(
     name: &'static str,
     shutdown: &Arc<Shutdown<R>>,
@@ -126,11 +127,11 @@ async fn run<R>(mut raft: RaftLoop<R>) {
             break;
         }
         if !shared.is_calm() {
-            // Tasks that are ready to add messages run first, so that one iteration handles them all.
+            // Let runnable tasks enqueue their messages first, so that one iteration handles them all.
             yield_now().await;
         }
         if policy.yield_if_useful(shared.unapplied() + shared.reads.taken()) {
-            // Other threads have written to the sockets in the meantime.
+            // Other threads may have written to the sockets during the yield, so let the socket tasks run.
             yield_now().await;
         }
         match catch_unwind(AssertUnwindSafe(|| raft.run_once(epoch.elapsed()))) {
@@ -140,8 +141,8 @@ async fn run<R>(mut raft: RaftLoop<R>) {
                 return;
             }
         }
-        // An earlier deadline costs a system call, and each commit of a leader sets one. So the timer is not set back in
-        // between: it may expire too early, which costs one iteration.
+        // Moving the deadline earlier costs a system call, and a leader sets an early deadline on every commit. To save
+        // those calls, a pending timer is never postponed. It may then fire too early, which only costs one iteration.
         let due = epoch + next.at;
         if due < timer.deadline() || timer.is_elapsed() {
             timer.as_mut().reset(due);

@@ -1,6 +1,6 @@
-//! Callers that wait for the result of a proposal, or for an index (etcd: pkg/wait).
+//! Registries of callers waiting for a proposal result or a read index (etcd: pkg/wait).
 //!
-//! Invariant: a caller gets exactly one answer.
+//! Invariant: each caller receives exactly one response.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,10 +11,10 @@ use crate::{ProposeError, ReadError, backpressure::Reservation};
 
 type ResultSender<R> = oneshot::Sender<Result<R, ProposeError>>;
 
-/// Enough to keep proposers from waiting for the same lock.
+/// Enough shards to keep lock contention between proposers low.
 const SHARDS: usize = 16;
 
-/// Callers that wait for the result of a proposal, by request id.
+/// Callers waiting for a proposal result, keyed by request ID.
 pub(crate) struct Waiters<R> {
     shards: [Mutex<HashMap<u64, ResultSender<R>>>; SHARDS],
 }
@@ -43,21 +43,21 @@ impl<R> Waiters<R> {
         })
     }
 
-    /// Whether the caller still waits.
+    /// Returns whether the caller is still waiting.
     pub(crate) fn has(&self, id: u64) -> bool {
         self.shard(id).lock().contains_key(&id)
     }
 
-    /// Sends the result to the caller, if it still waits.
+    /// Sends the result to the caller, if it is still waiting.
     pub(crate) fn answer(&self, id: u64, result: Result<R, ProposeError>) {
         let waiting = self.shard(id).lock().remove(&id);
         if let Some(waiting) = waiting {
-            // The caller may have given up.
+            // The caller may have cancelled.
             let _ = waiting.send(result);
         }
     }
 
-    /// Fails all callers.
+    /// Fails all pending proposals.
     pub(crate) fn fail_all(&self, error: &ProposeError) {
         for shard in &self.shards {
             let all: Vec<_> = shard.lock().drain().collect();
@@ -68,12 +68,12 @@ impl<R> Waiters<R> {
     }
 
     fn shard(&self, id: u64) -> &Mutex<HashMap<u64, ResultSender<R>>> {
-        // The low bits of a request id are a counter.
+        // The low bits of a request ID are a counter or random, so IDs spread evenly over the shards.
         &self.shards[id as usize % SHARDS]
     }
 }
 
-/// A registration; ends on drop.
+/// A guard that unregisters the caller on drop.
 pub(crate) struct Registered<'a, R> {
     waiters: &'a Waiters<R>,
     id: u64,
@@ -86,12 +86,12 @@ impl<R> Drop for Registered<'_, R> {
     }
 }
 
-/// Whether configuration changes were refused, by request id. It has only those whose callers ask for that.
+/// Records whether configuration changes were rejected, keyed by request ID. Only watched changes are tracked.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<u64, bool>>);
 
 impl Refusals {
-    /// Notes the refusal of a change until the returned guard is dropped.
+    /// Tracks whether a change is rejected, until the returned guard is dropped.
     pub(crate) fn watch(&self, id: u64) -> Result<WatchedChange<'_>, ProposeError> {
         let mut changes = self.0.lock();
         if changes.contains_key(&id) {
@@ -106,7 +106,7 @@ impl Refusals {
     }
 }
 
-/// A change whose caller asks whether it was refused.
+/// A guard for a configuration change whose rejection is being tracked.
 pub(crate) struct WatchedChange<'a> {
     refusals: &'a Refusals,
     id: u64,
@@ -124,12 +124,12 @@ impl Drop for WatchedChange<'_> {
     }
 }
 
-/// A caller that waits for an index.
+/// A caller waiting for a read index.
 pub(crate) struct ReadWaiter {
     answer: oneshot::Sender<Result<u64, ReadError>>,
     /// Whether the caller also waits until the index is applied.
     pub needs_state: bool,
-    /// Its share of the budget for reads.
+    /// This read's share of the read budget.
     _reservation: Reservation,
 }
 
@@ -146,13 +146,13 @@ impl ReadWaiter {
         (reader, waiting)
     }
 
-    /// Whether the caller still waits.
+    /// Returns whether the caller is still waiting.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.answer.is_closed()
     }
 
     pub(crate) fn answer(self, result: Result<u64, ReadError>) {
-        // The caller may have given up.
+        // The caller may have cancelled.
         let _ = self.answer.send(result);
     }
 }

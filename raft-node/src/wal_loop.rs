@@ -1,7 +1,7 @@
 //! The WAL loop: writes all queued tasks with one fsync (group commit).
 //!
-//! Invariant: messages and reports that promise durability leave after the sync. A failed write or sync ends the node
-//! and is never repeated. If the disk is full, writes wait for space, and proposers get an error.
+//! Invariant: messages and events that promise durability are sent only after the fsync. A failed write or fsync is
+//! fatal and is never retried. If the disk is full, writes wait for space and proposers receive an error.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -20,22 +20,22 @@ use crate::{
     transport::SendMessages,
 };
 
-/// Pause between two attempts on a full disk.
+/// Interval between write attempts while the disk is full.
 const SPACE_POLL: Duration = Duration::from_secs(1);
-/// A full disk is logged once a minute.
+/// Number of attempts between log messages about a full disk, which works out to one message per minute.
 const TRIES_PER_REPORT: u32 = 60;
 
-/// Interval between two checks that the segments still have their names.
+/// Interval between checks that no segment has been deleted, moved or replaced.
 const FILES_CHECK: Duration = Duration::from_secs(2);
 
 /// The result of a batch.
 #[derive(Default)]
 pub(crate) struct Durable {
-    /// The last durable Ready.
+    /// Sequence number of the last durable Ready.
     pub number: Option<u64>,
     /// Messages to send now.
     pub messages: Vec<Message>,
-    /// Own snapshots that the log records now.
+    /// Indexes of the local snapshots that this batch recorded in the WAL.
     pub snapshots: Vec<u64>,
 }
 
@@ -47,15 +47,15 @@ pub(crate) struct WalLoop<R> {
     pub send: SendMessages,
     /// Empty between iterations; kept for its capacity.
     pub tasks: Vec<WalTask>,
-    /// Successive writes that found the disk full.
+    /// Number of consecutive writes that failed because the disk was full.
     pub tries: u32,
 }
 
 impl<R> WalLoop<R> {
     /// Waits for tasks. Returns false once the mailbox is closed and empty.
     ///
-    /// Checks the files whenever `check_at` has passed. Only this thread renames and releases segments, so the check
-    /// cannot take that for a loss.
+    /// Also checks the segment files whenever `check_at` has passed. Only this thread renames and releases segments, so
+    /// the check cannot mistake those operations for a lost file.
     pub(crate) fn wait(&self, check_at: &mut Instant) -> Result<bool, DurableLogError> {
         loop {
             if Instant::now() >= *check_at {
@@ -63,7 +63,7 @@ impl<R> WalLoop<R> {
                 *check_at = Instant::now() + FILES_CHECK;
             }
             if self.tries > 0 {
-                // Tasks that are left at a stop are dropped; nothing has promised that they are durable.
+                // Tasks left at shutdown are dropped. This is safe because they were never reported as durable.
                 return Ok(self.mailbox.pause(SPACE_POLL));
             } else if let Some(has_tasks) = self.mailbox.wait_until(*check_at) {
                 return Ok(has_tasks);
@@ -71,7 +71,7 @@ impl<R> WalLoop<R> {
         }
     }
 
-    /// Entries that wait to be written.
+    /// Returns the number of entries waiting to be written.
     pub(crate) fn unwritten(&self) -> usize {
         self.mailbox.sum(|task| match task {
             WalTask::Ready(job) => job.entries.len(),
@@ -79,18 +79,18 @@ impl<R> WalLoop<R> {
         })
     }
 
-    /// Whether no task is queued.
+    /// Returns whether the queue is empty.
     #[cfg(test)]
     pub(crate) fn is_idle(&self) -> bool {
         self.mailbox.is_empty()
     }
 
-    /// Writes all queued tasks, syncs them once, and reports.
+    /// Writes all queued tasks with a single fsync, and reports the results.
     pub(crate) fn run_once(&mut self) -> Result<(), DurableLogError> {
         self.mailbox.take(&mut self.tasks);
         failpoint!("raftBeforeSave");
         let durable = persist(&mut self.store, &mut self.tasks).or_else(|error| {
-            // A new segment fails in a deleted directory. The deletion is the cause.
+            // Creating a segment fails if the directory was deleted. Report the deletion as the root cause.
             self.store.wal.check_files()?;
             Err(error)
         })?;
@@ -122,7 +122,7 @@ impl<R> WalLoop<R> {
             self.tries = 0;
             return;
         }
-        // Nothing can be applied before this member has stored it.
+        // This member cannot apply an entry before storing it, so no pending proposal can complete.
         self.shared.waiters.fail_all(&ProposeError::DiskFull);
         self.shared.inbox.event(Event::GiveBackSpace);
         if self.tries.is_multiple_of(TRIES_PER_REPORT) {
@@ -139,8 +139,8 @@ impl<R> WalLoop<R> {
     }
 }
 
-/// Writes tasks, syncs them once and removes them. If the disk is full, the rest of the Readys stays, in order. The other
-/// tasks do not wait behind them, because they free space.
+/// Writes tasks with a single fsync and removes them from `tasks`. If the disk is full, the remaining Readys stay
+/// queued in order. Other tasks may overtake them, because those tasks free space.
 fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, DurableLogError> {
     let mut durable = Durable::default();
     let (mut sync, mut newest) = (false, None);

@@ -1,23 +1,23 @@
-//! When a thread of the node yields its core before it starts to work.
+//! Yielding the CPU before an iteration, so that batches grow under load.
 //!
-//! With many clients, a thread that starts at once finds only a few entries. Each iteration then costs packets,
-//! wake-ups and an fsync on every member. After a yield, clients and sockets on the same core have added more
-//! entries. Linearizable reads count as entries here: each batch of them costs packets too.
+//! With many clients, a thread that starts immediately finds only a few entries, yet each iteration costs packets,
+//! wake-ups and an fsync on every member. Yielding first lets clients and sockets on the same core add more entries.
+//! Linearizable reads count as entries here, because each batch of reads also costs packets.
 //!
-//! Invariant: a thread yields only with many entries in progress, and pauses once its yields take more than
-//! [`MEAN_MAX`] on average.
+//! Invariant: a thread yields only while many entries are in flight, and suspends yielding once its yields take longer
+//! than [`MEAN_MAX`] on average.
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-/// Longest average duration of a yield. Threads that only compute use their whole time slices of 1.5 to 3 ms, and add
-/// no entries.
+/// Maximum average duration of a yield. Longer yields mean that CPU-bound threads are using their full time slices of
+/// 1.5 to 3 ms without adding any entries.
 const MEAN_MAX: Duration = Duration::from_micros(1500);
-/// The average covers about this many times.
+/// Approximate number of samples in the moving average.
 const MEAN_OVER: u32 = 64;
-/// The first pause; each further one soon after is twice as long.
+/// Initial time for which yielding is suspended. It doubles if yields are slow again soon afterwards.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 
@@ -30,7 +30,7 @@ pub(crate) struct YieldPolicy {
 }
 
 impl YieldPolicy {
-    /// A yield pays off with at least `entries_min` entries in progress.
+    /// Creates a policy that yields only when at least `entries_min` entries are in flight.
     pub(crate) fn new(entries_min: usize) -> Self {
         YieldPolicy {
             entries_min,
@@ -40,7 +40,7 @@ impl YieldPolicy {
         }
     }
 
-    /// Yields if that pays off with this many entries in progress. Returns whether it did.
+    /// Yields if that is worthwhile with this many entries in flight. Returns whether it yielded.
     pub(crate) fn yield_if_useful(&mut self, entries: usize) -> bool {
         let began = Instant::now();
         if !self.allows(began, entries) {
@@ -62,7 +62,7 @@ impl YieldPolicy {
         if self.mean <= MEAN_MAX {
             return;
         }
-        // It was fast for longer than the pause would last, so this is a new problem.
+        // Yields were fast for longer than the next pause would last, so reset the backoff.
         if let Some(until) = self.paused_until
             && began.saturating_duration_since(until) > self.pause
         {

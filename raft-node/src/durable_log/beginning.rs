@@ -1,4 +1,4 @@
-//! The ways in which a log begins a cluster: with first entries, with a snapshot, or by removing all other members.
+//! Starting a new cluster from a log: with bootstrap entries, from a snapshot, or by removing all other members.
 
 use bytes::Bytes;
 use transport_core::{
@@ -10,8 +10,8 @@ use super::{DurableLog, DurableLogError};
 use crate::bootstrap::{bootstrap_entries, sole_member_entries};
 
 impl DurableLog {
-    /// Writes the first entries of a new cluster. Each member comes with its context, which in etcd is its
-    /// description in JSON.
+    /// Writes the initial entries of a new cluster. Each member ID is paired with the context of its configuration
+    /// change, which in etcd is the member's JSON description.
     pub fn bootstrap(&mut self, members: &[(MemberId, Bytes)]) -> Result<(), DurableLogError> {
         if !self.is_empty() {
             return Err(DurableLogError::NotEmpty(self.metadata.node_id));
@@ -25,7 +25,7 @@ impl DurableLog {
         Ok(())
     }
 
-    /// Records a snapshot that covers the whole log, for a cluster restored from a backup. The state machine must
+    /// Records a snapshot that covers the entire log, for a cluster restored from a backup. The state machine must
     /// already contain the snapshot.
     pub fn begin_with(&mut self, snapshot: Snapshot) -> Result<(), DurableLogError> {
         self.repair()?;
@@ -35,8 +35,8 @@ impl DurableLog {
         Ok(())
     }
 
-    /// Begins an empty log with a snapshot, for a new cluster whose first state is not empty. After a crash the log has it,
-    /// or is still [empty](DurableLog::is_empty).
+    /// Initializes an empty log with a snapshot, for a new cluster whose initial state is not empty. This is atomic:
+    /// after a crash, the log either has the snapshot or is still [empty](DurableLog::is_empty).
     #[doc(hidden)]
     pub fn found_with(&mut self, snapshot: Snapshot) -> Result<(), DurableLogError> {
         if !self.is_empty() {
@@ -48,22 +48,22 @@ impl DurableLog {
             commit: snapshot.index(),
         };
         self.begin_with(snapshot)?;
-        // A start ignores the record of the snapshot until a hard state commits it.
+        // Recovery ignores the snapshot record until a hard state commits it.
         self.store.wal.append(Some(&hard_state), &[])?;
         self.store.wal.sync()?;
         self.contents.hard_state = hard_state;
         Ok(())
     }
 
-    /// Makes this member the only one of its cluster, after the others are lost for good. Drops entries that are not
-    /// committed, and commits entries that remove all other members.
+    /// Makes this member the only member of its cluster, after the others are permanently lost. This discards
+    /// uncommitted entries, then commits entries that remove all other members.
     ///
-    /// Entries that never reached this member are lost, even acknowledged ones. If this member was killed, it may
-    /// also lose committed entries of its last tick: the commit index is written with the next entry, within a tick,
-    /// or at a stop. The only voter of a cluster loses nothing.
+    /// Entries that never reached this member are lost, even if they were acknowledged to a client. If this member was
+    /// killed, entries committed during its last tick may be lost too, because the commit index is only written with
+    /// the next entry, within one tick, or at shutdown. The sole voter of a cluster loses nothing.
     ///
-    /// Entries up to `applied`, the last one in the state machine, count as committed. `context` describes this
-    /// member as in [`bootstrap`](DurableLog::bootstrap); it is used only if the member is not a voter yet. etcd:
+    /// Entries up to `applied`, the state machine's applied index, are treated as committed. `context` describes this
+    /// member as in [`bootstrap`](DurableLog::bootstrap), and is used only if the member is not yet a voter. etcd:
     /// `--force-new-cluster`, server/etcdserver/bootstrap.go.
     pub fn force_new_cluster(
         &mut self,
