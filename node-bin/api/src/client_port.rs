@@ -1,10 +1,13 @@
-//! The client port: gRPC over HTTP/2 and HTTP/1.1 on one port or Unix socket, in plain text or over TLS.
+//! The client port: serves gRPC over HTTP/2, as well as HTTP/1.1, on a single TCP port or Unix socket, with or without
+//! TLS.
 //!
-//! The first bytes of a connection select the protocol, as in etcd's cmux. `http1` serves HTTP/1.1 on hyper, and `http2` serves
-//! HTTP/2 on the library below hyper, `h2`: compared with hyper's server, a put costs a fifth less CPU time.
+//! The protocol is detected from the first bytes of each connection, as etcd does with cmux. The `http1` module serves
+//! HTTP/1.1 with hyper. The `http2` module uses `h2`, the library underneath hyper, directly, which reduces the CPU
+//! time of a put by 20% compared with hyper's server.
 //!
-//! Invariant: [`serve`] joins the tasks of all connections and streams, and they end within the shutdown deadline. A
-//! connection without an open request is closed when its place is needed; before its first one also at a deadline.
+//! Invariant: [`serve`] joins all connection and stream tasks, and they finish within the shutdown timeout. A
+//! connection with no open request is closed when its slot is needed for a new connection, or if its first request does
+//! not arrive in time.
 
 mod answer;
 mod authority;
@@ -79,48 +82,51 @@ use crate::{
 
 pub use self::security::Security;
 
-/// Time for the first request of a connection; gRPC for Go waits as long for the preface.
+/// Timeout for a connection's first request. grpc-go waits this long for the HTTP/2 preface.
 const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
-/// Time for open calls to finish after a stop.
+/// How long open RPCs have to finish during shutdown.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
-/// Time for a client without a request to close its connection after it was asked to.
+/// How long a client that never sent a request has to close its connection after being asked to.
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
-/// The same for an idle connection whose place is needed. A new connection waits meanwhile.
+/// The same grace period for an idle connection that is being evicted. It is short because a new connection is waiting.
 const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
-/// Largest head of a request over HTTP/2, in bytes: metadata holds tokens.
+/// Maximum size of an HTTP/2 request's headers, in bytes. It has to leave room for auth tokens in the metadata.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
-/// Limit against floods: calls of a connection that the client cancels before they are started, and calls that end because
-/// the client violates the protocol. h2's defaults are 20 and 1024. The first one is less than what a client cancels
-/// together, and the second one counts for as long as the connection lives. Beyond it, the connection is closed.
+/// Flood protection: the per-connection limit on streams that the client resets before they are started, and on streams
+/// that are reset because the client violated the protocol. If either count exceeds it, the connection is closed. h2's
+/// defaults of 20 and 1024 are too low: a normal client can cancel more than 20 RPCs at once, and the second count
+/// accumulates over the connection's lifetime.
 const ABORTED_CALLS_MAX: usize = 10_000;
-/// Interval of TCP keepalive probes on idle connections.
+/// Interval between TCP keepalive probes on idle connections.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
-/// Unsent bytes at which a socket takes no more. With a whole send buffer of them, a slow client would seem to stall.
+/// Limit on the unsent bytes in a socket (`TCP_NOTSENT_LOWAT`). If the whole send buffer could fill up, a slow client
+/// would appear to be stalled.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-/// First and longest pause after accepting a connection has failed.
+/// Initial and maximum backoff after an accept error.
 const ACCEPT_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
-/// Settings of a listener.
+/// Settings for a listener.
 #[derive(Clone)]
 pub struct ServerOptions {
-    /// Largest number of concurrent calls on one connection.
+    /// Maximum number of concurrent streams per connection.
     pub max_concurrent_streams: u32,
-    /// Silence after which an HTTP/2 client is pinged, and the time for its response; without one the connection is
-    /// closed. `None` means that nobody is pinged.
+    /// The HTTP/2 keepalive interval and timeout. A client that is silent for the interval is pinged, and its
+    /// connection is closed if it does not respond within the timeout. `None` disables pings.
     pub keepalive: Option<(Duration, Duration)>,
-    /// Limit of open connections. Several listeners may share it.
+    /// The limit on open connections, which several listeners may share.
     pub connections: ConnectionLimit,
     /// Counts and logs connections that fail before their first request.
     pub failures: Arc<HandshakeFailures>,
-    /// Time for the first request of a connection.
+    /// Timeout for a connection's first request.
     pub first_request_deadline: Duration,
-    /// Time for open calls to finish after a stop.
+    /// How long open RPCs have to finish during shutdown.
     pub shutdown_deadline: Duration,
 }
 
 impl ServerOptions {
-    /// The settings from the flags. As in etcd, 0 for either time disables the pings.
+    /// Derives the settings from the server's flags. As in etcd, setting the keepalive interval or timeout to 0
+    /// disables pings.
     pub fn new(
         config: &Config,
         connections: ConnectionLimit,
@@ -141,21 +147,21 @@ impl ServerOptions {
     }
 }
 
-/// The services of a listener.
+/// What a listener serves.
 pub struct Endpoint<B> {
-    /// The gRPC services; `None` on an HTTP-only listener.
+    /// The gRPC services, or `None` for an HTTP-only listener.
     pub grpc: Option<Arc<Services<B>>>,
-    /// The HTTP endpoints; an empty router responds with 404.
+    /// The HTTP endpoints. An empty router responds with 404.
     pub http: Router,
-    /// Plain text, TLS or both.
+    /// Whether the listener accepts plaintext, TLS or both.
     pub security: Security,
 }
 
-/// Serves a listener until `stop` is cancelled. Then it accepts no more connections, asks clients to disconnect, and
-/// returns when all calls have finished or the shutdown deadline has passed.
+/// Serves a listener until `stop` is cancelled. It then stops accepting connections, asks clients to disconnect, and
+/// returns once all RPCs have finished or the shutdown timeout has elapsed.
 ///
-/// The calls count on the budget of the gRPC services. A listener without them has one of the default size, which
-/// follows the memory limit.
+/// Requests are charged to the gRPC services' in-flight memory budget. A listener without gRPC services gets its own
+/// budget of the default size, which depends on the memory limit.
 pub async fn serve<B: ServerBackend>(
     listener: impl Into<ListeningSocket>,
     endpoint: Endpoint<B>,
@@ -168,7 +174,7 @@ pub async fn serve<B: ServerBackend>(
     serve_within(in_flight, listener, endpoint, options, stop).await;
 }
 
-/// As [`serve`], with this budget. Public for tests that bring their own connections.
+/// Like [`serve`], but with an explicit in-flight budget. Public for tests that supply their own connections.
 #[doc(hidden)]
 pub async fn serve_within<B: ServerBackend>(
     in_flight: InFlight,
@@ -234,7 +240,7 @@ impl<B: ServerBackend> Port<B> {
         }
     }
 
-    /// Accepts a connection, then waits until the limit admits it.
+    /// Accepts a connection, then waits for a free slot under the connection limit.
     async fn next_connection(
         &self,
         listener: &mut PeerListener,
@@ -242,9 +248,9 @@ impl<B: ServerBackend> Port<B> {
         let (stream, remote): (BoxIo, _) = match listener {
             PeerListener::Socket(ListeningSocket::Tcp(listener)) => {
                 let (stream, mut remote) = listener.accept().await?;
-                // An IPv6 socket shows IPv4 clients as `::ffff:10.0.0.1`.
+                // An IPv6 socket reports IPv4 clients as `::ffff:10.0.0.1`.
                 remote.set_ip(remote.ip().to_canonical());
-                // Fails only if the client has closed the connection; the first read will notice.
+                // Fails only if the client has already closed the connection, which the first read will detect.
                 let _ = tune(&stream);
                 #[cfg(target_os = "linux")]
                 let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
@@ -329,7 +335,8 @@ impl<B: ServerBackend> Port<B> {
         (options, windows)
     }
 
-    /// Drives a connection until it ends, or until a deadline after a stop. Dropping the connection ends its streams.
+    /// Drives a connection until it closes, or until the grace period after a shutdown or eviction has elapsed.
+    /// Dropping the connection terminates its streams.
     async fn drive<C, E>(
         &self,
         connection: C,
@@ -341,7 +348,7 @@ impl<B: ServerBackend> Port<B> {
         E: Into<EarlyEnd>,
     {
         let mut connection = pin!(connection);
-        // Each poll locks the token. With a child token, connections do not share that lock.
+        // Polling a token takes its lock. A child token keeps connections from contending for the same lock.
         let stop = self.stop.child_token();
         let (deadline, late) = tokio::select! {
             biased;
@@ -356,7 +363,7 @@ impl<B: ServerBackend> Port<B> {
         shut_down(connection.as_mut());
         let mut ended = timeout(deadline, connection.as_mut()).await;
         if ended.is_err() && !stop.is_cancelled() && slot.permit.is_in_use() {
-            // A request has crossed the goodbye.
+            // A request arrived while we were asking the client to disconnect, so give it time to finish.
             ended = timeout(self.options.shutdown_deadline, connection).await;
         }
         match ended {
@@ -393,7 +400,7 @@ impl<B: ServerBackend> Port<B> {
         }
     }
 
-    /// Passes the request to the router. Handlers find the [`ClientInfo`] and the account in the request's extensions.
+    /// Passes the request to the router, with the [`ClientInfo`] and the connection's budget account in its extensions.
     async fn http(
         &self,
         mut request: Request<axum::body::Body>,
@@ -409,7 +416,7 @@ impl<B: ServerBackend> Port<B> {
     }
 }
 
-/// An HTTP/2 call that has not begun.
+/// An HTTP/2 request that has been routed but not started.
 enum Opened<B> {
     Grpc(Arc<Services<B>>, Box<GrpcRequest>),
     Http(BoxFuture<'static, Response<ResponseBody>>, gateway::Errors),
@@ -433,7 +440,7 @@ impl<B: ServerBackend> Respond for Opened<B> {
     }
 }
 
-/// Sets the options of a TCP connection: small writes leave at once, and a client that is gone is noticed.
+/// Configures a TCP connection: disables Nagle's algorithm, and enables TCP keepalive to detect dead clients.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
@@ -442,20 +449,20 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// Why a connection was closed early, for the log.
+/// The reason a connection was closed early, for logging.
 type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
 
 const NO_REQUEST: &str = "no request within the deadline";
 const EVICTED: &str = "closed because there are too many connections";
 
-/// A connection's place within the limit, and the deadline for its first request.
+/// A connection's permit under the connection limit, and the deadline for its first request.
 struct ConnectionSlot {
     permit: ConnectionPermit,
     due: Instant,
 }
 
 impl ConnectionSlot {
-    /// Resolves at the deadline if there was no request; otherwise never.
+    /// Resolves at the deadline if no request has arrived by then. Otherwise it never resolves.
     async fn overdue(&self) {
         sleep_until(self.due).await;
         if !self.permit.is_pending() {
@@ -472,7 +479,7 @@ fn is_client_error(error: &io::Error) -> bool {
     )
 }
 
-/// Whether this is a gRPC call.
+/// Whether this is a gRPC request.
 pub fn is_grpc<T>(request: &Request<T>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE);
     request.version() == Version::HTTP_2

@@ -1,6 +1,8 @@
-//! The services on the client, HTTP and metrics URLs (etcd: server/embed/etcd.go, `serveClients` and `serveMetrics`).
+//! Sets up the services on the client, HTTP and metrics URLs (etcd: server/embed/etcd.go, `serveClients` and
+//! `serveMetrics`).
 //!
-//! Invariant: all URLs of one type share a connection limit, and probes have a limit of their own.
+//! Invariant: all URLs of the same type share one connection limit, and health probes on the metrics URLs have a
+//! separate limit.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -37,35 +39,35 @@ use crate::{
     http::{access::Access, endpoints::Endpoints, gateway},
 };
 
-/// Interval at which the learner of a healing looks whether it votes.
+/// How often a self-healing member checks whether it has been promoted from learner to voter.
 const PROMOTION_POLL: Duration = Duration::from_millis(50);
 
-/// Everything that the listeners for clients and probes share.
+/// State shared by the client and metrics listeners.
 pub struct ClientUrls {
-    /// The member that answers.
+    /// The member that serves the requests.
     pub member: Arc<RunningMember>,
-    /// Its gRPC services.
+    /// The member's gRPC services.
     pub services: Arc<Services<RunningMember>>,
-    /// The source of `/metrics`.
+    /// The metrics served at `/metrics`.
     pub metrics: Metrics,
-    /// The routes of `/console`, unless it is off.
+    /// The routes under `/console`, or `None` if the console is disabled.
     pub console: Option<Router>,
-    /// The limits of connections.
+    /// The connection limits.
     pub shares: ConnectionShares,
     /// Required for https URLs.
     pub tls: Option<Tls>,
-    /// The tasks of listeners and calls.
+    /// Tracks the listener and request tasks.
     pub tasks: TaskTracker,
-    /// Ends these tasks.
+    /// Cancel this to stop those tasks.
     pub stop: CancellationToken,
-    /// Whether this member has founded its cluster, and has always been alone in it.
+    /// Whether this member bootstrapped its cluster and has been its only member ever since.
     pub founded_alone: bool,
-    /// Set to true once the member has published itself, and awaits no promotion by a healing.
+    /// Set to true once the member has published its attributes and, if it is self-healing, has been promoted to voter.
     pub ready: watch::Sender<bool>,
 }
 
 impl ClientUrls {
-    /// Serves `--listen-metrics-urls` at once, so that probes work during the start.
+    /// Starts serving `--listen-metrics-urls` immediately, so that health probes work during startup.
     pub fn serve_metrics(&self, listeners: Vec<ClientListener>) {
         let router = self.with_console(self.endpoints().metrics_router());
         let options = self.options("metrics", self.shares.monitoring);
@@ -74,8 +76,9 @@ impl ClientUrls {
         }
     }
 
-    /// Serves `--listen-client-urls` and `--listen-client-http-urls` after this member has published itself. Until
-    /// then, its data may be old. A member that cannot get ready serves them earlier, for an operator's status and backup.
+    /// Serves `--listen-client-urls` and `--listen-client-http-urls` once this member has published its attributes,
+    /// because its data may be stale until then. A member that cannot become ready starts serving earlier, so that an
+    /// operator can query its status and take a backup.
     pub async fn serve_clients(
         self: Arc<Self>,
         clients: Vec<ClientListener>,
@@ -114,7 +117,7 @@ impl ClientUrls {
         }
         if !self.stop.is_cancelled() {
             tracing::info!("ready to serve client requests");
-            // Before the lines that callers wait for.
+            // Update the health status before logging the lines that scripts and test harnesses wait for.
             self.services
                 .set_health(true, *self.member.node.health().borrow());
             announcements.iter().for_each(Announcement::log);
@@ -140,7 +143,7 @@ impl ClientUrls {
         }
     }
 
-    /// Serves gRPC in plain text on connections that a program has accepted.
+    /// Serves plaintext gRPC on connections that the embedding program has accepted.
     #[doc(hidden)]
     pub fn serve_connections(&self, accepted: mpsc::Receiver<Accepted>) {
         let endpoint = Endpoint {
@@ -152,10 +155,10 @@ impl ClientUrls {
         self.spawn(PeerListener::Given(accepted), endpoint, options);
     }
 
-    /// Passes each change of the member's state on to the services, until it is dropped.
+    /// Propagates changes in the member's health to the services. Runs until the future is dropped.
     pub async fn show_health(self: Arc<Self>) {
         let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
-        // When the member counts as behind, it has lagged for an election timeout already.
+        // By the time the member is reported as behind, it has already been lagging for an election timeout.
         let config = &self.member.config;
         let patience = config
             .request_timeout()
@@ -166,12 +169,13 @@ impl ClientUrls {
             self.services.set_health(*ready.borrow_and_update(), now);
             let is_stalled = now.behind() == Some(Trouble::DiskStalled);
             stalled_since = is_stalled.then(|| stalled_since.unwrap_or_else(Instant::now));
-            // Streams outlast a stall that calls outlast. A member that is stuck has waited so long already.
+            // Keep streams open during a disk stall that is shorter than the request timeout. A stuck member gets no
+            // grace period, because it has already waited that long.
             let until = stalled_since.map(|since| since + patience);
             let until = until.filter(|until| Instant::now() < *until);
             let behind = now.behind().filter(|_| until.is_none());
             self.services.send_streams_away(behind);
-            // Neither fails: `self` keeps both senders.
+            // Neither `changed` can fail, because `self` keeps both senders alive.
             tokio::select! {
                 _ = ready.changed() => {}
                 _ = health.changed() => {}
@@ -273,7 +277,7 @@ impl ClientUrls {
     }
 }
 
-/// Tells the console what the connection of a request has proved.
+/// Tells the console that the request arrived over TLS, and passes on the client certificate's common name.
 async fn mark_secure(mut request: Request) -> Request {
     let client = request.extensions().get::<ClientInfo>();
     let client = client.filter(|client| client.is_secure).cloned();
@@ -286,7 +290,8 @@ async fn mark_secure(mut request: Request) -> Request {
     request
 }
 
-/// Serves only a router, for as long as the future lives. It is boxed, so that callers do not compile the port again.
+/// Serves an HTTP router without gRPC until the future is dropped. The future is boxed so that calling crates do not
+/// instantiate the client port's generic code again.
 pub fn serve_router(
     listener: TcpListener,
     http: Router,
@@ -296,7 +301,7 @@ pub fn serve_router(
     serve_router_within(InFlight::default(), listener, http, security, options)
 }
 
-/// As [`serve_router`], with this budget.
+/// Like [`serve_router`], but with an explicit in-flight budget.
 #[doc(hidden)]
 pub fn serve_router_within(
     in_flight: InFlight,
@@ -317,7 +322,7 @@ pub fn serve_router_within(
     client_port::serve_within(in_flight, socket, endpoint, options, stop).boxed()
 }
 
-/// Where clients are served.
+/// A client address to announce in the log.
 struct Announcement {
     traffic: &'static str,
     address: String,
@@ -335,7 +340,7 @@ impl Announcement {
         }
     }
 
-    /// Logs it in the words that etcd's test harnesses wait for.
+    /// Logs the address with the exact wording that etcd's test harnesses wait for.
     fn log(&self) {
         let (traffic, address) = (self.traffic, &self.address);
         if self.is_plain {

@@ -1,10 +1,10 @@
 //! The gRPC API of the client port.
 //!
-//! `methods` dispatches each method and says how to add one. `call` handles each call from request to response.
-//! The modules with the names of etcd's services have their methods. [`member::backend`](node_member::backend) is the
-//! interface to the running member.
+//! The `methods` module dispatches RPCs and explains how to add one. The `call` module takes each RPC from request to
+//! response. The RPCs themselves are implemented in modules named after etcd's services, which reach the running member
+//! through [`member::backend`](node_member::backend).
 //!
-//! Invariant: an error that etcd has, too, has etcd's text and code.
+//! Invariant: every error that also exists in etcd has the same message and status code as in etcd.
 
 pub mod auth;
 pub mod call;

@@ -1,6 +1,7 @@
-//! The probes of a member that heals, and has no store yet.
+//! Health probes for a member that is self-healing and does not have a store yet.
 //!
-//! Invariant: `/livez` passes, because a restart would not help. The URLs for gRPC stay closed, so that clients move on.
+//! Invariant: `/livez` succeeds, because a restart would not help. The gRPC URLs stay closed, so that clients fail over
+//! to other members.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use transport_http::{ConnectionLimit, HandshakeFailures, tls::Tls};
 
 use crate::client_port::{self, Endpoint, Security, ServerOptions};
 
-/// Most open connections of probes.
+/// Maximum number of open probe connections.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Serves probes and metrics until `stop` is cancelled.
@@ -51,7 +52,7 @@ pub fn serve(
 }
 
 fn answer(request: &Request, healer: &Healer, metrics: &Metrics) -> Response {
-    // Older versions of kubeadm use this for the liveness probe.
+    // Older versions of kubeadm use `/health?serializable=true` as the liveness probe.
     let is_local = (request.uri().query()).is_some_and(|query| query.contains("serializable=true"));
     match request.uri().path() {
         "/metrics" => {

@@ -1,4 +1,4 @@
-//! Entry points to the private parsers of this crate, for the fuzz targets. They may change in any version.
+//! Exposes this crate's private parsers to the fuzz targets. This API may change in any version.
 
 use std::io;
 
@@ -11,13 +11,13 @@ use crate::{
     http::gateway::{documents::Documents, from_json, to_json},
 };
 
-/// The bytes that `h2` gets for those of a client.
+/// Applies the `:authority` rewriting to a client's bytes, returning what `h2` would read.
 pub async fn with_valid_authorities(client: impl AsyncRead + Unpin) -> io::Result<impl AsyncRead> {
     let (_, opened) = opening::open(client).await?;
     Ok(opened.with_valid_authorities())
 }
 
-/// The documents of a streaming request, and whether they are all of it.
+/// Splits a streaming request body into documents. Also returns whether the entire body was valid.
 pub fn documents<'a>(
     pieces: impl Iterator<Item = &'a [u8]>,
     bytes_max: usize,
@@ -35,12 +35,12 @@ pub fn documents<'a>(
     (found, documents.finish().is_ok())
 }
 
-/// A message in protobuf, from its JSON.
+/// Converts a message from JSON to protobuf.
 pub fn from_json(message: &'static Message, json: &[u8]) -> Option<Bytes> {
     from_json::read(message, json).ok()
 }
 
-/// A message in JSON, from its protobuf.
+/// Converts a message from protobuf to JSON.
 pub fn to_json(message: &Message, bytes: &[u8]) -> Option<Vec<u8>> {
     let mut json = Vec::new();
     to_json::write(message, bytes, &mut json).ok()?;

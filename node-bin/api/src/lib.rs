@@ -1,9 +1,9 @@
-//! A part of the server `node-bin`: the client port, with etcd's gRPC API, its JSON gateway, and the endpoints for probes.
+//! The client port of the `node-bin` server: etcd's gRPC API, the JSON gateway and the health endpoints.
 //!
-//! [`client_urls`] serves the URLs of a configuration, [`client_port`] the connections of one listener, and [`grpc`] and
-//! [`http`] their requests. [`local_client`] makes the same calls without a socket.
+//! [`client_urls`] sets up listeners for the configured URLs, [`client_port`] serves the connections on one listener,
+//! and [`grpc`] and [`http`] handle the requests. [`local_client`] provides the same API in process, without a socket.
 //!
-//! Invariant: a call changes replicated state only through [`node_member::backend`].
+//! Invariant: requests modify replicated state only through [`node_member::backend`].
 
 #![forbid(unsafe_code)]
 

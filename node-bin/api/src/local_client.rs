@@ -1,7 +1,9 @@
-//! Calls a member of this process without a socket (etcd: server/etcdserver/api/v3client).
+//! An in-process client, which calls an embedded member without a socket (etcd: server/etcdserver/api/v3client).
 //!
-//! Each call is a task of the member and goes through [`Services::call`], like a call from the network. Invariant: the
-//! member's `stop` joins these tasks, and a client keeps no part of a stopped member.
+//! Each request runs as one of the member's tasks and goes through [`Services::call`], just like a request from the
+//! network.
+//!
+//! Invariant: the member's `stop` joins these tasks, and a client never keeps any part of a stopped member alive.
 
 use std::{
     future::poll_fn,
@@ -35,19 +37,20 @@ use crate::grpc::{
     stream::Next,
 };
 
-/// Responses of a stream that may wait for their reader. When there are more, the member stops sending.
+/// Maximum number of unread responses per stream. When it is reached, the member waits for the reader.
 const UNREAD_MAX: usize = 16;
 
-/// The responses of a streaming call. Dropping it ends the call.
+/// The responses of a streaming RPC. Dropping the stream cancels the RPC.
 pub type ResponseStream<A> = BoxStream<'static, Result<A, ServerError>>;
 
-/// A client of a member in the same process; cheap to clone.
+/// A client for a member in the same process. It is cheap to clone.
 ///
-/// Requests, responses, checks, limits, errors and metrics are those of the gRPC API. To cancel a call, drop its future; a
-/// write may still be applied. Calls fail with [`ServerError::Stopped`] once the member stops.
+/// Requests, responses, validation, limits, errors and metrics are the same as for the gRPC API. To cancel a request,
+/// drop its future; a write may still be applied. Once the member shuts down, requests fail with
+/// [`ServerError::Stopped`].
 ///
-/// If auth is on, a call needs a user, as with Go's `v3client`: being in the same process gives no permissions.
-/// [`log_in`](Self::log_in) returns a client that acts as a user.
+/// If auth is enabled, requests must be authenticated, as with etcd's `v3client`: running in the same process grants no
+/// permissions. Use [`log_in`](Self::log_in) to get an authenticated client.
 #[derive(Clone)]
 pub struct LocalClient {
     services: Weak<Services<RunningMember>>,
@@ -57,7 +60,7 @@ pub struct LocalClient {
 }
 
 impl LocalClient {
-    /// Creates a client without a user. Cancel `stop` before you wait for `tasks`.
+    /// Creates an unauthenticated client. Cancel `stop` before waiting for `tasks`.
     pub fn new(
         services: &Arc<Services<RunningMember>>,
         tasks: TaskTracker,
@@ -71,9 +74,10 @@ impl LocalClient {
         }
     }
 
-    /// Checks a password and returns a client that acts as this user.
+    /// Authenticates with a password and returns a client that acts as this user.
     ///
-    /// A token that is not used for `--auth-token-ttl` expires. Calls then fail with `InvalidAuthToken`; log in again.
+    /// The token expires if it is not used for `--auth-token-ttl`. Requests then fail with `InvalidAuthToken`, and you
+    /// need to log in again.
     pub async fn log_in(&self, name: &str, password: &str) -> Result<LocalClient, ServerError> {
         let request = AuthenticateRequest {
             name: name.to_owned().into(),
@@ -108,12 +112,12 @@ impl LocalClient {
         self.call("/etcdserverpb.KV/DeleteRange", request).await
     }
 
-    /// Compares keys, then runs one of two lists of operations.
+    /// Runs a transaction, which evaluates comparisons and then executes one of two lists of operations.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ServerError> {
         self.call("/etcdserverpb.KV/Txn", request).await
     }
 
-    /// Deletes the history before a revision.
+    /// Discards the history before a revision.
     pub async fn compact(
         &self,
         request: CompactionRequest,
@@ -144,12 +148,12 @@ impl LocalClient {
     ) -> Result<LeaseKeepAliveResponse, ServerError> {
         let responses: ResponseStream<LeaseKeepAliveResponse> =
             self.stream("/etcdserverpb.Lease/LeaseKeepAlive", request);
-        // One response for one request.
+        // A single request produces a single response.
         let responses: Vec<_> = responses.try_collect().await?;
         responses.into_iter().next().ok_or(ServerError::Stopped)
     }
 
-    /// Returns the remaining time of a lease.
+    /// Returns a lease's remaining TTL.
     pub async fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -166,19 +170,19 @@ impl LocalClient {
         self.call("/etcdserverpb.Cluster/MemberList", request).await
     }
 
-    /// Returns the status of this member, with the id of the leader.
+    /// Returns this member's status, including the leader's ID.
     pub async fn status(&self) -> Result<StatusResponse, ServerError> {
         let request = StatusRequest::default();
         self.call("/etcdserverpb.Maintenance/Status", request).await
     }
 
-    /// Watches keys. The stream has every event after this call, or from `start_revision` on.
+    /// Watches keys. The stream yields every event after this call, or from `start_revision` onwards if that is set.
     ///
-    /// If the member cancels the watch, for example because `start_revision` is compacted, the last response is
-    /// `canceled` and says why.
+    /// If the member cancels the watch, for example because `start_revision` has been compacted, the last response is
+    /// marked `canceled` and gives the reason.
     ///
     /// # Errors
-    /// The reason, if the watch is refused.
+    /// Fails with the member's reason if it rejects the watch.
     pub async fn watch(
         &self,
         request: WatchCreateRequest,
@@ -211,7 +215,7 @@ impl LocalClient {
         }
     }
 
-    /// Calls any method with a stream of responses, such as `/etcdserverpb.Maintenance/Snapshot`.
+    /// Calls any method that has a stream of responses, such as `/etcdserverpb.Maintenance/Snapshot`.
     pub fn stream<Q, A>(&self, path: &'static str, request: Q) -> ResponseStream<A>
     where
         Q: Message,
@@ -224,12 +228,12 @@ impl LocalClient {
         self.tasks.spawn(async move {
             let forwarding = async {
                 if let Err(error) = client.forward(path, requests, &sender).await {
-                    // Fails if the reader is gone.
+                    // Fails if the stream has been dropped.
                     let _ = sender.send(Err(error)).await;
                 }
             };
             tokio::select! {
-                // The reader gets the last error if there is room for it.
+                // Poll the forwarder first, so that the reader gets the final error if the channel has room for it.
                 biased;
                 () = forwarding => {}
                 () = sender.closed() => {}
@@ -244,7 +248,8 @@ impl LocalClient {
         path: &'static str,
         mut requests: RequestMessages,
     ) -> Result<Reply, ServerError> {
-        // A stop cancels the token before it waits for the tasks. If it is not cancelled, the stop waits for this task.
+        // Shutdown cancels the token before it waits for the tasks, so if the token is not cancelled yet, shutdown will
+        // wait for this task.
         if self.stop.is_cancelled() {
             return Err(ServerError::Stopped);
         }
@@ -253,7 +258,7 @@ impl LocalClient {
         services.call(path, &mut caller, &mut requests).await
     }
 
-    /// Sends the responses of a streaming call to their reader.
+    /// Forwards the responses of a streaming RPC to the reader.
     async fn forward<A: Message + Default>(
         self,
         path: &'static str,
@@ -283,7 +288,7 @@ fn decode_first<A: Message + Default>(frames: &mut Bytes) -> Option<Result<A, Se
     frames::split_first(frames).map(frames::decode)
 }
 
-/// The error for a unary method that is called as a streaming one, or the reverse.
+/// The error for calling a unary method as a streaming one, or vice versa.
 fn flow(path: &str) -> ServerError {
     ServerError::Other(format!(
         "{path} has the other kind of response: one, or a stream"

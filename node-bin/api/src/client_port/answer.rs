@@ -1,6 +1,7 @@
-//! Takes an HTTP/2 call from its arrival to the end of its response.
+//! Drives an HTTP/2 request from its arrival until its response has been sent.
 //!
-//! Invariant: a waiting call counts the bytes that its client sends. It ends when the client cancels it.
+//! Invariant: while a request is waiting, the data that its client sends is charged to the in-flight budget, and the
+//! request is dropped if the client cancels it.
 
 use std::{
     future::{Future, poll_fn},
@@ -23,10 +24,10 @@ use crate::grpc::{
     response::{ResponseBody, success},
 };
 
-/// Memory of a call beside its headers and its request: its future, and its stream in h2.
+/// Fixed memory overhead per request, in addition to its headers and body: its future and its h2 stream.
 const CALL_BYTES: usize = 4 << 10;
 
-/// A call that has arrived.
+/// The admission state of a request that has arrived.
 pub(super) struct Arrival {
     share: Share,
     intake: Option<Intake>,
@@ -44,7 +45,8 @@ impl Arrival {
         }
     }
 
-    /// Whether the call has no room to wait in. The refusal is counted.
+    /// Whether to shed the request because the budget has no room for it to wait. Rejections are counted in the
+    /// metrics.
     fn is_refused(&self) -> bool {
         let account = self.share.account();
         let is_refused = !account.may_wait(self.traffic == Traffic::Urgent);
@@ -54,22 +56,23 @@ impl Arrival {
         is_refused
     }
 
-    /// Counts what the client has sent ahead. Returns whether the call is refused for it.
+    /// Charges the budget for data that the client has sent ahead. Returns true if the request must be shed as a
+    /// result.
     fn overflows(&self, cx: &mut Context<'_>) -> bool {
         self.intake.as_ref().is_some_and(|intake| intake.fill(cx)) && self.is_refused()
     }
 }
 
-/// A call that has not begun.
+/// A request that has not been started yet.
 pub(super) trait Respond {
     fn respond(&mut self) -> impl Future<Output = Response<ResponseBody>> + Send;
 
-    /// The response if the call has no room to wait in.
+    /// Builds the response for a request that is shed.
     fn refuse(&self) -> Response<ResponseBody>;
 }
 
-/// Waits for a response and sends it. If the client cancels the call before, its future is dropped. A body that may take
-/// long is sent by a task of its own.
+/// Waits for the response and sends it. If the client cancels the request first, the handler's future is dropped. A
+/// body that may take long to send gets its own task.
 pub(super) async fn answer(
     mut arrival: Arrival,
     open: OpenRequest,
@@ -102,12 +105,12 @@ pub(super) async fn answer(
         headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     let mut stream = reply.send_response(head, false)?;
-    // An open stream is not in flight.
+    // Release the request's permit: a stream that is merely open does not count as in flight.
     arrival.share.resize(0);
     if let ResponseBody::Message(message) = body {
         let piece = Piece::new(message, arrival.share.account());
         if piece.is_quiet() {
-            // h2 keeps it until the client has room.
+            // h2 buffers the message until the client's window allows sending it.
             stream.send_data(piece, false)?;
             return stream.send_trailers(success());
         }
@@ -128,17 +131,18 @@ pub(super) async fn answer(
     Ok(())
 }
 
-/// A response whose head was sent. It reserves nothing of the client's window: h2 does that for the pieces that it has.
+/// A response whose headers have been sent. It does not reserve flow-control capacity itself; h2 does that for the
+/// chunks it has queued.
 struct Sending {
     arrival: Arrival,
     body: Outgoing,
     stream: SendStream<Piece>,
-    /// Whether h2 has the last frame.
+    /// Whether the last frame has been handed to h2.
     has_ended: bool,
 }
 
 impl Sending {
-    /// Boxed, because the space for it would be part of every call.
+    /// Returns a box so that this state does not inflate the future of every request.
     fn new(
         arrival: Arrival,
         open: OpenRequest,
@@ -153,7 +157,7 @@ impl Sending {
         })
     }
 
-    /// Ready when the response is written, or the call is reset by either side.
+    /// Ready when the response has been written or either side has reset the stream.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         while !self.has_ended
             && let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx)
@@ -186,7 +190,7 @@ impl Sending {
             }
         }
         if self.arrival.overflows(cx) || self.body.poll_stalled(cx).is_ready() {
-            // After this code, etcd's client resumes its watchers.
+            // This error code makes etcd's client resume its watches.
             return self.reset(Reason::INTERNAL_ERROR);
         }
         self.stream.poll_reset(cx).map(|_| Ok(()))

@@ -1,27 +1,28 @@
-//! Accepts HTTP/2 clients that send an invalid `:authority`.
+//! A compatibility shim for HTTP/2 clients that send an invalid `:authority` header.
 //!
-//! `clientv3` 3.4 sends the URL of the member there, and 3.5.0 a list of URLs. Go's server ignores the value, but h2
-//! refuses such requests. So an invalid value is replaced before h2 reads it.
+//! `clientv3` 3.4 sends the member's URL as the authority, and 3.5.0 sends a list of URLs. etcd ignores the value, but
+//! h2 rejects such requests, so this module rewrites an invalid value before h2 sees it.
 //!
-//! Invariant: once the first request of a connection has a valid value or none, the rest passes through unexamined.
+//! Invariant: if a connection's first request has a valid authority or none at all, the rest of the connection passes
+//! through without inspection.
 
 use super::hpack;
 
 /// Length of the client's connection preface.
 const PREFACE_BYTES: usize = 24;
-/// Length of a frame header: length, type, flags and stream id.
+/// Length of a frame header: length, type, flags and stream ID.
 const FRAME_HEADER_BYTES: usize = 9;
-/// Largest frame that h2 accepts.
+/// Maximum frame size that h2 accepts.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
-/// Type of the frames that start a request.
+/// The frame type that starts a request.
 const HEADERS: u8 = 1;
-/// Flags of these frames. With `PADDED`, the padding length comes first; with `PRIORITY`, a priority precedes the
-/// headers.
+/// `HEADERS` frame flags. With `PADDED`, the payload starts with the padding length; with `PRIORITY`, priority fields
+/// precede the header block.
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// Result of examining the first request. It holds for the whole connection.
+/// The result of inspecting the first request, which applies to the whole connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FirstAuthority {
     Unknown,
@@ -29,7 +30,7 @@ enum FirstAuthority {
     Invalid,
 }
 
-/// Position in the sequence of frames.
+/// Tracks the position in a connection's sequence of frames.
 pub(super) struct Frames {
     /// Number of bytes to skip.
     skipped: usize,
@@ -37,7 +38,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// The start of a connection.
+    /// Creates the state for the start of a connection.
     pub(super) fn new() -> Frames {
         Frames {
             skipped: PREFACE_BYTES,
@@ -45,13 +46,13 @@ impl Frames {
         }
     }
 
-    /// Whether the rest of the connection needs no examination.
+    /// Whether the rest of the connection can pass through without inspection.
     pub(super) fn are_valid(&self) -> bool {
         self.authority == FirstAuthority::Valid
     }
 
-    /// Examines the complete frames at the start of `bytes`, which follow the frames examined before. Returns their
-    /// total length.
+    /// Inspects the frames at the start of `bytes`, which must continue where the previous call left off. Returns how
+    /// many bytes can be passed on.
     pub(super) fn check(&mut self, bytes: &mut [u8]) -> usize {
         let mut checked = 0;
         while self.authority != FirstAuthority::Valid {
@@ -68,8 +69,8 @@ impl Frames {
                 let Some(payload) = rest.get_mut(..length) else {
                     return checked;
                 };
-                // `:authority` is always in this frame: it precedes the other headers, which may be in CONTINUATION
-                // frames.
+                // `:authority` is always in this frame, because it precedes the regular headers, which may spill over
+                // into CONTINUATION frames.
                 let replaced =
                     headers(flags, payload).is_some_and(hpack::replace_invalid_authority);
                 if replaced {
@@ -84,7 +85,7 @@ impl Frames {
     }
 }
 
-/// The header block in a frame's payload.
+/// Extracts the header block from a frame's payload.
 fn headers(flags: u8, payload: &mut [u8]) -> Option<&mut [u8]> {
     let mut start = 0;
     let mut end = payload.len();

@@ -1,10 +1,11 @@
-//! Write coalescing: combines the output of an HTTP/2 connection into few system calls.
+//! Write coalescing: batches an HTTP/2 connection's output into as few system calls as possible.
 //!
-//! h2 writes and flushes every data frame separately, and frames have at most 16 KiB. This module collects the frames
-//! and sends them together after each turn of the connection. Only the answer to a ping may wait for a response.
+//! h2 writes and flushes each data frame separately, and a frame is at most 16 KiB. This module buffers the frames and
+//! sends them together at the end of each poll of the connection. The only output that may be delayed further is a ping
+//! acknowledgement, which can wait for the next response.
 //!
-//! Invariant: after a turn, the buffer has nothing else unless the socket is full. It never exceeds `GATHERED_BYTES_MAX`
-//! plus one frame.
+//! Invariant: after a poll, the buffer holds at most such an acknowledgement, unless the socket is full. The buffer
+//! never exceeds `GATHERED_BYTES_MAX` plus one frame.
 
 use std::{
     io, mem,
@@ -21,58 +22,59 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// Bytes that a connection collects and sends before other tasks of the thread get their turn. With
-/// 64 KiB, 1000 watchers would get a sixth fewer events.
+/// How many bytes a connection buffers and sends before yielding to other tasks on the thread. With 64 KiB, event
+/// throughput to 1000 watchers would drop by a sixth.
 const GATHERED_BYTES_MAX: usize = 240 << 10;
-/// The same while memory is short. The buffer of a slow client is always full.
+/// The same limit under memory pressure. It is lower because a slow client's buffer is always full.
 const PRESSED_BYTES_MAX: usize = 32 << 10;
 
-/// Frames are copied in pieces of this size. glibc 2.36 copies longer ones with `rep movsb`. On AMD processors that can
-/// take 20 times as long if the destination is a few bytes further in its page than the source, as it is here.
+/// Frames are copied in chunks of this size, because glibc 2.36 uses `rep movsb` for longer copies. On AMD processors,
+/// that can be 20 times slower if the destination's page offset is a few bytes greater than the source's, as it is
+/// here.
 const COPIED_BYTES: usize = 2 << 10;
 
-/// Length of the data frames into which h2 divides a long response. Others probably follow.
+/// Size of the data frames into which h2 splits a large response. A frame of this size is probably followed by more.
 const FULL_FRAME_BYTES: usize = 16 << 10;
 
-/// Longest time that the answer to a ping waits for a response.
+/// Maximum time that a ping acknowledgement is delayed while waiting for a response.
 const PONG_DELAY_MAX: Duration = Duration::from_millis(100);
-/// First bytes of the frame that answers a ping: length of its data, type and flags.
+/// The first bytes of a ping acknowledgement frame: payload length, type and flags.
 const PONG: [u8; 5] = [0, 0, 8, 6, 1];
-/// Length of this frame.
+/// Total length of a ping acknowledgement frame.
 const PONG_BYTES: usize = 17;
-/// Place of a frame's type, and the types with which a connection opens.
+/// Offset of the type in a frame header, followed by the frame types sent during the handshake.
 const TYPE_AT: usize = 3;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
 
-/// The socket, as the connection sees it.
+/// The buffering socket wrapper that h2 reads from and writes to.
 pub(super) struct CoalescingIo<T>(Arc<Mutex<BufferedOutput<T>>>);
 
-/// The buffer, for the task of the connection.
+/// The handle through which the connection's task flushes the buffer.
 pub(super) struct Output<T> {
     shared: Arc<Mutex<BufferedOutput<T>>>,
-    /// When an answer to a ping leaves at the latest.
+    /// The deadline for sending a delayed ping acknowledgement.
     pong_timer: Option<Pin<Box<Sleep>>>,
 }
 
 struct BufferedOutput<T> {
     io: T,
-    /// Data that is not written to the socket yet. Has no allocation while it is empty.
+    /// Data that has not been written to the socket yet. The allocation is freed whenever the buffer is empty.
     unsent: BytesMut,
-    /// How much is collected in this turn.
+    /// Maximum number of bytes to buffer during this poll.
     bytes_max: usize,
     /// Whether the connection has written during this poll.
     has_written: bool,
-    /// Whether the connection has more to write than fits into one turn.
+    /// Whether the connection has more to write than one poll allows.
     has_more: bool,
-    /// Whether `io` may buffer data itself, as TLS does while the socket is full.
+    /// Whether `io` may be holding buffered data of its own, as TLS does while the socket is full.
     is_unflushed: bool,
     /// Whether the last write to the socket was a response.
     is_responding: bool,
     last_read: Instant,
 }
 
-/// Returns the socket as the connection sees it, and its buffer.
+/// Wraps a socket, returning the wrapper to give to h2 and the handle that flushes it.
 pub(super) fn coalesce<T>(io: T) -> (CoalescingIo<T>, Output<T>) {
     let output = Arc::new(Mutex::new(BufferedOutput {
         io,
@@ -103,15 +105,17 @@ impl<T: AsyncWrite + Unpin> Output<T> {
         };
     }
 
-    /// Sends what the connection has written. Wakes the task if there is more. Returns the memory that stays in use
-    /// because the socket is full.
+    /// Flushes what the connection has written, and wakes the task if it has more to write. Returns how much buffer
+    /// memory remains in use because the socket is full.
     ///
-    /// gRPC for Go pings after each response, unless its last ping is still open. The answer to such a ping waits for the
-    /// next response, which saves both sides a system call. Further pings of an idle client are answered at once.
+    /// grpc-go sends a ping after each response unless one is already outstanding. Delaying the acknowledgement until
+    /// the next response saves a system call on both sides. Further pings from an idle client are acknowledged
+    /// immediately.
     pub(super) fn end_turn(&mut self, cx: &mut Context<'_>) -> usize {
         let output = &mut *self.shared.lock();
         if output.is_responding && output.is_pong() {
-            // Answers share the timer that runs. Nearly all leave with a response before it ends.
+            // Reuse a running timer rather than resetting it. Nearly all acknowledgements go out with a response before
+            // it fires.
             let timer = self
                 .pong_timer
                 .get_or_insert_with(|| Box::pin(sleep(PONG_DELAY_MAX)));
@@ -121,28 +125,29 @@ impl<T: AsyncWrite + Unpin> Output<T> {
         }
         self.pong_timer.take_if(|timer| timer.is_elapsed());
         if !output.unsent.is_empty() {
-            // A client may ping after the handshake, and wait for the answer before its first call.
+            // A client may ping right after the handshake and wait for the acknowledgement before its first request.
             let is_handshake = matches!(
                 output.unsent.get(TYPE_AT),
                 Some(&(SETTINGS | WINDOW_UPDATE))
             );
             output.is_responding = !output.is_pong() && !is_handshake;
         }
-        // The connection gets an error at its next read or write. A full socket wakes it when there is space again.
+        // An I/O error surfaces on the connection's next read or write. A full socket wakes the task once it is
+        // writable again.
         if output.poll_send(cx).is_ready() && mem::take(&mut output.has_more) {
             cx.waker().wake_by_ref();
         }
         output.unsent.capacity()
     }
 
-    /// When the client was last heard.
+    /// When data was last received from the client.
     pub(super) fn last_read(&self) -> Instant {
         self.shared.lock().last_read
     }
 }
 
 impl<T: AsyncWrite + Unpin> BufferedOutput<T> {
-    /// Whether the buffer has only the answer to a ping.
+    /// Whether the buffer contains only a ping acknowledgement.
     fn is_pong(&self) -> bool {
         self.unsent.len() == PONG_BYTES && self.unsent.starts_with(&PONG)
     }
@@ -225,7 +230,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
         true
     }
 
-    /// Does nothing: data is sent after the poll of the connection.
+    /// Does nothing, because the buffer is flushed after the connection has been polled.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -1,7 +1,7 @@
 //! Finds and replaces the value of `:authority` in an HPACK header block (RFC 7541).
 //!
-//! Invariant: the new value has the same length, both encoded and decoded. So no length field changes, and the header
-//! tables of client and server stay equal.
+//! Invariant: the replacement has the same length as the original, both encoded and decoded. As a result, no length
+//! field changes, and the client's and server's dynamic tables stay in sync.
 
 use std::ops::Range;
 
@@ -9,10 +9,10 @@ use http::uri::Authority;
 
 /// Index of `:authority` in the static table.
 const AUTHORITY: usize = 1;
-/// Largest number of continuation bytes of an integer; four suffice for any length within a frame.
+/// Maximum number of continuation bytes in an integer. Four are enough for any length within a frame.
 const INTEGER_BYTES_MAX: u32 = 4;
-/// ASCII characters by the length of their Huffman codes. Codes are consecutive numbers, ordered by length and then by
-/// character.
+/// ASCII characters, grouped by the length of their Huffman codes. The code is canonical: codes are assigned
+/// consecutively, ordered by length and then by character.
 const CODES: [(u32, &[u8]); 10] = [
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
@@ -39,7 +39,7 @@ pub(super) fn replace_invalid_authority(headers: &mut [u8]) -> bool {
     }
 }
 
-/// Position of the value of `:authority`; `None` if it is missing or refers to an earlier request.
+/// Locates the value of `:authority`. Returns `None` if it is missing or is an index into the header table.
 fn authority(headers: &[u8]) -> Option<Text> {
     let mut fields = HeaderFields { headers, at: 0 };
     while let Some(first) = headers.get(fields.at) {
@@ -73,7 +73,7 @@ struct HeaderFields<'a> {
 }
 
 impl HeaderFields<'_> {
-    /// Reads an integer that starts in the last `bits` of a byte.
+    /// Reads an HPACK integer whose prefix is the low `bits` bits of the current byte.
     fn integer(&mut self, bits: u32) -> Option<usize> {
         let most = (1 << bits) - 1;
         let mut value = usize::from(*self.headers.get(self.at)?) & most;
@@ -102,7 +102,7 @@ impl HeaderFields<'_> {
     }
 }
 
-/// Position of a name or value.
+/// The location of a header name or value.
 struct Text {
     is_coded: bool,
     place: Range<usize>,
@@ -118,14 +118,14 @@ impl Text {
         }
     }
 
-    /// Writes a valid value of the same length. Returns false if there is none.
+    /// Overwrites the value with a valid one of the same length. Returns false if that is not possible.
     fn replace(&self, headers: &mut [u8], length: usize) -> bool {
         let bytes = &mut headers[self.place.clone()];
         if !self.is_coded {
             bytes.fill(b'a');
             return true;
         }
-        // `a` has a code of 5 bits, `$` one of 13. At most 7 bits remain for the padding.
+        // Mix `a` (a 5-bit code) with `$` (13 bits) so that at most 7 bits are left for padding.
         let dollars = (bytes.len() * 8 - length * 5) / 8;
         if dollars > length {
             return false;
@@ -149,7 +149,7 @@ impl Text {
     }
 }
 
-/// Decodes a Huffman-coded ASCII text.
+/// Decodes a Huffman-coded ASCII string.
 fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     // For the current character: the code so far, its length, and the first code of that length.

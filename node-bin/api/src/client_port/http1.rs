@@ -1,6 +1,6 @@
-//! Serves an HTTP/1.1 connection with hyper, and the WebSocket that it may become.
+//! Serves an HTTP/1.1 connection with hyper, including a WebSocket that it may be upgraded to.
 //!
-//! Invariant: both run in the task of the connection, so they have its place, its account and its deadlines.
+//! Invariant: both run in the connection's task, so they share its connection slot, budget account and timeouts.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,10 +15,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{ConnectionSlot, EarlyEnd, Port, outgoing::Outgoing, socket::StallGuard, websocket};
 use crate::{grpc::caller::ClientInfo, http::gateway};
 
-/// Time for the head of a request, and for an idle connection.
+/// Timeout for reading a request's headers, which is also the idle timeout.
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);
-/// hyper reads a body ahead, beside the budget, and doubles its buffer whenever a read fills it. With reads of this size
-/// it stays at 64 KiB. hyper's own limit for it would also limit the heads.
+/// Maximum size of one socket read. hyper reads request bodies ahead, outside the in-flight budget, and doubles its
+/// buffer whenever a read fills it. Capping reads keeps that buffer at 64 KiB. hyper's own buffer limit is not used
+/// because it would also limit the header size.
 const READ_BYTES_MAX: u64 = 60 << 10;
 
 impl<B: ServerBackend> Port<B> {
@@ -51,7 +52,7 @@ impl<B: ServerBackend> Port<B> {
         });
         let io = StallGuard::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
         let connection = http1::Builder::new()
-            // Otherwise hyper may copy a piece, and drop its share before the socket has it.
+            // Without vectored writes, hyper may copy a chunk and release its permit before it reaches the socket.
             .writev(true)
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_DEADLINE)
@@ -68,7 +69,8 @@ impl<B: ServerBackend> Port<B> {
         slot.permit.activate();
         let io = TokioIo::new(upgrade.await?);
         let session = websocket::serve(io, |body| respond(call.map(|()| body)));
-        // Boxed, because the space for it would be part of every connection. A stop ends its streams.
+        // Boxed so that it does not inflate every connection's future. It needs no shutdown callback, because shutdown
+        // already ends streaming RPCs.
         self.drive(Box::pin(session), &slot, |_| ()).await
     }
 }

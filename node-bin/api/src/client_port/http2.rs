@@ -1,11 +1,11 @@
-//! The server's side of an HTTP/2 connection, on the crate `h2`.
+//! The server side of an HTTP/2 connection, built directly on the `h2` crate.
 //!
-//! Calls run in the task of their connection. With a task for each call, every response would wake the connection and
-//! leave in a system call of its own. Here all calls that are ready run first, and then the connection writes their
+//! RPCs run inside their connection's task. If each had its own task, every response would wake the connection and be
+//! written with a separate system call. Instead, all ready RPCs run first, and the connection then writes their
 //! responses together.
 //!
-//! Invariant: calls that take long do not hold up others. Responses that stream, and calls of a connection with many
-//! open ones, have tasks of their own, so that they can use all cores.
+//! Invariant: a slow RPC does not block the others. Streaming responses get their own tasks, as do new RPCs on a
+//! connection that already has many open, so that they can use all cores.
 
 use std::{
     future::Future,
@@ -37,20 +37,20 @@ use super::{
     windows::Windows,
 };
 
-/// Open calls of a connection up to which a new one runs in the connection's task.
+/// Maximum number of RPCs that run inside a connection's task. Further ones are spawned as separate tasks.
 const CALLS_MAX: usize = 64;
 
-/// An HTTP/2 connection and the calls in its task.
+/// An HTTP/2 connection and the RPCs that run inside its task.
 pub(super) struct Http2<T, S, C> {
     state: State<CoalescingIo<T>>,
     output: Output<T>,
-    /// For the buffer of `output`, while the socket is full.
+    /// The permit for the memory that `output` holds while the socket is full.
     unsent: Share,
     windows: Windows,
     keepalive: Option<Keepalive>,
     is_closing: bool,
     start: S,
-    /// As in a task of its own, a panic ends only the call that caused it.
+    /// Panics are caught so that, as with a separate task, they only affect the RPC that panicked.
     calls: FuturesUnordered<CatchUnwind<AssertUnwindSafe<C>>>,
     tasks: TaskTracker,
     wakeup: Arc<ConnectionWaker>,
@@ -63,7 +63,7 @@ enum State<T> {
     Open(server::Connection<T, Piece>),
 }
 
-/// What a connection has done until it waits.
+/// The result of polling the connection until it would block.
 enum Progress {
     Started,
     Nothing,
@@ -76,7 +76,8 @@ where
     S: Fn(Request<RecvStream>, SendResponse<Piece>) -> C,
     C: Future<Output = ()> + Send + 'static,
 {
-    /// Serves HTTP/2 on `io`. `start` creates the future of a call; some of them are spawned on `tasks`.
+    /// Serves HTTP/2 on `io`. `start` creates the future for each RPC, and some of these futures are spawned on
+    /// `tasks`.
     pub(super) fn new(
         io: T,
         (options, windows): (server::Builder, Windows),
@@ -102,7 +103,7 @@ where
         }
     }
 
-    /// Accepts no more calls. The connection ends after the open ones.
+    /// Stops accepting new RPCs. The connection closes once the open ones have finished.
     pub(super) fn graceful_shutdown(&mut self) {
         self.is_closing = true;
         if let State::Open(connection) = &mut self.state {
@@ -114,7 +115,7 @@ where
         while let Poll::Ready(Some(_)) = self.calls.poll_next_unpin(cx) {}
     }
 
-    /// Reads requests, creates their calls, and writes responses.
+    /// Reads requests, creates their futures, and writes responses.
     fn run_connection(&mut self) -> Progress {
         let mut wakeup = Context::from_waker(&self.waker);
         let mut progress = Progress::Nothing;
@@ -185,7 +186,7 @@ where
         if let Some(keepalive) = &mut this.keepalive
             && keepalive.poll_gone(this.output.last_read(), cx).is_ready()
         {
-            // Without a goodbye: the socket may be full.
+            // Close without sending GOAWAY, because the socket may be full.
             return Poll::Ready(Ok(()));
         }
         this.wakeup.end_turn(cx);
@@ -193,8 +194,8 @@ where
     }
 }
 
-/// Wakes the task when its connection has something to do. While the task runs, this only sets a flag: otherwise the task
-/// would run once more after each response.
+/// Wakes the task when its connection has work to do. While the task is running, it only sets a flag, which avoids a
+/// redundant poll after every response.
 #[derive(Default)]
 struct ConnectionWaker {
     is_woken: AtomicBool,
@@ -204,7 +205,7 @@ struct ConnectionWaker {
 impl ConnectionWaker {
     fn begin_turn(&self) {
         self.task.take();
-        // The connection is polled in this turn.
+        // Clear the flag, because the connection is about to be polled anyway.
         self.take_wakeup();
     }
 

@@ -1,4 +1,4 @@
-//! Keepalive by HTTP/2 pings: finds clients that are gone without having closed their connection.
+//! HTTP/2 keepalive pings, which detect clients that have gone away without closing their connection.
 
 use std::{
     pin::Pin,
@@ -9,11 +9,11 @@ use std::{
 use h2::{Ping, PingPong};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Pings a client that is silent.
+/// Pings a client that has been silent for too long.
 pub(super) struct Keepalive {
-    /// Silence after which the client is pinged.
+    /// How long the client may be silent before it is pinged.
     interval: Duration,
-    /// Time for its answer.
+    /// How long to wait for the client's response.
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
     pings: Option<PingPong>,
@@ -31,12 +31,12 @@ impl Keepalive {
         }
     }
 
-    /// The connection is open, and sends pings.
+    /// Enables pings once the HTTP/2 handshake has completed.
     pub(super) fn start(&mut self, pings: Option<PingPong>) {
         self.pings = pings;
     }
 
-    /// Ready when the client has not answered a ping. `last_read` is the time at which it was last heard.
+    /// Ready when a ping has timed out. `last_read` is when data was last received from the client.
     pub(super) fn poll_gone(&mut self, last_read: Instant, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
@@ -48,7 +48,7 @@ impl Keepalive {
             let mut due = last_read + self.interval;
             if due <= now {
                 if let Some(pings) = &mut self.pings {
-                    // h2 sends no ping before the answer to the last one was read.
+                    // h2 will not send a ping until the previous acknowledgement has been consumed.
                     let _ = pings.poll_pong(cx);
                     let _ = pings.send_ping(Ping::opaque());
                 }

@@ -1,7 +1,7 @@
-//! Protocol sniffing, which etcd does with cmux: detects the protocol of a connection from its first bytes.
+//! Protocol sniffing: detects a connection's protocol from its first bytes, as etcd does with cmux.
 //!
-//! The examined bytes are returned to the reader. Invariant: the reader of an [`Opened`] receives every byte once, in
-//! order.
+//! The inspected bytes are replayed to the reader. Invariant: the reader of an [`Opened`] receives every byte exactly
+//! once, in order.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ const PREFACE: &[u8] = b"PRI";
 /// First byte of a TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Size of each read while a connection is examined.
+/// Size of each read while a connection is being inspected.
 const READ_BYTES: usize = 4 * 1024;
 
 /// Protocol of a connection.
@@ -31,18 +31,18 @@ pub(crate) enum Protocol {
     Tls,
 }
 
-/// A connection whose first bytes were examined. It returns them to its reader.
+/// A connection whose first bytes have been inspected. It replays them before reading more from the socket.
 pub(crate) struct Opened<T> {
     io: T,
-    /// Received bytes that the reader has not read yet: at most one frame plus one read.
+    /// Bytes received but not yet passed to the reader: at most one frame plus one read.
     unread: BytesMut,
-    /// Number of examined bytes, which the reader may read.
+    /// Number of bytes in `unread` that have been inspected and can be passed on.
     checked: usize,
-    /// Examines the requests of an HTTP/2 connection; `None` if it passes through unexamined.
+    /// Inspects the requests on an HTTP/2 connection. `None` if the data passes through without inspection.
     frames: Option<Frames>,
 }
 
-/// Reads until the protocol is known. The caller sets the deadline.
+/// Reads until the protocol is known. The caller is responsible for the timeout.
 pub(crate) async fn open<T: AsyncRead + Unpin>(mut io: T) -> io::Result<(Protocol, Opened<T>)> {
     let mut unread = BytesMut::with_capacity(READ_BYTES);
     let protocol = loop {
@@ -69,7 +69,7 @@ pub(crate) async fn open<T: AsyncRead + Unpin>(mut io: T) -> io::Result<(Protoco
 }
 
 impl<T> Opened<T> {
-    /// Replaces every invalid `:authority` of this HTTP/2 connection.
+    /// Enables rewriting of invalid `:authority` values on this HTTP/2 connection.
     pub(crate) fn with_valid_authorities(mut self) -> Self {
         let mut frames = Frames::new();
         self.checked = frames.check(&mut self.unread);
@@ -96,7 +96,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Opened<T> {
             };
             unread.reserve(READ_BYTES);
             if ready!(poll_read_buf(Pin::new(&mut *io), cx, unread))? == 0 {
-                // The rest of an incomplete frame.
+                // At EOF, pass on what remains of an incomplete frame.
                 *checked = unread.len();
                 break;
             }

@@ -1,7 +1,10 @@
-//! Backpressure on responses: counts one until the socket has it, and pulls a piece when the client has taken the last.
+//! Backpressure on responses. A response is charged to the in-flight budget until it has been written to the socket,
+//! and its next chunk is produced only when the client has consumed the previous one.
 //!
-//! h2 and hyper drop a buffer when they have written its last byte, or when its stream or connection ends. So each piece
-//! carries its share. Invariant: the next piece is asked for only while less than a quarter of one is unwritten.
+//! h2 and hyper drop a buffer once they have written its last byte, or when its stream or connection closes. Each chunk
+//! ([`Piece`]) therefore owns its permit.
+//!
+//! Invariant: the next chunk is requested only when less than a quarter of a chunk remains unwritten.
 
 use std::{
     pin::Pin,
@@ -26,13 +29,13 @@ use crate::grpc::response::ResponseBody;
 /// Memory that h2 needs to queue a frame.
 const FRAME_BYTES: usize = 256;
 
-/// Bytes of a response, with their share of the budget.
+/// A chunk of a response, together with its permit from the in-flight budget.
 pub(super) struct Piece {
     bytes: Bytes,
     share: Share,
-    /// The progress of its response, and what the piece adds to the unwritten bytes.
+    /// The progress of the chunk's response, and how much this chunk adds to its unwritten bytes.
     progress: Option<(Arc<Progress>, usize)>,
-    /// The writes of its connection before it was queued.
+    /// The connection's write count at the time the chunk was queued.
     queued_at: u64,
 }
 
@@ -46,7 +49,7 @@ impl Piece {
         }
     }
 
-    /// Whether the client has so little to read that it keeps nobody waiting, even if it never reads.
+    /// Whether the connection has so little unsent data that it cannot hold up other clients, even if it is never read.
     pub(super) fn is_quiet(&self) -> bool {
         self.share.account().is_quiet(Kind::Answer)
     }
@@ -82,22 +85,23 @@ impl Drop for Piece {
 }
 
 struct Progress {
-    /// The writes of the connection when this response last moved, or began to wait.
+    /// The connection's write count when this response last made progress or started waiting.
     moved_at: AtomicU64,
     unwritten: AtomicUsize,
-    /// Set only while the sender waits for a piece to be written.
+    /// Registered only while the sender is waiting for a chunk to be written.
     sender: AtomicWaker,
-    /// The connection is not idle before the last piece is written.
+    /// Keeps the connection from counting as idle until the last chunk has been written.
     _open: OpenRequest,
 }
 
-/// The body of a response on its way to the socket.
+/// A response body that is being written to the socket.
 pub(super) struct Outgoing {
     body: ResponseBody,
     account: Account,
     progress: Arc<Progress>,
     stall: Stall,
-    /// Whether a piece is asked for. Then the body is polled until it comes, because it may be granted a turn.
+    /// Whether a chunk has been requested. The body must then be polled until it yields the chunk, because it may be
+    /// granted a permit in the meantime.
     is_pulling: bool,
 }
 
@@ -121,9 +125,9 @@ impl Outgoing {
         &self.account
     }
 
-    /// Makes a piece part of this response.
+    /// Starts tracking a chunk as part of this response.
     pub(super) fn follow(&self, mut piece: Piece) -> Piece {
-        // A small piece may keep a large buffer alive.
+        // Apply a minimum weight, because a small chunk may keep a large buffer alive.
         let weight = piece.remaining().max(SMALL_BYTES);
         piece.queued_at = self.account.transfer().writes.load(Relaxed);
         if self.progress.unwritten.fetch_add(weight, SeqCst) == 0 {
@@ -133,20 +137,20 @@ impl Outgoing {
         piece
     }
 
-    /// Drops the body, with all that it holds. The pieces that are on their way are still followed.
+    /// Drops the body and everything it holds. Chunks that are already queued are still tracked.
     pub(super) fn close(&mut self) {
         self.body = ResponseBody::Empty;
     }
 
-    /// Ready when all pieces are written.
+    /// Ready when all chunks have been written.
     pub(super) fn poll_written(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_below(1, cx)
     }
 
-    /// Ready when the client has taken nothing for seconds, while others wait.
+    /// Ready when the client has not read anything for several seconds while other clients are waiting for memory.
     ///
-    /// h2 serves the streams of a connection in turns. So the writes of the siblings count as progress, until a piece
-    /// overtakes this response: then its own window is shut.
+    /// h2 serves a connection's streams round-robin, so writes on sibling streams count as progress. That stops once a
+    /// newer chunk overtakes this response, which shows that this stream's own flow-control window is closed.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
             let (transfer, own) = (

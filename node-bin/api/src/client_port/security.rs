@@ -1,7 +1,7 @@
 //! Prepares an accepted connection for HTTP: detects the protocol and performs the TLS handshake.
 //!
-//! Invariant: a listener that has only https URLs serves nothing in plain text. A client with the wrong scheme is
-//! refused, and the reason is logged.
+//! Invariant: a listener that has only https URLs never serves plaintext. A client that uses the wrong scheme is
+//! rejected, and the reason is logged.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -11,10 +11,10 @@ use transport_http::{HandshakeCause, HandshakeError, net::BoxIo, tls::Tls};
 use super::opening::{Opened, Protocol, open};
 use crate::grpc::caller::ClientInfo;
 
-/// Timeout of the TLS handshake (etcd: client/pkg/transport/listener_tls.go, `handshakeTimeout`).
+/// Timeout for the TLS handshake (etcd: client/pkg/transport/listener_tls.go, `handshakeTimeout`).
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The schemes of a listener's URLs.
+/// The URL schemes that a listener serves.
 #[derive(Clone, Debug)]
 pub enum Security {
     /// Only `http`.
@@ -33,7 +33,7 @@ pub(super) struct HttpConnection {
 }
 
 impl Security {
-    /// Prepares a connection. The caller sets the total deadline; the TLS handshake has its own.
+    /// Prepares a connection for HTTP. The caller sets the overall timeout; the TLS handshake also has its own.
     pub(super) async fn open(
         &self,
         io: BoxIo,

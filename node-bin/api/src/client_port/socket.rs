@@ -1,7 +1,8 @@
-//! Closes a connection whose socket takes nothing for seconds, while others wait for memory.
+//! Stall detection for sockets: closes a connection that has accepted no data for several seconds while other clients
+//! are waiting for memory.
 //!
-//! To end its calls would not be enough: a frame that is half written stays in memory, and HTTP/1.1 has no other way to
-//! end a call.
+//! Cancelling the connection's requests would not be enough. A partially written frame stays in memory, and in HTTP/1.1
+//! closing the connection is the only way to abort a request.
 
 use std::{
     io,
@@ -13,15 +14,15 @@ use std::{
 use node_member::in_flight::{Account, Stall};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-/// A socket that fails for good once its client has stalled.
+/// A socket wrapper that fails permanently once its client has stalled.
 pub(super) struct StallGuard<T> {
     io: T,
     account: Account,
     stall: Stall,
-    /// Whether the last write had to wait.
+    /// Whether the last write would have blocked.
     was_full: bool,
     has_stalled: bool,
-    /// Most bytes of one read.
+    /// Maximum number of bytes per read.
     read_max: u64,
 }
 

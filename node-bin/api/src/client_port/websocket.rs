@@ -1,7 +1,8 @@
-//! Carries one call of the JSON gateway over a WebSocket: its messages are the body of the request, and each line of the
-//! response is a message.
+//! Runs one JSON gateway request over a WebSocket. The client's messages form the request body, and each line of the
+//! response is sent as a message.
 //!
-//! Invariant: the library's buffers are beside the budget, so neither holds much more than `FRAME_BYTES_MAX`.
+//! Invariant: the WebSocket library's read and write buffers each hold little more than `FRAME_BYTES_MAX`, because they
+//! are not charged to the in-flight budget.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
@@ -32,15 +33,16 @@ use tokio_tungstenite::{
 
 use super::outgoing::Outgoing;
 
-/// Largest message of a client, and largest frame for it.
+/// Maximum size of a message from the client, and of a frame sent to it.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 const TOO_LARGE: &str = "a message may have 64 KiB; send larger requests with POST";
-/// The library's default is 128 KiB, for each idle watcher.
+/// Read buffer size. The library's default would cost 128 KiB for every idle watcher.
 const READ_BYTES: usize = 4 << 10;
-/// Time for a client to confirm the end. Closing a socket with unread data would reset it, and lose the last messages.
+/// How long to wait for the client to acknowledge the close. Closing a socket that has unread data resets the
+/// connection, which would lose the last messages.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Makes the call with the messages as its body, and returns when it has ended or the client has left.
+/// Runs the request with the client's messages as its body. Returns when it completes or the client disconnects.
 pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     call: impl FnOnce(Body) -> F,
@@ -48,7 +50,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(0)
-        // Also bounds the answers to pings that a client does not read.
+        // This also limits how many pongs can pile up for a client that does not read them.
         .max_write_buffer_size(2 * FRAME_BYTES_MAX)
         .max_frame_size(Some(FRAME_BYTES_MAX))
         .max_message_size(Some(FRAME_BYTES_MAX));
@@ -69,7 +71,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     };
     let closed = async {
         let reason = reason.into();
-        // If the client has begun to close, this fails, and the flush sends the library's reply.
+        // If the client initiated the close, this fails, and the flush sends the library's reply instead.
         let _ = socket.close(Some(CloseFrame { code, reason })).await;
         let _ = socket.flush().await;
         socket.get_mut().shutdown().await?;
@@ -79,7 +81,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     Ok(())
 }
 
-/// Passes the client's messages to the call until the client closes. The library answers its pings.
+/// Forwards the client's messages to the request body until the client closes. The library responds to pings itself.
 async fn receive(
     messages: impl Stream<Item = Result<Message, Error>>,
     documents: mpsc::Sender<Result<Bytes, Infallible>>,
@@ -90,14 +92,14 @@ async fn receive(
             break;
         }
         if message.is_text() || message.is_binary() {
-            // A call with one request takes no second one.
+            // This fails for a unary request that has already received its message.
             let _ = documents.send(Ok(message.into_data())).await;
         }
     }
     Ok(CloseCode::Normal)
 }
 
-/// Sends each line of a response as a message. A piece of the body has no line end but its last byte.
+/// Sends each line of a response as a message. A body chunk can contain a newline only as its last byte.
 async fn send(
     socket: impl Sink<Message, Error = Error>,
     mut body: Outgoing,
@@ -108,7 +110,7 @@ async fn send(
         let Ok(frame) = frame else {
             return Ok(CloseCode::Error);
         };
-        // It keeps its share of the budget until it is sent.
+        // The chunk holds its permit until it has been sent.
         let Ok(mut piece) = frame.into_data() else {
             continue;
         };

@@ -1,8 +1,10 @@
-//! HTTP/2 flow control: the windows that a client gets. They are the backpressure on its requests.
+//! HTTP/2 flow-control windows, which apply backpressure to a client's requests.
 //!
-//! A narrow window is all that a waiting request holds, but a far client needs a wide one. h2 resizes only all streams of a
-//! connection together. Invariant: the windows are wide only while the connection's next large request would not wait, and
-//! only for so many connections that a quarter of the budget has room for one wide window of each.
+//! A narrow window limits how much memory a waiting request can hold, but a high-latency client needs a wide one for
+//! throughput. h2 can only resize the windows of all streams on a connection together.
+//!
+//! Invariant: a connection's windows are wide only while its next large request would be admitted without waiting. The
+//! number of such connections is limited so that one wide window for each fits in a quarter of the in-flight budget.
 
 use std::{pin::Pin, sync::Arc, task::Context, time::Duration};
 
@@ -16,40 +18,43 @@ use tokio::{
 
 use super::outgoing::Piece;
 
-/// The budget has this many narrow windows. A quarter of it is kept for calls that wait, so about 1000 can.
+/// A narrow window is the budget divided by this number. A quarter of the budget is set aside for waiting requests, so
+/// about 1000 can wait at once.
 const STREAMS: usize = 4096;
-/// Bounds of a narrow window.
+/// Minimum and maximum size of a narrow window.
 const NARROW_BYTES: (usize, usize) = (32 << 10, 1 << 20);
-/// A wide window has room for the largest request, by default.
+/// Size of a wide window, which fits the largest request allowed by default.
 const WIDE_BYTES: u32 = 2 << 20;
-/// Time without a large request after which the windows are narrow again.
+/// How long after the last large request the windows become narrow again.
 const WIDE_TIME: Duration = Duration::from_secs(10);
-/// Largest window of HTTP/2.
+/// Maximum window size that HTTP/2 allows.
 const WINDOW_MAX: usize = i32::MAX as usize;
-/// h2 counts up to 256 bytes for each small frame that no call has taken, and closes the connection at this sum. Calls
-/// take their frames whenever they run, so this covers one turn of the connection: 260 000 renewals.
+/// h2 charges up to 256 bytes for each unread small frame, and closes the connection when the total reaches this limit.
+/// RPCs consume their frames whenever they run, so the limit only has to cover one poll of the connection. It allows
+/// for 260,000 lease renewals.
 const SMALL_FRAMES_BYTES: usize = 64 << 20;
 
-/// The permits for connections with wide windows, in a budget of this size.
+/// Creates the semaphore that limits how many connections may have wide windows, given the size of the budget.
 pub(super) fn wide_permits(budget: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(budget / 4 / WIDE_BYTES as usize))
 }
 
-/// The windows of one connection.
+/// The flow-control windows of one connection.
 pub(super) struct Windows {
     narrow: u32,
     permits: Arc<Semaphore>,
     /// Held while the windows are wide.
     wide: Option<OwnedSemaphorePermit>,
-    /// Runs from the last large request on.
+    /// A timer that restarts with every large request.
     idle: Option<Pin<Box<Sleep>>>,
 }
 
 impl Windows {
-    /// Sets the first windows for a budget of this size.
+    /// Sets the initial window sizes, given the size of the budget.
     pub(super) fn new(options: &mut Builder, budget: usize, permits: Arc<Semaphore>) -> Windows {
         let narrow = (budget / STREAMS).clamp(NARROW_BYTES.0, NARROW_BYTES.1) as u32;
-        // More than calls can hold before they are refused, so that calls that wait never stop the others.
+        // Make the connection window larger than what requests can hold before they are shed, so that waiting requests
+        // never block the others.
         let connection = budget.saturating_mul(2).min(WINDOW_MAX);
         options
             .initial_window_size(narrow)
@@ -83,7 +88,8 @@ impl Windows {
             },
             _ => return,
         };
-        // h2 refuses until the client has confirmed the last change, which wakes the connection.
+        // h2 rejects this until the client has acknowledged the previous change. That acknowledgement wakes the
+        // connection, so we will try again.
         if connection.set_initial_window_size(bytes).is_ok() {
             self.wide = wide;
         }

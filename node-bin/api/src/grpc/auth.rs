@@ -1,8 +1,10 @@
 //! The Auth service: users, roles, permissions and login (etcd: v3rpc/auth.go).
 //!
-//! Changes go through the log. Reads are linearizable and come from the store; etcd logs them too, but members before
-//! 3.4.45 crash on a logged `AuthStatus`. Invariant: only hashed passwords reach the log, except while the cluster has
-//! members of 3.4, which need the plain text.
+//! Changes go through the Raft log. Reads are linearizable reads from the local store. etcd sends reads through the log
+//! as well, but members older than 3.4.45 crash on an `AuthStatus` entry.
+//!
+//! Invariant: only hashed passwords are written to the Raft log, unless the cluster has 3.4 members, which need the
+//! plaintext.
 
 use bytes::Bytes;
 use kvstore::{
@@ -25,11 +27,11 @@ use super::{
 
 /// First version that accepts hashed passwords.
 const HASHES_SINCE: Version = Version::new(3, 5, 0);
-/// From this cluster version on, everybody may ask whether auth is enabled.
+/// The cluster version from which anyone may query whether auth is enabled.
 const OPEN_STATUS_SINCE: Version = Version::new(3, 7, 0);
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Reads users, roles or the status of auth.
+    /// Reads users, roles or the auth status.
     pub async fn read_auth(&self, request: Request) -> Result<Response> {
         self.backend.try_linearizable().await?;
         let user = self.identify().await?;
@@ -74,7 +76,7 @@ impl<B: ServerBackend> Call<'_, B> {
         completed!(self.backend, response, AuthUserAdd)
     }
 
-    /// Changes a user's password. The request may contain a hash in place of the password.
+    /// Changes a user's password. The request may contain a hash instead of the password.
     pub async fn user_change_password(
         &self,
         mut request: AuthUserChangePasswordRequest,
@@ -88,14 +90,14 @@ impl<B: ServerBackend> Call<'_, B> {
         completed!(self.backend, response, AuthUserChangePassword)
     }
 
-    /// The caller, who must be an administrator. Checked before hashing, so that unauthorized callers cannot cause
-    /// expensive hashes.
+    /// Returns the client's identity, which must be an administrator. This is checked before hashing so that
+    /// unauthorized clients cannot trigger expensive hash computations.
     async fn administrator(&self) -> Result<Identity> {
         self.authorize(Operation::Administration).await
     }
 
-    /// The plain and the hashed password for the log. The plain one is for members of 3.4, which ignore the hash and
-    /// would store an empty password.
+    /// Returns the plaintext and hashed password to write to the Raft log. The plaintext is empty unless there are 3.4
+    /// members, which ignore the hash and would otherwise store an empty password.
     async fn to_log(&self, password: Bytes) -> Result<(Bytes, Bytes)> {
         let (offload, passwords) = (
             self.backend.offload(),

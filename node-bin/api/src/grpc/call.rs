@@ -1,9 +1,10 @@
-//! Handles every call: reads and decodes the request, records and checks the call, runs its service, encodes the
-//! response.
+//! The request pipeline common to all RPCs: read and decode the request, record and check it, run the handler, and
+//! encode the response.
 //!
-//! The order is etcd's (etcd: v3rpc/grpc.go, v3rpc/interceptor.go). Requests and responses are protobuf messages, so
-//! the JSON gateway can use this module as well. Invariant: a call that is refused by a check is recorded like any
-//! other.
+//! The steps run in the same order as in etcd (etcd: v3rpc/grpc.go, v3rpc/interceptor.go). Requests and responses are
+//! protobuf messages, so the JSON gateway can use this module too.
+//!
+//! Invariant: an RPC that fails a check is recorded like any other.
 
 use std::{
     any::{Any, TypeId},
@@ -33,16 +34,16 @@ use super::{
     stream::{ReplyStream, Responses},
 };
 
-/// The result of a successful call. Messages include their gRPC prefix ([`PREFIX_BYTES`]).
+/// The result of a successful RPC. Messages include their gRPC prefix ([`PREFIX_BYTES`]).
 pub enum Reply {
-    /// The response of a unary call.
+    /// The response to a unary RPC.
     One(Bytes),
-    /// The responses of a streaming call, followed by its outcome.
+    /// The responses to a streaming RPC, followed by its final status.
     Stream(Box<ReplyStream>),
 }
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Handles a call with one request and one response.
+    /// Handles a unary RPC.
     pub(super) async fn unary<Q, A, F>(
         &self,
         method: &Arc<MethodMetrics>,
@@ -68,7 +69,7 @@ impl<B: ServerBackend> Call<'_, B> {
             let served = pin!(service(request));
             let response = match caller.deadline().map(|deadline| (Instant::now(), deadline)) {
                 None => served.await?,
-                // A timer is too coarse for a deadline that has passed: the service would finish first.
+                // Check for an expired deadline explicitly. Timers are so coarse that the handler would finish first.
                 Some((now, deadline)) if deadline <= now => {
                     return Err(ServerError::DeadlineExceeded);
                 }
@@ -86,7 +87,7 @@ impl<B: ServerBackend> Call<'_, B> {
             };
             let summary = response.summary();
             let message = if response.is_large() {
-                // The response is also dropped there, because that takes as long as encoding.
+                // The response is also dropped on the offload thread, because that takes as long as encoding it.
                 let encoding = self.backend.offload().compute(move || response.encode());
                 Box::pin(encoding).await?
             } else {
@@ -96,7 +97,7 @@ impl<B: ServerBackend> Call<'_, B> {
             Ok((Answered::Whole(Reply::One(message)), length, summary))
         };
         match handled.await {
-            // As in etcd, the time of a call does not include that of its client to read the response.
+            // As in etcd, the recorded duration excludes the time that the client takes to read the response.
             Ok((reply, length, summary)) => {
                 record.succeeded(length, summary);
                 Ok(reply)
@@ -108,7 +109,8 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
-    /// Counts a failure of a stream in the `direction` `send` or `receive`. As in etcd, a client that leaves is none.
+    /// Counts a stream failure. `direction` is `send` or `receive`. As in etcd, cancellation by the client is not a
+    /// failure.
     pub(super) fn on_stream<T>(
         &self,
         direction: &'static str,
@@ -122,7 +124,7 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Runs a call that waits for changes of the store, unless the member is or falls behind.
+    /// Runs an RPC that waits for changes to the store, failing it if the member is or falls behind the cluster.
     pub(super) async fn while_following<A>(
         &self,
         rule: WhenBehind,
@@ -132,7 +134,7 @@ impl<B: ServerBackend> Call<'_, B> {
         if let Some(error) = interruptions.refusal(rule) {
             return Err(error);
         }
-        // At a stop, calls in progress may finish.
+        // During shutdown, RPCs in progress are allowed to finish.
         let behind = interruptions.ended(rule);
         let behind = async { Some(behind.await).filter(|error| *error != ServerError::Stopped) };
         tokio::select! {
@@ -144,7 +146,7 @@ impl<B: ServerBackend> Call<'_, B> {
 }
 
 impl<B: ServerBackend> Services<B> {
-    /// Handles a call whose service sends a stream of responses.
+    /// Handles an RPC that has a stream of responses.
     pub fn stream<A, F>(
         &self,
         method: &Arc<MethodMetrics>,
@@ -186,7 +188,7 @@ impl<B: ServerBackend> Services<B> {
         Ok(Reply::Stream(Box::new(stream)))
     }
 
-    /// The checks for every call. `range` is the request of a unary range.
+    /// Runs the checks that apply to every RPC. `range` is the request if this is a unary Range RPC.
     fn admit(
         &self,
         method: &MethodMetrics,

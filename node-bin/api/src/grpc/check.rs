@@ -1,7 +1,8 @@
-//! Validation of KV requests without looking at the store (etcd: v3rpc/key.go).
+//! Stateless validation of KV requests (etcd: v3rpc/key.go).
 //!
-//! Invariant: in every possible outcome, a valid transaction writes each key at most once and finds every key whose
-//! value or lease it keeps. Every member's decoder can read it. All members rely on this when they apply it.
+//! Invariant: whichever branches it takes, a valid transaction writes each key at most once, and never deletes a key
+//! before a put that keeps the key's value or lease. Every member's protobuf decoder can read it. Members rely on this
+//! when they apply the transaction.
 
 mod duplicate_keys;
 mod parts;
@@ -15,7 +16,7 @@ use kvstore::{
 
 pub use self::parts::encoded_txn;
 
-/// Checks a range.
+/// Validates a range request.
 pub fn range(request: &RangeRequest) -> Result<(), ApplyError> {
     if request.key.is_empty() {
         return Err(ApplyError::EmptyKey);
@@ -27,7 +28,7 @@ pub fn range(request: &RangeRequest) -> Result<(), ApplyError> {
     }
 }
 
-/// Checks a put.
+/// Validates a put request.
 pub fn put(request: &PutRequest) -> Result<(), ApplyError> {
     if request.key.is_empty() {
         return Err(ApplyError::EmptyKey);
@@ -41,7 +42,7 @@ pub fn put(request: &PutRequest) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Checks a delete request.
+/// Validates a delete request.
 pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), ApplyError> {
     if request.key.is_empty() {
         Err(ApplyError::EmptyKey)
@@ -50,11 +51,11 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), ApplyError> {
     }
 }
 
-/// Largest depth of nested transactions, the outermost included. Protobuf decoders commonly accept 100 nested messages;
-/// this depth needs 99 in the log.
+/// Maximum nesting depth of transactions, including the outermost. Protobuf decoders commonly allow 100 levels of
+/// nested messages, and a log entry with this depth has 99.
 pub const NESTING_MAX: usize = 48;
 
-/// Checks a transaction and everything in it. `ops_max` is `--max-txn-ops`.
+/// Validates a transaction and everything in it. `ops_max` is the value of `--max-txn-ops`.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), ApplyError> {
     shape(request, ops_max, NESTING_MAX)?;
     for outcome in [&request.success, &request.failure] {
@@ -64,8 +65,8 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Checks the number of operations and each operation. The operations of a level reduce the limit for nested
-/// transactions.
+/// Validates the number of operations and each individual operation. The operations at each level count against the
+/// limit for the transactions nested in it.
 fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), ApplyError> {
     let Some(deeper) = depth_max.checked_sub(1) else {
         return Err(ApplyError::TooManyOps);
@@ -93,10 +94,10 @@ fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), A
     Ok(())
 }
 
-/// Finds puts that keep the value or lease of a key that an open-ended range deletes first, in this list or in a nested
-/// transaction. etcd accepts such requests, and its members crash when they apply them.
+/// Rejects a put with `ignore_value` or `ignore_lease` whose key is deleted by an earlier open-ended range, in this
+/// list or in a nested transaction. etcd accepts such requests and then crashes when it applies them.
 ///
-/// `deleted_from` is the lowest start of such a range so far. Returns the lowest start after these operations.
+/// `deleted_from` is the lowest start key of any such range so far. Returns its new value after these operations.
 fn kept_keys<'a>(
     ops: &'a [RequestOp],
     deleted_from: Option<&'a [u8]>,

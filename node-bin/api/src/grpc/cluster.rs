@@ -1,7 +1,7 @@
-//! The Cluster service: lists and changes the members (etcd: v3rpc/member.go).
+//! The Cluster service, which lists members and changes the membership (etcd: v3rpc/member.go).
 //!
-//! The service checks peer URLs and permissions; the running member carries out the changes. Headers have no revision,
-//! because membership is not part of the store's history.
+//! The service validates peer URLs and checks permissions, and the running member carries out the change. Response
+//! headers have no revision, because membership is not part of the store's history.
 
 use kvstore::{
     ApplyError,
@@ -48,7 +48,7 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Changes the peer URLs of a member. They are validated like those of a new member, because members crash on URLs
+    /// Updates a member's peer URLs. They are validated like those of a new member, because etcd members crash on URLs
     /// that they cannot parse.
     pub async fn member_update(
         &self,
@@ -94,8 +94,8 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 }
 
-/// Parses peer URLs by the rules of etcd's `types.NewURLs`: at least one URL, each with host and port and without a
-/// path.
+/// Parses peer URLs with the rules of etcd's `types.NewURLs`: there must be at least one, and each must have a host and
+/// port but no path.
 fn peer_urls(texts: &[String]) -> Result<Vec<Url>> {
     let urls: Result<Vec<Url>, _> = texts.iter().map(|text| text.parse()).collect();
     match urls {

@@ -1,7 +1,8 @@
-//! The steps that the Lock and Election services share. [`contest`] has their rules.
+//! Operations shared by the Lock and Election services. See [`contest`] for the protocol.
 //!
-//! Every step uses the KV service with the permissions of the caller. Invariant: the key of a caller that stops waiting
-//! is deleted, at the latest when its lease expires.
+//! Each operation goes through the KV service with the client's permissions.
+//!
+//! Invariant: if a client stops waiting, its key is deleted, at the latest when its lease expires.
 
 use std::sync::Arc;
 
@@ -24,13 +25,13 @@ use super::{
     services::Call,
 };
 
-/// Time to live in seconds of a lease that is granted for the caller (etcd: client/v3/concurrency/session.go,
+/// TTL in seconds of a lease granted on the client's behalf (etcd: client/v3/concurrency/session.go,
 /// `defaultSessionTTL`).
 const LEASE_S: i64 = 60;
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Enters the contest for a name, or finds the key that this lease created earlier. If `lease` is 0, a new lease is
-    /// granted. The caller must keep the lease alive.
+    /// Joins the queue for a lock or election, or finds the key that was created earlier for this lease. If `lease` is
+    /// 0, a new lease is granted. The client must keep the lease alive.
     pub async fn enter_contest(&self, name: Bytes, lease: i64, value: Bytes) -> Result<Entry> {
         let lease = match lease {
             0 => {
@@ -47,16 +48,16 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(Entry::read(name, lease, response))
     }
 
-    /// Waits until the caller leads an election. Fails if its key is gone.
+    /// Waits until the client wins an election. Fails if its key is gone.
     pub async fn win_contest(&self, own: &LeaderKey) -> Result<()> {
         self.wait_for_turn(own, "election").await.map(drop)
     }
 
-    /// Waits until all older contenders are gone, and returns the header of the read that showed it. Fails in the name of
-    /// `service` if the caller's key is gone.
+    /// Waits until all older contenders are gone, and returns the header of the read that confirmed this. If the
+    /// client's key is gone, it fails with an error prefixed by `service`.
     ///
-    /// If the caller stops waiting or an error occurs, its key is deleted. If this member stops, the key stays, so that
-    /// the caller can continue at another member.
+    /// If the client stops waiting or an error occurs, its key is deleted. If this member shuts down, the key is kept
+    /// so that the client can continue waiting on another member.
     pub(super) async fn wait_for_turn(
         &self,
         own: &LeaderKey,
@@ -102,13 +103,14 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(self.txn(request).await?.into_message()?.header)
     }
 
-    /// The key that owns a name.
+    /// Reads the key of the current lock holder or election leader.
     pub async fn owner(&self, name: &[u8]) -> Result<(Option<ResponseHeader>, Option<KeyValue>)> {
         let found = self.range(contest::owner(name)).await?.into_message()?;
         Ok((found.header, found.kvs.into_iter().next()))
     }
 
-    /// Watches keys after `revision`. The caller must have been allowed to read them at that revision.
+    /// Watches keys for changes after `revision`. This does not check permissions, so the client must already have been
+    /// allowed to read the keys at that revision.
     pub fn changes(&self, key: Bytes, range_end: Bytes, revision: i64) -> Changes {
         let stream = self.backend.watch_hub().open();
         let request = WatchCreateRequest {
@@ -126,7 +128,7 @@ impl<B: ServerBackend> Call<'_, B> {
 pub struct Changes(WatchStream);
 
 impl Changes {
-    /// The next events; `None` if history was compacted beyond them, or if they cannot be read.
+    /// Returns the next events, or `None` if they have been compacted or cannot be read.
     pub async fn next(&mut self) -> Option<Arc<EventBatch>> {
         loop {
             match self.0.next_or_broken().await?.content {
@@ -138,7 +140,7 @@ impl Changes {
     }
 }
 
-/// Deletes the contender's key on drop, unless `own` was taken.
+/// Deletes the contender's key on drop, unless `own` has been cleared.
 struct WaitGuard<'a, B: ServerBackend> {
     call: &'a Call<'a, B>,
     own: Option<&'a LeaderKey>,
@@ -146,7 +148,7 @@ struct WaitGuard<'a, B: ServerBackend> {
 
 impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
     fn drop(&mut self) {
-        // Without a runtime the member has ended, and the lease will delete the key.
+        // Without a runtime the member has already shut down, and the key will be deleted when its lease expires.
         let (Some(own), Ok(runtime)) = (self.own, Handle::try_current()) else {
             return;
         };
@@ -168,8 +170,8 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
     }
 }
 
-/// Removes the gRPC code of an error, as these services do in etcd. `Stopped` keeps its code, so that clients change to
-/// another member.
+/// Strips the gRPC status code from an error, as these services do in etcd. `Stopped` keeps its code so that clients
+/// fail over to another member.
 pub(crate) fn uncoded(error: ServerError) -> ServerError {
     match error {
         ServerError::Stopped => error,

@@ -1,7 +1,7 @@
-//! The method `Maintenance/Downgrade` (etcd: etcdserver/v3_server.go, `Downgrade`).
+//! The `Maintenance/Downgrade` RPC (etcd: etcdserver/v3_server.go, `Downgrade`).
 //!
-//! A downgrade goes back one minor version. This service only records that it begins or is cancelled. The leader then
-//! lowers the cluster version, and ends the downgrade once all members run the older version.
+//! A downgrade goes back one minor version. This RPC only records that a downgrade has been started or cancelled. The
+//! leader then lowers the cluster version, and completes the downgrade once all members are running the older version.
 
 use kvstore::{
     ApplyError, Request,
@@ -21,7 +21,7 @@ use super::{
 };
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Checks, starts or cancels a downgrade. The response has the cluster version before it.
+    /// Validates, starts or cancels a downgrade. The response contains the cluster version from before the request.
     pub async fn downgrade(&self, request: DowngradeRequest) -> Result<DowngradeResponse> {
         let admin = self.admin().await?;
         let version = match DowngradeAction::try_from(request.action) {
@@ -39,7 +39,7 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Checks whether a downgrade to this version may begin. Returns the cluster version and the target.
+    /// Checks whether a downgrade to `version` may start. Returns the current cluster version and the target.
     async fn check_downgrade(&self, version: &str) -> Result<(Version, Version)> {
         let target = target(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
@@ -65,7 +65,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(current)
     }
 
-    /// Without a downgrade there is nothing to do, which is no error since 3.6.
+    /// Cancels the downgrade in progress. Since etcd 3.6, it is not an error if there is none.
     async fn cancel_downgrade(&self, admin: Identity) -> Result<Version> {
         self.backend.try_linearizable().await?;
         if self.backend.reader().membership().downgrade().is_some() {
@@ -83,7 +83,7 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 }
 
-/// Parses the target of a downgrade. The patch number may be missing and does not matter.
+/// Parses the target version of a downgrade. The patch number is optional and ignored.
 fn target(text: &str) -> Option<Version> {
     let version = text.parse().or_else(|_| format!("{text}.0").parse());
     version.ok().map(Version::to_minor)

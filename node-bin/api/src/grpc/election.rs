@@ -1,7 +1,9 @@
 //! The Election service (etcd: server/etcdserver/api/v3election/election.go).
 //!
-//! The owner of a name is the leader, and the value of its key is its proclamation. A leader is not notified when its
-//! lease expires. Invariant: errors have etcd's texts and the code `Unknown`, as in etcd.
+//! The candidate with the oldest key is the leader, and the key's value is the value it has proclaimed. A leader is not
+//! notified when its lease expires.
+//!
+//! Invariant: errors have the same messages as in etcd and, as in etcd, the status code `Unknown`.
 
 use bytes::Bytes;
 use kvstore::pb::{
@@ -23,7 +25,8 @@ use super::{
 };
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Waits until the caller leads. The response has the header of the transaction that created its key, as in etcd.
+    /// Waits until the client becomes the leader. As in etcd, the response has the header of the transaction that
+    /// created the client's key.
     pub async fn campaign(
         &self,
         CampaignRequest { name, lease, value }: CampaignRequest,
@@ -54,14 +57,14 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(written.header)
     }
 
-    /// Changes the proclamation of the leader.
+    /// Updates the leader's value.
     pub async fn proclaim(&self, request: ProclaimRequest) -> Result<ProclaimResponse> {
         let own = request.leader.ok_or_else(no_leader_key)?;
         let header = self.write_proclamation(&own, request.value).await?;
         Ok(ProclaimResponse { header })
     }
 
-    /// Resigns leadership. Succeeds if it is lost already.
+    /// Resigns leadership. Succeeds even if leadership has already been lost.
     pub async fn resign(&self, request: ResignRequest) -> Result<ResignResponse> {
         let own = request.leader.ok_or_else(no_leader_key)?;
         let header = self.withdraw(own).await?;
@@ -76,8 +79,8 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
-    /// Sends the current leader, then every change of the leader or its proclamation. As in etcd, the stream ends
-    /// without an error when the name cannot be read.
+    /// Sends the current leader, followed by every change of leader or value. As in etcd, the stream ends without an
+    /// error if the election's keys cannot be read.
     pub async fn observe(
         &self,
         request: LeaderRequest,

@@ -1,38 +1,39 @@
-//! The errors of gRPC calls, with etcd's texts and codes (etcd: api/v3rpc/rpctypes/error.go, v3rpc/util.go).
+//! RPC errors, with the same messages and status codes as in etcd (etcd: api/v3rpc/rpctypes/error.go, v3rpc/util.go).
 //!
-//! Errors of the state machine are in kvstore. Invariant: the texts are identical to etcd's, because clients tell
-//! errors apart by them.
+//! State machine errors are defined in kvstore.
+//!
+//! Invariant: the messages are identical to etcd's, because clients use them to tell errors apart.
 
 use kvstore::{ApplyError, pb::method_table::Traffic};
 use node_member::error::{CallError, MemberError};
 use raft_node::Trouble;
 use tonic::{Code, Status};
 
-/// The result of a call, or of a step of it.
+/// The result of an RPC or one of its steps.
 pub type Result<T, E = ServerError> = std::result::Result<T, E>;
 
-/// Why a call failed.
+/// An error returned by an RPC.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerError {
-    /// The state machine refused the request, or would refuse it.
+    /// The state machine rejected the request, or would reject it.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// Too few members were ever started for a safe membership change.
+    /// Too few members have been started for the membership change to be safe.
     #[error("{}", MemberError::NotEnoughStartedMembers)]
     NotEnoughStartedMembers,
     /// The learner's log is too far behind the leader's.
     #[error("{}", MemberError::LearnerNotReady)]
     LearnerNotReady,
-    /// The request is for another cluster.
+    /// The request is addressed to a different cluster.
     #[error("etcdserver: cluster ID mismatch")]
     ClusterIdMismatch,
     /// The request exceeds `--max-request-bytes`.
     #[error("{}", MemberError::RequestTooLarge)]
     RequestTooLarge,
-    /// Too many committed entries are not applied yet.
+    /// The member is overloaded, for example because too many committed entries have not been applied yet.
     #[error("{}", MemberError::TooManyRequests)]
     TooManyRequests,
-    /// The disk of this member is full. etcd has no such error: its server ends.
+    /// This member's disk is full. etcd has no such error, because it exits instead.
     #[error("{}", MemberError::DiskFull)]
     DiskFull,
     /// There is no leader.
@@ -47,59 +48,59 @@ pub enum ServerError {
     /// The cluster version is too low for this feature.
     #[error("etcdserver: not capable")]
     NotCapable,
-    /// The member is stopping.
+    /// The member is shutting down.
     #[error("{}", MemberError::Stopped)]
     Stopped,
     /// The request timed out.
     #[error("{}", MemberError::Timeout)]
     Timeout,
-    /// The request timed out, and the leader was lost meanwhile.
+    /// The request timed out, and the leader was lost while it was in flight.
     #[error("{}", MemberError::TimeoutDueToLeaderFail)]
     TimeoutDueToLeaderFail,
     /// The request timed out, and members were unreachable.
     #[error("{}", MemberError::TimeoutDueToConnectionLost)]
     TimeoutDueToConnectionLost,
-    /// The request timed out while this member applied entries.
+    /// The request timed out while waiting for this member to apply committed entries.
     #[error("{}", MemberError::TimeoutWaitAppliedIndex)]
     TimeoutWaitAppliedIndex,
     /// The leadership transfer timed out.
     #[error("{}", MemberError::TimeoutLeaderTransfer)]
     TimeoutLeaderTransfer,
-    /// Too few members are connected for a safe membership change.
+    /// Too few members are connected for the membership change to be safe.
     #[error("{}", MemberError::Unhealthy)]
     Unhealthy,
     /// A learner does not serve this method.
     #[error("etcdserver: rpc not supported for learner")]
     NotSupportedForLearner,
-    /// The member cannot become leader.
+    /// The target of a leadership transfer is not eligible to become leader.
     #[error("{}", MemberError::BadLeaderTransferee)]
     BadLeaderTransferee,
-    /// A downgrade needs a cluster version.
+    /// A downgrade was requested before the cluster version was known.
     #[error("etcdserver: cluster version not found during downgrade")]
     ClusterVersionUnavailable,
-    /// The client's API version is not text.
+    /// The client's API version is not valid UTF-8.
     #[error("etcdserver: invalid client api version")]
     InvalidClientApiVersion,
     /// The watch was cancelled.
     #[error("etcdserver: watch canceled")]
     WatchCanceled,
-    /// The client cancelled the call. The texts of this error and the next two are grpc-go's.
+    /// The client cancelled the RPC. This error and the next two use grpc-go's messages.
     #[error("context canceled")]
     Canceled,
     /// The client's deadline passed.
     #[error("context deadline exceeded")]
     DeadlineExceeded,
-    /// An error with a code of its own: of the gRPC protocol, of the health service, or of a member that is unwell.
+    /// An error with an explicit status code, from the gRPC protocol layer, the health service or an unhealthy member.
     #[error("{1}")]
     Grpc(Code, String),
-    /// Any other error, with its own text.
+    /// Any other error, with a custom message.
     #[error("{0}")]
     Other(String),
 }
 
 impl ServerError {
-    /// The error of a call that admission control refuses. After any code but `Unavailable`, etcd's client ends its
-    /// watchers.
+    /// The error for an RPC that admission control rejects. Event streams get `Unavailable`, because etcd's client
+    /// gives up on its watches after any other code.
     pub(crate) fn overloaded(traffic: Traffic) -> ServerError {
         let error = ServerError::TooManyRequests;
         match traffic {
@@ -133,8 +134,8 @@ impl ServerError {
             WatchCanceled | Canceled => Code::Cancelled,
             DeadlineExceeded => Code::DeadlineExceeded,
             Grpc(code, _) => *code,
-            // etcd's table has better codes for the first two, but its server returns the clients' error values for
-            // them, which have no code.
+            // etcd's error table has more specific codes for the first two, but its server returns the client-side
+            // error values for them, which carry no code.
             NotEnoughStartedMembers | TooManyRequests | TimeoutLeaderTransfer | Other(_) => {
                 Code::Unknown
             }

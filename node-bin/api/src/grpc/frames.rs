@@ -1,6 +1,6 @@
-//! gRPC framing: each message has a prefix of five bytes, the compression flag and the length.
+//! gRPC message framing. Each message has a five-byte prefix that holds a compression flag and the message length.
 //!
-//! Invariant: memory is allocated for an announced length only after the budget has granted it.
+//! Invariant: memory for a declared length is allocated only after the in-flight budget has granted it.
 
 use std::{
     panic::{RefUnwindSafe, UnwindSafe},
@@ -27,10 +27,10 @@ use super::{
 /// Size of the prefix: compression flag and length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// Longest pause of a client within a message, or before the only request.
+/// How long a client may pause in the middle of a message, or before sending the request of a unary RPC.
 const FRAME_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Largest message that is joined from pieces without a share of the budget. The share of its call covers it.
+/// Maximum size of a message that is reassembled without a permit of its own. The RPC's fixed overhead covers it.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 const CUT_SHORT: &str = "the request ended within a message";
@@ -39,7 +39,7 @@ const CUT_SHORT: &str = "the request ended within a message";
 pub fn append(length: usize, encode: impl FnOnce(&mut BytesMut), frames: &mut BytesMut) {
     frames.reserve(PREFIX_BYTES + length);
     frames.put_u8(0);
-    // Responses of the store are far below 4 GiB.
+    // Responses from the store are far below 4 GiB.
     frames.put_u32(length as u32);
     encode(frames);
 }
@@ -75,37 +75,38 @@ pub fn split_first(frames: &mut Bytes) -> Option<Bytes> {
 /// Decodes a message.
 ///
 /// # Errors
-/// `Grpc` if the bytes are no valid message of this type.
+/// Returns `Grpc` if the bytes are not a valid message of this type.
 pub fn decode<Q: Message + Default>(message: Bytes) -> Result<Q> {
     let decoded = Q::decode(message);
     decoded.map_err(|error| malformed(&format!("error unmarshalling request: {error}")))
 }
 
-/// Reads the messages of a request body. A message that arrives in one piece is not copied; nearly all do.
+/// Reads the messages in a request body. A message that arrives in a single chunk, as nearly all do, is not copied.
 pub struct FrameReader<B> {
     body: Source<B>,
-    /// Largest message, in bytes.
+    /// Maximum message size, in bytes.
     message_max: usize,
-    /// The unread rest of the last piece of the body.
+    /// The unread part of the most recent body chunk.
     piece: Bytes,
-    /// Joined pieces of a message that arrived in several pieces. Replaces `piece` unless empty.
+    /// The reassembly buffer for a message that spans chunks. When it is not empty, it is read instead of `piece`.
     joined: BytesMut,
-    /// The memory for a large message, from its prefix until the next message is asked for.
+    /// The permit for a large message, held from the arrival of its prefix until the next message is requested.
     permit: Option<Box<RequestPermit>>,
-    /// Whether the message of `permit` was returned.
+    /// Whether the message that `permit` covers has been returned.
     is_permit_used: bool,
     /// Whether messages may be compressed.
     is_gzip: bool,
 }
 
 enum Source<B> {
-    /// Any body. Its large messages count on the account, if there is one.
+    /// An arbitrary body. Large messages are charged to the account, if there is one.
     Body(B, Option<Account>),
-    /// A body from the client port. A compressed one has the account for its unpacked messages.
+    /// A body from the client port. If it is compressed, decompressed messages are charged to the account.
     Port(Received, Option<Account>),
 }
 
-// A released `FrameReader` is unwind safe. What it shares with the port is only counts and buffers behind locks.
+// Published versions of `FrameReader` are unwind safe, and it must stay so. It shares only counters and lock-protected
+// buffers with the client port.
 impl<B: UnwindSafe> UnwindSafe for Source<B> {}
 impl<B: RefUnwindSafe> RefUnwindSafe for Source<B> {}
 impl UnwindSafe for RequestPermit {}
@@ -119,7 +120,7 @@ impl<B: Body<Data = Bytes> + Unpin> Source<B> {
         }
     }
 
-    /// The account for large messages.
+    /// The account to which large messages are charged.
     fn account(&self) -> Option<Account> {
         match self {
             Source::Port(Received::Open(intake), _) => Some(intake.account()),
@@ -137,12 +138,12 @@ impl<B: Body<Data = Bytes> + Unpin> Source<B> {
 }
 
 impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
-    /// Reads messages of up to `message_max` bytes.
+    /// Creates a reader for messages of up to `message_max` bytes.
     pub fn new(body: B, message_max: usize) -> FrameReader<B> {
         FrameReader::of(Source::Body(body, None), message_max)
     }
 
-    /// As [`new`](Self::new), but a large message waits for memory before it is read.
+    /// Like [`new`](Self::new), but waits for a memory permit before reading a large message.
     pub(super) fn counted(
         (headers, body): (&HeaderMap, Received),
         message_max: usize,
@@ -156,14 +157,14 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
     }
 
-    /// Reads a request that the client port has passed to a router. It may be in gzip, and a large message waits for
-    /// memory before it is read.
+    /// Creates a reader for a request that the client port has passed to a router. It supports gzip, and waits for a
+    /// memory permit before reading a large message.
     pub fn of_request(head: &Parts, body: B, message_max: usize) -> FrameReader<B> {
         let source = Source::Body(body, head.extensions.get().cloned());
         FrameReader::of(source, message_max).with_encoding(&head.headers)
     }
 
-    /// Also reads messages in gzip, if the headers of the request announce that.
+    /// Enables gzip decompression if the request headers declare that encoding.
     pub(super) fn with_encoding(mut self, headers: &HeaderMap) -> FrameReader<B> {
         self.is_gzip = gzip::is_announced(headers);
         self
@@ -181,23 +182,23 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
     }
 
-    /// The next message; `None` after the client's last one. Cancel-safe.
+    /// Returns the next message, or `None` after the client's last one. This method is cancel-safe.
     ///
     /// # Errors
-    /// With the codes and texts of grpc-go, which clients may check.
+    /// Errors have the same codes and messages as in grpc-go, because clients may check them.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         if std::mem::take(&mut self.is_permit_used) {
             self.permit = None;
-            // The rest would keep the buffer of the large message alive.
+            // Copy the remaining bytes, which would otherwise keep the large message's buffer alive.
             self.joined = BytesMut::from(&self.joined[..]);
         }
         self.message(false).await
     }
 
-    /// The message of a call with a single request.
+    /// Returns the message of an RPC that takes a single request.
     ///
     /// # Errors
-    /// Those of [`next`](Self::next); also when there is no message or more than one.
+    /// Same as [`next`](Self::next). Also fails if there is no message or more than one.
     pub async fn only(&mut self) -> Result<Bytes> {
         let message = self
             .message(true)
@@ -213,7 +214,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         loop {
             if let Some((length, is_packed)) = self.complete()? {
                 let message = match is_packed {
-                    // Boxed, because the space for it would be part of every call.
+                    // Boxed so that it does not inflate the future of every RPC.
                     true => Box::pin(self.unpack(length)).await?,
                     false => self.take(length),
                 };
@@ -237,14 +238,14 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
     }
 
-    /// Waits for memory if the incomplete message is large.
+    /// Waits for a memory permit if the message being received is large.
     async fn acquire_permit(&mut self) -> Result<()> {
         let prefix = self.received().get(1..PREFIX_BYTES);
         let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
         if length > UNCOUNTED_BYTES_MAX
             && let Some(account) = self.body.account()
         {
-            // A compressed message tells its length at its end.
+            // The decompressed size is stored at the end of the message, so assume the maximum for now.
             let unpacked = if self.is_gzip {
                 self.message_max
             } else {
@@ -266,7 +267,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
     }
 
-    /// Takes the first message, which is compressed to this length, when there is memory for it. Cancel-safe.
+    /// Waits for a memory permit, then takes and decompresses the first message, whose compressed length is `packed`.
+    /// This method is cancel-safe.
     async fn unpack(&mut self, packed: usize) -> Result<Bytes> {
         let length = gzip::length(&self.received()[PREFIX_BYTES..][..packed], self.message_max)?;
         if length > UNCOUNTED_BYTES_MAX
@@ -283,8 +285,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         gzip::unpack(&self.take(packed), length)
     }
 
-    /// The length of the first message if it is complete, and whether it is compressed. Its prefix is checked as soon as it
-    /// has arrived.
+    /// If the first message is complete, returns its length and whether it is compressed. The prefix is validated as
+    /// soon as it arrives.
     fn complete(&self) -> Result<Option<(usize, bool)>> {
         let received = self.received();
         let Some((prefix, rest)) = received.split_at_checked(PREFIX_BYTES) else {
@@ -303,7 +305,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         Ok((rest.len() >= length).then_some((length, prefix[0] == 1)))
     }
 
-    /// Takes the first message, which has this length.
+    /// Takes the first message, which must be `length` bytes long.
     fn take(&mut self, length: usize) -> Bytes {
         let end = PREFIX_BYTES + length;
         let mut message = if self.joined.is_empty() {
@@ -315,14 +317,14 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         message
     }
 
-    /// Reads the next piece of the body; false at the end. Starts a timer only if it has to wait.
+    /// Reads the next chunk of the body, returning false at the end. A timer is started only if the read has to wait.
     async fn read(&mut self, soon: bool) -> Result<bool> {
         if self.body.is_end_stream() {
             return Ok(false);
         }
         let next = match self.body.frame().now_or_never() {
             Some(next) => next,
-            // Boxed, because the space for it would be part of every call.
+            // Boxed so that it does not inflate the future of every RPC.
             None if soon => Box::pin(self.frame_in_time()).await,
             None => self.body.frame().await,
         };
@@ -359,23 +361,23 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     }
 }
 
-/// The request messages of a call.
+/// The request messages of an RPC.
 pub enum RequestMessages {
-    /// Read from the body of a gRPC request.
+    /// Messages read from the body of a gRPC request.
     Grpc(FrameReader<RequestBody>),
-    /// A single message that was already read.
+    /// A single message that has already been read.
     Read(Bytes),
     /// Messages converted from another format, such as JSON.
     Messages(BoxStream<'static, Result<Bytes>>),
 }
 
 impl RequestMessages {
-    /// Moves the messages out, for a stream or for another thread.
+    /// Moves the messages out, to hand them to a stream or another thread.
     pub fn take(&mut self) -> RequestMessages {
         std::mem::replace(self, RequestMessages::Read(Bytes::new()))
     }
 
-    /// The next message; `None` after the client's last one. Cancel-safe.
+    /// Returns the next message, or `None` after the client's last one. This method is cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match self {
             RequestMessages::Grpc(frames) => frames.next().await,
@@ -384,7 +386,8 @@ impl RequestMessages {
         }
     }
 
-    /// The message of a call with a single request. Only gRPC refuses further messages; other formats ignore them.
+    /// Returns the message of an RPC that takes a single request. Extra messages are an error in gRPC, but are ignored
+    /// in other formats.
     pub async fn only(&mut self) -> Result<Bytes> {
         match self {
             RequestMessages::Grpc(frames) => frames.only().await,

@@ -1,6 +1,6 @@
-//! Requests that a client has compressed with gzip. Responses are never compressed; gRPC allows that.
+//! Decompression of gzip-encoded requests. Responses are never compressed, which gRPC permits.
 //!
-//! Invariant: no more is unpacked than [`length`] has said, so memory can be granted before.
+//! Invariant: a message never decompresses to more than [`length`] reported, so its memory can be reserved in advance.
 
 use std::{
     fmt::Display,
@@ -17,16 +17,17 @@ use super::error::{Result, ServerError};
 /// The first bytes of a gzip member. A message may consist of several members (RFC 1952, section 2.2).
 const MEMBER_BEGIN: [u8; 3] = [0x1f, 0x8b, 8];
 
-/// Whether a call with these headers may have messages in gzip.
+/// Whether the request headers declare gzip as the message encoding.
 pub(super) fn is_announced(headers: &HeaderMap) -> bool {
     headers
         .get("grpc-encoding")
         .is_some_and(|name| name == "gzip")
 }
 
-/// The length of a message. Fails in grpc-go's words if it is above `max`.
+/// Returns a message's decompressed length. If that exceeds `max`, fails with the same error as grpc-go.
 pub(super) fn length(packed: &[u8], max: usize) -> Result<usize> {
-    // A member ends with its length. Several members are unpacked once only to count their bytes.
+    // A gzip member ends with its decompressed length. If there may be several members, decompress them just to count
+    // the bytes.
     let mut later = packed.windows(MEMBER_BEGIN.len()).skip(1);
     let length = if later.any(|bytes| bytes == MEMBER_BEGIN) {
         let mut decoder = MultiGzDecoder::new(packed).take((max as u64).saturating_add(1));
@@ -44,10 +45,10 @@ pub(super) fn length(packed: &[u8], max: usize) -> Result<usize> {
     Ok(length)
 }
 
-/// Unpacks a message of this length.
+/// Decompresses a message whose decompressed size is `length`.
 pub(super) fn unpack(packed: &[u8], length: usize) -> Result<Bytes> {
     let mut message = Vec::with_capacity(length);
-    // The decoder checks length and checksum when it is asked for more.
+    // Read one extra byte, because the decoder only verifies the length and checksum when it reads past the end.
     let mut decoder = MultiGzDecoder::new(packed).take(length as u64 + 1);
     if decoder.read_to_end(&mut message).map_err(malformed)? != length {
         return Err(malformed("it does not have the length that it names"));

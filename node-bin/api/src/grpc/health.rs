@@ -1,7 +1,8 @@
 //! The standard health service `grpc.health.v1`, which load balancers and clients use to choose members (etcd:
 //! v3rpc/health.go).
 //!
-//! Invariant: only the server as a whole has a status, under the empty name. It is "serving" while the member is ready and well.
+//! Invariant: only the server as a whole has a status, under the empty service name. The status is `SERVING` while the
+//! member is ready and healthy.
 
 use std::collections::HashMap;
 
@@ -51,9 +52,9 @@ pub struct HealthListResponse {
 pub enum ServingStatus {
     /// Unknown; never sent.
     Unknown = 0,
-    /// The service accepts calls.
+    /// The service is accepting requests.
     Serving = 1,
-    /// The service does not accept calls.
+    /// The service is not accepting requests.
     NotServing = 2,
     /// The service does not exist; used only in streams.
     ServiceUnknown = 3,
@@ -105,7 +106,7 @@ impl<B: ServerBackend> Call<'_, B> {
             responses
                 .send(&ServingStatus::ServiceUnknown.into())
                 .await?;
-            // By the protocol, the service may appear later; here it never does.
+            // The protocol keeps the stream open in case the service appears later, although here it never does.
             return std::future::pending().await;
         }
         let mut changes = self.services.is_serving.subscribe();

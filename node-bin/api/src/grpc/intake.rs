@@ -1,10 +1,12 @@
-//! Backpressure on requests: counts what a client sends on an HTTP/2 call, and makes a large request wait for memory.
+//! Backpressure on requests: charges the data that a client sends on an HTTP/2 stream to the in-flight budget, and
+//! makes large requests wait for memory.
 //!
-//! The window of a stream opens again only when its call asks for more. So a call that waits holds one window at most.
-//! The window of the connection does not stop a client: gRPC libraries spread it over all their streams, so waiting calls
-//! would use it up, and no request would ever be complete.
+//! A stream's flow-control window is replenished only when its handler reads more, so a waiting RPC holds at most one
+//! window of data. The connection-level window cannot be used for backpressure: gRPC libraries spread it across all
+//! their streams, so waiting RPCs would exhaust it and no request would ever arrive in full.
 //!
-//! Invariant: h2 keeps no data of a call whose task has run. The data is here, and counted.
+//! Invariant: once an RPC's task has run, h2 buffers none of its data. The data has been moved here and charged to the
+//! budget.
 
 use std::{
     future::poll_fn,
@@ -21,14 +23,15 @@ use parking_lot::Mutex;
 
 use super::error::{Result, ServerError};
 
-/// A connection that sends less of all its large requests together has made no progress.
+/// How many bytes a connection must send, across all its large requests, to count as making progress.
 const PROGRESS_BYTES: u64 = 8 << 10;
 
-/// The request body of an HTTP/2 call.
+/// The body of an HTTP/2 request.
 pub(crate) enum Received {
-    /// It came in one frame with the head, as nearly all do. `None` once it is read.
+    /// The whole body arrived in one frame along with the headers, as it nearly always does. `None` once it has been
+    /// read.
     Whole(Option<Bytes>),
-    /// More may follow.
+    /// More data may follow.
     Open(Intake),
 }
 
@@ -36,7 +39,7 @@ impl Received {
     pub(crate) fn new(mut stream: RecvStream, account: &Account) -> Received {
         let first = stream.poll_data(&mut Context::from_waker(Waker::noop()));
         let (ahead, end) = match first {
-            // h2 gives the window back when the call ends.
+            // h2 releases the flow-control capacity when the stream closes.
             Poll::Ready(Some(Ok(data))) if stream.is_end_stream() => {
                 return Received::Whole(Some(data));
             }
@@ -55,7 +58,7 @@ impl Received {
         }))))
     }
 
-    /// Bytes that no [`Intake`] counts.
+    /// Number of buffered bytes that no [`Intake`] has charged to the budget.
     pub(crate) fn uncounted(&self) -> usize {
         match self {
             Received::Whole(Some(data)) => data.len(),
@@ -98,21 +101,23 @@ impl Body for Received {
     }
 }
 
-/// An open request body. The call reads it, and the port fills it while the call does not.
+/// A request body that is still arriving. The handler reads from it, and the client port buffers data into it while the
+/// handler is not reading.
 #[derive(Clone)]
 pub(crate) struct Intake(Arc<Mutex<Inbox>>);
 
 struct Inbox {
     stream: RecvStream,
-    /// Data that the call has not asked for yet. One buffer, because h2 needs 20 times the size of a small message to
-    /// keep it, and closes a connection with too many.
+    /// Data that the handler has not read yet. It is kept in a single buffer because h2 needs 20 times a small
+    /// message's size to store it, and closes a connection that has too many.
     ahead: BytesMut,
-    /// Length of the piece that the call got last. The call has made room for it when it asks for the next.
+    /// Length of the chunk most recently returned to the handler. It is released when the handler asks for the next
+    /// one.
     lent: usize,
-    /// For `ahead` and `lent`.
+    /// The permit that covers `ahead` and `lent`.
     share: Share,
     end: Option<Result<(), h2::Error>>,
-    /// Set while the call waits for data.
+    /// Set while the handler is waiting for data.
     reader: Option<Waker>,
 }
 
@@ -141,7 +146,7 @@ impl Inbox {
         })
     }
 
-    /// The next data from h2; `None` once `end` is set.
+    /// Polls h2 for more data. Returns `None` once `end` is set.
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.end.is_none() {
             match ready!(self.stream.poll_data(cx)) {
@@ -155,7 +160,7 @@ impl Inbox {
 }
 
 impl Intake {
-    /// Moves what has arrived out of h2. Returns whether the call now holds more that it has not asked for.
+    /// Moves any received data out of h2. Returns true if this added data that the handler is not waiting for.
     pub(crate) fn fill(&self, cx: &mut Context<'_>) -> bool {
         let inbox = &mut *self.0.lock();
         let before = (inbox.ahead.len(), inbox.end.is_some());
@@ -170,7 +175,7 @@ impl Intake {
         !is_asked_for && inbox.ahead.len() > before.0
     }
 
-    /// Stops counting the piece that the call got last, because its [`RequestPermit`] does.
+    /// Stops charging for the chunk most recently returned to the handler, because a [`RequestPermit`] now covers it.
     pub(crate) fn settle(&self) {
         let inbox = &mut *self.0.lock();
         inbox.share.resize(inbox.ahead.len());
@@ -181,19 +186,20 @@ impl Intake {
     }
 }
 
-/// The memory for one large request. All of it is taken at once, so requests that are half received cannot fill the
-/// budget and wait for each other.
+/// A memory reservation for one large request. The full amount is reserved up front, so that partially received
+/// requests cannot fill the budget and deadlock.
 pub(crate) struct RequestPermit {
     /// `None` for a small request, which never waits.
     taking: Option<Taking>,
     share: Share,
     stall: Stall,
-    /// The bytes that have counted as progress.
+    /// Number of bytes already counted as progress.
     received: usize,
 }
 
 impl RequestPermit {
-    /// Joins the line for a request of `length` bytes. The window of proposals bounds its copy in raft.
+    /// Queues for a permit for a request of `length` bytes. The request's copy in Raft is bounded separately, by the
+    /// proposal window.
     pub(crate) fn new(account: &Account, length: usize) -> RequestPermit {
         let is_large = length > SMALL_BYTES;
         RequestPermit {
@@ -204,7 +210,7 @@ impl RequestPermit {
         }
     }
 
-    /// Waits until the request may be received. Cancel-safe.
+    /// Waits until the request may be received. This method is cancel-safe.
     pub(crate) async fn granted(&mut self) -> Result<()> {
         let account = self.share.account();
         if let Some(taking) = &mut self.taking {
@@ -220,13 +226,13 @@ impl RequestPermit {
         Ok(())
     }
 
-    /// Corrects the length, if it was an estimate.
+    /// Replaces an estimated length with the actual one.
     pub(crate) fn resize(&mut self, length: usize) {
         self.share.resize(length);
     }
 
-    /// Resolves when the client has sent next to nothing for seconds, while others wait. `received` is the length so far.
-    /// Cancel-safe.
+    /// Resolves when the client has sent almost nothing for several seconds while other clients are waiting for memory.
+    /// `received` is the number of bytes received so far. This method is cancel-safe.
     pub(crate) async fn stalled(&mut self, received: usize) {
         let (account, new) = (self.share.account(), received.saturating_sub(self.received));
         self.received += new;

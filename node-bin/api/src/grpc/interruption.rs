@@ -1,4 +1,5 @@
-//! Ends the calls that would otherwise wait in silence: when the member stops, has no leader, or cannot follow the cluster.
+//! Terminates long-running RPCs that would otherwise hang silently when the member shuts down, loses its leader, or
+//! falls behind the cluster.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -10,20 +11,20 @@ use tokio_util::sync::CancellationToken;
 
 use super::{caller::Caller, error::ServerError};
 
-/// Number of successive checks without a leader after which a stream that requires one ends.
+/// Number of consecutive checks without a leader after which a stream that requires a leader is closed.
 const LEADERLESS_MAX: u32 = 3;
 
-/// Tells long calls when they must end.
+/// Notifies long-running RPCs when they must terminate.
 pub(super) struct Interruptions {
     stop: CancellationToken,
     period: Mutex<Period>,
 }
 
-/// The time until the member falls behind next.
+/// The current period, which lasts until the member next falls behind.
 struct Period {
-    /// A child of `stop`.
+    /// Cancelled when the period ends. A child token of `stop`.
     end: CancellationToken,
-    /// Whether the member is still behind, and why it was last.
+    /// Whether the member is currently behind. `trouble` is the most recent cause.
     is_behind: bool,
     trouble: Trouble,
 }
@@ -38,7 +39,7 @@ impl Interruptions {
         Arc::new(Interruptions { stop, period })
     }
 
-    /// Sets the trouble that keeps the member behind, or its end.
+    /// Records the fault that is keeping the member behind, or `None` once it has recovered.
     pub(super) fn set_behind(&self, behind: Option<Trouble>) {
         let mut period = self.period.lock();
         period.trouble = behind.unwrap_or(period.trouble);
@@ -49,13 +50,13 @@ impl Interruptions {
         period.is_behind = behind.is_some();
     }
 
-    /// Resolves when the member stops, or when the rule ends the call.
+    /// Resolves when the member shuts down, or when it falls behind and `rule` says to terminate the RPC.
     pub(super) fn ended(
         self: &Arc<Self>,
         rule: WhenBehind,
     ) -> impl Future<Output = ServerError> + Send + use<> {
         let period = self.period.lock();
-        // Each poll locks the token. With a child token, calls do not share that lock.
+        // Polling a token takes its lock. A child token keeps RPCs from contending for the same lock.
         let end = match rule {
             WhenBehind::Continues => self.stop.child_token(),
             WhenBehind::Ends | WhenBehind::Moves => period.end.child_token(),
@@ -73,7 +74,7 @@ impl Interruptions {
         }
     }
 
-    /// Resolves when a stream must end although its client and service would continue.
+    /// Resolves when a stream must be closed even though neither its client nor its handler has finished.
     pub(super) fn of_stream<B: ServerBackend>(
         self: &Arc<Self>,
         rule: WhenBehind,
@@ -98,7 +99,7 @@ impl Interruptions {
         }
     }
 
-    /// The error for a new call with this rule, if it is refused.
+    /// Returns an error if `rule` says to reject a new RPC in the member's current state.
     pub(super) fn refusal(&self, rule: WhenBehind) -> Option<ServerError> {
         let period = self.period.lock();
         let is_refused = rule == WhenBehind::Ends && period.is_behind;
@@ -106,8 +107,8 @@ impl Interruptions {
     }
 }
 
-/// Resolves after several successive checks without a leader. A short election does not count, because reopening
-/// streams costs clients more.
+/// Resolves after several consecutive checks find no leader. A brief election is tolerated, because reopening streams
+/// would cost clients more than waiting.
 async fn leader_lost(backend: &impl ServerBackend, pause: Duration) {
     let mut leaderless = 0;
     while leaderless < LEADERLESS_MAX {

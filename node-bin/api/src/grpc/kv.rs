@@ -1,10 +1,9 @@
 //! The KV service: reads, writes, transactions, compaction (etcd: v3rpc/key.go, v3rpc/quota.go, v3_server.go).
 //!
-//! Writes are validated and proposed. Reads come from the store, after a wait for committed entries unless they are
-//! serializable.
+//! Writes are validated and then proposed to Raft. Reads are served from the local store; unless they are serializable,
+//! they first wait for all committed entries to be applied.
 //!
-//! Invariant: every proposed request can be applied by all members, and the threads that serve sockets never read the
-//! disk.
+//! Invariant: every proposed request can be applied by all members, and the network I/O threads never read from disk.
 
 use std::time::Duration;
 
@@ -33,9 +32,9 @@ use super::{
     storage::SPACE_TIMEOUT,
 };
 
-/// Most ranges and compares of a transaction that is read on the threads that serve sockets.
+/// Maximum number of ranges and comparisons in a read-only transaction that is served directly on a network I/O thread.
 const READS_AT_ONCE: usize = 4;
-/// Longest wait of a client for the end of a compaction.
+/// Maximum time that a client waits for a physical compaction to finish.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
 
 impl<B: ServerBackend> Call<'_, B> {
@@ -44,7 +43,7 @@ impl<B: ServerBackend> Call<'_, B> {
         self.answer_range(request).await?.whole().await
     }
 
-    /// As [`range`](Self::range); a long response comes in pieces.
+    /// Like [`range`](Self::range), but returns a large response in chunks.
     pub(super) async fn answer_range(
         &self,
         request: RangeRequest,
@@ -69,7 +68,7 @@ impl<B: ServerBackend> Call<'_, B> {
         }
         let response = match answered {
             Some(response) => response,
-            // Boxed, because the space for it would be part of every call.
+            // Boxed so that it does not inflate the future of every RPC.
             None => {
                 Box::pin(self.answer_deferred(move |reader| reader.defer_range(&request))).await?
             }
@@ -78,21 +77,21 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(response)
     }
 
-    /// The user of a read. Fails if the user may not read these keys.
+    /// Identifies the user for a read, and fails if that user may not read the keys.
     pub async fn authorize_read(&self, operation: Operation<'_>) -> Result<Identity> {
         let user = self.identify().await?;
         let reader = self.backend.reader();
         if reader.auth_enabled() {
-            // A read attaches no key to a lease, so the keys of leases are not needed.
+            // A read never attaches a key to a lease, so there is no need to look up any lease's keys.
             reader.auth().check(&user, &operation, &|_| Vec::new())?;
         }
         Ok(user)
     }
 
-    /// Fails if users or permissions changed during the read, because the user may have lost the permission.
+    /// Fails if users or permissions changed during the read, because the user may have lost access.
     pub fn confirm_read(&self, user: &Identity) -> Result<()> {
         let reader = self.backend.reader();
-        // The caller has no revision if auth was off when the read began.
+        // The auth revision is 0 if auth was disabled when the read started.
         let has_changed = match user.auth_revision {
             0 => reader.auth_enabled(),
             revision => revision != reader.auth().revision(),
@@ -119,7 +118,7 @@ impl<B: ServerBackend> Call<'_, B> {
         response.whole().await?.into_message()
     }
 
-    /// As [`delete_range`](Self::delete_range); a long response comes in pieces.
+    /// Like [`delete_range`](Self::delete_range), but returns a large response in chunks.
     pub(super) async fn answer_delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -137,10 +136,10 @@ impl<B: ServerBackend> Call<'_, B> {
         self.answer_txn(request).await?.whole().await
     }
 
-    /// As [`txn`](Self::txn); a long response comes in pieces.
+    /// Like [`txn`](Self::txn), but returns a large response in chunks.
     pub(super) async fn answer_txn(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
         let only_reads = is_read_only(&request);
-        // Checked before the steps whose duration grows with the size.
+        // Check the size first, because the cost of the following steps grows with it.
         if !only_reads && request.encoded_len() as u64 > self.services.options.request_bytes_max {
             return Err(ServerError::RequestTooLarge);
         }
@@ -164,8 +163,8 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
-    /// Refuses a writing transaction that reads unavailable revisions. If it were proposed, some members could apply it
-    /// and others could not.
+    /// Rejects a write transaction that reads an unavailable revision. If it were proposed, it could succeed on some
+    /// members and fail on others.
     async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
         self.backend.try_linearizable().await?;
         let reader = self.backend.reader().clone();
@@ -199,7 +198,7 @@ impl<B: ServerBackend> Call<'_, B> {
                     .await?
             }
         };
-        // An empty transaction needs no permission, and no user.
+        // An empty transaction requires neither a permission nor a user.
         if reads > 0 {
             self.confirm_read(&user)?;
         }
@@ -230,7 +229,7 @@ fn reads_history(request: &TxnRequest) -> bool {
     ops.any(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0))
 }
 
-/// Whether a range compares values, which takes long even for a few large ones.
+/// Whether a range is sorted by value, which is slow even for a few large values.
 fn sorts_by_value(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Value as i32 && !request.range_end.is_empty()
 }

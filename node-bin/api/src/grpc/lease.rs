@@ -1,7 +1,9 @@
 //! The Lease service (etcd: v3rpc/lease.go, v3_server.go).
 //!
-//! Grants and revocations go through the log; renewals and remaining times come from the leader. Invariant: a renewal
-//! of an unknown lease gets a response, not an error, so the stream continues for the client's other leases.
+//! Grants and revocations go through the Raft log, while renewals and TTL queries are answered by the leader.
+//!
+//! Invariant: renewing an unknown lease returns a response rather than an error, so the stream stays open for the
+//! client's other leases.
 
 use kvstore::{
     ApplyError, Request,
@@ -22,11 +24,11 @@ use super::{
     stream::{Requests, Responses},
 };
 
-/// Time to live in the response for an unknown lease.
+/// The TTL reported for an unknown lease.
 const NO_LEASE: i64 = -1;
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Grants a lease. Chooses an id if the client gives none.
+    /// Grants a lease, generating an ID if the client did not specify one.
     pub async fn lease_grant(&self, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         self.reserve(LEASE_COST).await?;
         if request.id == 0 {
@@ -42,7 +44,7 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Revokes a lease and deletes its keys.
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
         let _step = self.step(&request);
-        // Any user may revoke a lease without keys, but a call without a user may not.
+        // Any user may revoke a lease that has no keys, but an unauthenticated client may not.
         self.user().await?;
         let response = self.propose(Request::LeaseRevoke(request)).await?;
         completed!(self.backend, response, LeaseRevoke)
@@ -59,8 +61,8 @@ impl<B: ServerBackend> Call<'_, B> {
         {
             let LeaseKeepAliveRequest { id } = request;
             self.check_renewal(id).await?;
-            // Read the revision before the renewal: a response must not combine a successful renewal with a revision at
-            // which the lease had expired.
+            // Read the revision before renewing, so that a successful renewal is never reported with a revision at
+            // which the lease had already expired.
             let header = self.current_header();
             let step = self.step(&request);
             let ttl = match self.backend.renew_lease(id).await {
@@ -75,7 +77,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    /// Checks that the caller may renew a lease: it must have write permission for all its keys.
+    /// Checks that the client may renew a lease, which requires write permission on all of the lease's keys.
     async fn check_renewal(&self, id: i64) -> Result<()> {
         let user = self.user().await?;
         let reader = self.backend.reader();
@@ -87,7 +89,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    /// Returns the remaining time of a lease.
+    /// Returns a lease's remaining TTL.
     pub async fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -107,7 +109,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(response)
     }
 
-    /// Lists all leases. The caller must have read permission for all their keys.
+    /// Lists all leases. The client must have read permission on all their keys.
     pub async fn leases(&self, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
         let user = self.user().await?;
         let reader = self.backend.reader();

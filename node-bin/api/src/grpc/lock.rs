@@ -1,7 +1,8 @@
 //! The Lock service (etcd: server/etcdserver/api/v3lock/lock.go).
 //!
-//! The owner of a name holds the lock. The caller must keep its lease alive, also while it waits. Invariant: errors
-//! have etcd's texts and the code `Unknown`, as in etcd.
+//! The contender with the oldest key holds the lock. The client must keep its lease alive, including while it waits.
+//!
+//! Invariant: errors have the same messages as in etcd and, as in etcd, the status code `Unknown`.
 
 use bytes::Bytes;
 use kvstore::pb::{
@@ -13,7 +14,7 @@ use node_member::backend::ServerBackend;
 use super::{error::Result, services::Call};
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Waits until the caller holds the lock. A repeated call with the same lease returns at once.
+    /// Waits until the client holds the lock. Returns immediately if the same lease already holds it.
     pub async fn lock(&self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
         let entry = self.enter_contest(name, lease, Bytes::new()).await?;
         let header = match entry.is_owner {
@@ -26,7 +27,7 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Releases a lock. Succeeds if the lock is free already.
+    /// Releases a lock. Succeeds even if the lock has already been released.
     pub async fn unlock(&self, request: UnlockRequest) -> Result<UnlockResponse> {
         let request = DeleteRangeRequest {
             key: request.key,

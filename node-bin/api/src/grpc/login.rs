@@ -1,6 +1,6 @@
-//! Login with a password (etcd: etcdserver/v3_server.go, `Authenticate`).
+//! Password authentication (etcd: etcdserver/v3_server.go, `Authenticate`).
 //!
-//! Invariant: the password of a login never reaches the log.
+//! Invariant: the password in an authentication request is never written to the Raft log.
 
 use std::time::SystemTime;
 
@@ -26,8 +26,8 @@ use super::{
 /// Checks a password and issues a token.
 ///
 /// # Errors
-/// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many passwords are waiting for the check;
-/// the errors of a proposal.
+/// Returns `AuthNotEnabled`, `AuthFailed` or `NoPasswordUser`; `TooManyRequests` if too many password checks are
+/// queued; or any error from the proposal.
 pub(crate) async fn log_in(
     backend: &impl ServerBackend,
     request: AuthenticateRequest,
@@ -74,7 +74,7 @@ async fn check_password(
     }
 }
 
-/// Proposes the login. JWT does not need this, but Go members log those logins, too.
+/// Proposes the authentication to Raft. JWT tokens do not need this, but etcd proposes them too.
 async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<AuthenticateResponse> {
     let refused = |text: &str| Err(ServerError::Other(text.into()));
     let simple_token = match &*backend.authentication().tokens {
@@ -98,7 +98,7 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
     }
 }
 
-/// Signs a token on an offload thread, because a long RSA key takes milliseconds.
+/// Signs a token on an offload thread, because signing with a large RSA key takes milliseconds.
 async fn sign(backend: &impl ServerBackend, name: &Bytes, revision: u64) -> Result<Bytes> {
     let claims = Claims {
         username: String::from_utf8_lossy(name).into_owned(),

@@ -1,7 +1,9 @@
-//! Finds requests and responses that take too long to handle on the threads that serve sockets.
+//! Identifies requests and responses that are too expensive to handle on the network I/O threads.
 //!
-//! A long computation on those threads delays the calls of all other clients. Invariant: the check
-//! takes no longer than handling the largest message that passes it.
+//! A long computation on those threads delays every other client's requests, so such work is moved to the offload
+//! threads.
+//!
+//! Invariant: the check itself costs no more than handling the largest message that it lets through.
 
 use std::any::Any;
 
@@ -19,20 +21,20 @@ use super::{
     frames::{self, PREFIX_BYTES},
 };
 
-/// Responses of this size and above are large. Encoding a smaller one takes at most about 0.1 ms.
+/// The size at which a response counts as large. Encoding a smaller one takes at most about 0.1 ms.
 const LARGE_BYTES: usize = 256 << 10;
-/// Cost of a record in addition to its key and value, in bytes.
+/// Overhead per key-value pair, in bytes.
 const RECORD_BYTES: usize = 64;
 
-/// The response of a unary method.
+/// The response to a unary RPC.
 pub trait UnaryResponse: Send + 'static {
-    /// Whether the offload threads should encode and drop it.
+    /// Whether the response should be encoded and dropped on an offload thread.
     fn is_large(&self) -> bool;
 
     /// Encodes the message with its prefix.
     fn encode(self) -> Bytes;
 
-    /// What the log of a slow call says about it.
+    /// Summarizes the response for the slow request log.
     fn summary(&self) -> Summary;
 }
 
@@ -50,17 +52,17 @@ impl<A: Message + 'static> UnaryResponse for A {
     }
 }
 
-/// Numbers of records in a response.
+/// The number of results in a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Keys that a range returns, or results of a transaction.
+    /// Number of keys that a range returned, or number of results in a transaction.
     pub returned: usize,
-    /// Keys that were found or deleted.
+    /// Number of keys that matched or were deleted.
     pub matched: i64,
 }
 
 impl Summary {
-    /// Counts the records of a response.
+    /// Counts the results in a response.
     pub fn of(response: &dyn Any) -> Summary {
         let (returned, matched) = if let Some(range) = response.downcast_ref::<RangeResponse>() {
             (range.kvs.len(), range.count)
@@ -74,7 +76,8 @@ impl Summary {
         Summary { returned, matched }
     }
 
-    /// The numbers that etcd logs as `request count` and `response count`: -1 for methods without records.
+    /// Returns the values that etcd logs as `request count` and `response count`. Both are -1 for methods that do not
+    /// return keys.
     pub fn counts(self, path: &str) -> (i64, i64) {
         match path {
             "/etcdserverpb.KV/Put" => (1, 0),
@@ -85,7 +88,7 @@ impl Summary {
     }
 }
 
-/// A response that may have been encoded already, on the thread that created it.
+/// A response that may already have been encoded by the thread that created it.
 pub enum MaybeEncoded<A> {
     /// Not encoded.
     Message(A),
@@ -94,10 +97,10 @@ pub enum MaybeEncoded<A> {
 }
 
 impl<A: Message + Default> MaybeEncoded<A> {
-    /// The message, for services that use the response of another service.
+    /// Returns the decoded message, for services that consume another service's response.
     ///
     /// # Errors
-    /// None in practice: this member encoded the message itself.
+    /// Does not fail in practice, because this member encoded the message itself.
     pub fn into_message(self) -> Result<A> {
         match self {
             MaybeEncoded::Message(message) => Ok(message),
@@ -129,14 +132,14 @@ impl<A: Message + 'static> UnaryResponse for MaybeEncoded<A> {
     }
 }
 
-/// Largest Put, Range or Txn request that is handled on the threads that serve sockets, in bytes.
+/// Maximum size of a Put, Range or Txn request that is handled on a network I/O thread, in bytes.
 const REQUEST_BYTES: usize = 64 << 10;
-/// The same limit for all other requests, which contain lists.
+/// The same limit for all other requests. It is lower because they can contain lists.
 const RARE_REQUEST_BYTES: usize = 4 << 10;
-/// Largest number of operations and compares for such a transaction.
+/// Maximum number of operations and comparisons in a transaction that is handled on a network I/O thread.
 const TXN_PARTS: usize = 128;
 
-/// Whether the offload threads should handle a request.
+/// Whether a request should be handled on an offload thread.
 pub fn is_large_request(path: &str, message: &[u8]) -> bool {
     match path {
         "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/Range" => message.len() > REQUEST_BYTES,
@@ -145,8 +148,8 @@ pub fn is_large_request(path: &str, message: &[u8]) -> bool {
     }
 }
 
-/// Whether a transaction is short and has no nested transactions. An encoding that differs from that of etcd's clients
-/// counts as large.
+/// Whether a transaction is short and has no nested transactions. Returns false for any encoding that differs from what
+/// etcd's clients produce.
 fn is_flat(mut txn: &[u8]) -> bool {
     const COMPARE: usize = 1 << 3 | 2;
     const NESTED: usize = 4 << 3 | 2;
@@ -168,7 +171,7 @@ fn is_flat(mut txn: &[u8]) -> bool {
     false
 }
 
-/// Takes a length-delimited field: its key and its contents.
+/// Takes a length-delimited field, returning its key and contents.
 fn take_field<'a>(message: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
     let key = prost::decode_length_delimiter(&mut *message).ok()?;
     let length = prost::decode_length_delimiter(&mut *message).ok()?;
@@ -180,7 +183,7 @@ fn take_field<'a>(message: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
     Some((key, field))
 }
 
-/// Whether the offload threads should encode and drop a response. Stops counting once the limit is reached.
+/// Whether a response should be encoded and dropped on an offload thread. Stops measuring once the limit is reached.
 fn is_large<A: Message + 'static>(response: &A) -> bool {
     let mut room = BytesLeft(LARGE_BYTES);
     let any: &dyn Any = response;

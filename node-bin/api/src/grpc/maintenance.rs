@@ -1,7 +1,7 @@
 //! The Maintenance service: status, hashes, alarms, leadership (etcd: v3rpc/maintenance.go).
 //!
-//! All methods except `Alarm` concern only the member that responds. Hashes read the whole store on the offload
-//! threads.
+//! Every method except `Alarm` applies only to the member that receives it. The hash methods read the entire store, so
+//! they run on the offload threads.
 
 use std::future::ready;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use super::{
     stream::Responses,
 };
 
-/// How long before the caller's deadline a defragmentation says what it waits for.
+/// How long before the client's deadline a blocked defragmentation reports what it is waiting for.
 const ANSWER_TIME: Duration = Duration::from_millis(500);
 
 impl<B: ServerBackend> Call<'_, B> {
@@ -71,16 +71,17 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Defragments the database of this member. Reads and writes continue meanwhile.
+    /// Defragments this member's database without blocking reads or writes.
     pub async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse> {
         self.admin().await?;
         tracing::info!("starting defragment");
         let (ended, mut end) = oneshot::channel();
         self.backend.reader().defragment(|outcome| {
-            // Fails only if the caller has cancelled the call.
+            // Fails only if the client has cancelled the RPC.
             let _ = ended.send(outcome);
         });
-        // After its deadline, the caller would not learn the cause. The defragmentation goes on.
+        // Report any obstacle just before the deadline, while the client is still listening. The defragmentation
+        // continues regardless.
         let last_moment = self.caller.deadline().map(|deadline| {
             let left = deadline.saturating_duration_since(Instant::now());
             deadline - ANSWER_TIME.min(left / 4)
@@ -147,7 +148,7 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Hashes the history of the keys up to a revision. Members with the same compaction have the same hash.
+    /// Hashes the key history up to a revision. Members with the same compaction revision return the same hash.
     pub async fn hash_kv(&self, request: HashKvRequest) -> Result<HashKvResponse> {
         self.admin().await?;
         let reader = self.backend.reader();
@@ -165,7 +166,7 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Reads, raises or clears alarms. All three go through the log.
+    /// Lists, raises or clears alarms. All three actions go through the Raft log.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
         let user = if request.action == AlarmAction::Get as i32 {
             self.user().await?
@@ -195,7 +196,7 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// Formats an alarm as Go prints the message.
+/// Formats an alarm the way Go's protobuf library prints it.
 fn alarm_text(alarm: &AlarmMember) -> String {
     let mut text = String::new();
     if alarm.member_id != 0 {

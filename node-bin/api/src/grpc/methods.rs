@@ -1,19 +1,21 @@
-//! The dispatch of all gRPC methods: the way of a call to its function.
+//! Dispatches each gRPC method to its handler.
 //!
-//! A new method needs a row in `kvstore/pb/src/method_table.rs`, which states its properties, and a row here.
+//! A new method needs a row in `kvstore/pb/src/method_table.rs`, which declares its properties, and a row in this
+//! module.
 //!
-//! To add a **unary** method, write `async fn name(&self, request: Q) -> Result<A>` for [`Call`] in the module of its
-//! service, and name it in its row of [the table](METHODS). `Q` and `A` are messages of `kvstore::pb`. The future is
-//! dropped when the client cancels the call or its deadline passes. A row with `propose(Kind)` proposes its request as it
-//! is.
+//! To add a **unary** method, implement `async fn name(&self, request: Q) -> Result<A>` on [`Call`] in its service's
+//! module, and name that function in the method's row of [the table](METHODS). `Q` and `A` are message types from
+//! `kvstore::pb`. The future is dropped if the client cancels the RPC or its deadline expires. A row with
+//! `propose(Kind)` needs no handler: it proposes the request unchanged.
 //!
-//! To add a **streaming** method, write `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) ->
-//! Result<()>`. A `ServerStream` takes `request: Q` in place of `requests`. Read with `requests.next()` and write with
-//! `responses.send(&response)`, which waits for slow clients. The returned result ends the stream. The stream also ends
-//! when the server stops or a required leader is lost.
+//! To add a **streaming** method, implement `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) ->
+//! Result<()>`. A `ServerStream` handler takes `request:
+//! Q` instead of `requests`. Read with `requests.next()` and write with `responses.send(&response)`, which waits if the
+//! client is slow. The stream ends with the handler's result. It is also closed if the server shuts down, or if the
+//! client requires a leader and there is none.
 //!
-//! `call` handles what all methods have in common, such as metrics and the check for a leader. Each method checks the
-//! permissions of its caller with the methods of [`Call`].
+//! The `call` module handles everything that all methods have in common, such as metrics and the leader check. Each
+//! handler checks the client's permissions itself, using the methods on [`Call`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -69,15 +71,16 @@ macro_rules! methods {
     };
 }
 
-/// Handles a call with one row of the table.
+/// Generates the code that serves one row of the table.
 macro_rules! serve {
-    // Frequent methods avoid the allocation of a boxed future.
+    // Hot-path methods avoid allocating a boxed future.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [often] $function:ident) => {{
         let call = Call::new($services, $caller);
         let function = |request| call.$function(request);
         call.unary($method, $requests, function).await
     }};
-    // Errors of locks and elections have no code. No other unary call ends when the member is behind.
+    // Lock and election errors carry no status code. These are also the only unary RPCs that fail when the member falls
+    // behind.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
         let call = Call::new($services, $caller);
         let function = async |request| {
@@ -186,7 +189,7 @@ methods! {
     ServerStream "/grpc.health.v1.Health/Watch" => health_watch;
 }
 
-/// A gRPC request whose messages were not read yet.
+/// A gRPC request whose messages have not been read yet.
 pub struct GrpcRequest {
     path: Uri,
     caller: Result<Caller>,
@@ -200,7 +203,7 @@ impl GrpcRequest {
 }
 
 impl<B: ServerBackend> Services<B> {
-    /// Reads the head of a request. The timeout of the call starts now.
+    /// Parses a request's headers. The RPC's timeout starts now.
     pub fn open(&self, request: Request<RequestBody>, client: ClientInfo) -> GrpcRequest {
         let (head, body) = request.into_parts();
         let frames = FrameReader::new(body, self.options.receive_max).with_encoding(&head.headers);
@@ -211,7 +214,7 @@ impl<B: ServerBackend> Services<B> {
         }
     }
 
-    /// As [`open`](Self::open), for a request that is counted on `account`.
+    /// Like [`open`](Self::open), but charges the request to `account`.
     pub(crate) fn open_on(
         &self,
         request: Request<Received>,
@@ -233,8 +236,8 @@ impl<B: ServerBackend> Services<B> {
 
     /// Serves one gRPC request.
     ///
-    /// All functions of a call borrow the request. A function that owned it would add a copy to the size of the call's
-    /// future, and the whole future is copied when the call begins.
+    /// Every function on the request path borrows the request. Taking it by value would add another copy of it to the
+    /// RPC's future, and the whole future is copied when the RPC starts.
     pub async fn grpc(self: &Arc<Self>, request: &mut GrpcRequest) -> Response<ResponseBody> {
         response::answered(match &mut request.caller {
             Ok(caller) => {
@@ -245,7 +248,8 @@ impl<B: ServerBackend> Services<B> {
         })
     }
 
-    /// Handles one call. `path` is the gRPC path. The response of a unary call is whole, however long it is.
+    /// Handles one RPC. `path` is the gRPC method path. A unary response is always returned in a single buffer, however
+    /// large it is.
     pub async fn call(
         self: &Arc<Self>,
         path: &str,
@@ -258,7 +262,7 @@ impl<B: ServerBackend> Services<B> {
         }
     }
 
-    /// Counts a call that the budget refuses before it begins, and returns its error.
+    /// Records an RPC that admission control rejected before it started, and returns the error to send.
     pub(crate) fn refuse(&self, path: &str) -> ServerError {
         let error = ServerError::overloaded(Traffic::of(path));
         if let Some(method) = self.metrics.method(path) {
@@ -268,7 +272,7 @@ impl<B: ServerBackend> Services<B> {
         error
     }
 
-    /// Handles one call from gRPC or from the JSON gateway. A long response comes in pieces.
+    /// Handles one RPC from gRPC or the JSON gateway. A large response is returned in chunks.
     pub(crate) async fn answer(
         self: &Arc<Self>,
         path: &str,
@@ -289,7 +293,7 @@ impl<B: ServerBackend> Services<B> {
             let has_read = Box::pin(account.has_read_answers()).await;
             has_read.map_err(|error| counted(error.into()))?;
         }
-        // What keeps the request's share of the budget until the call ends.
+        // These hold the request's memory permit until the RPC completes.
         let (_source, _share);
         if method.flow == Flow::Unary {
             let message = requests.only().await.map_err(counted)?;
@@ -305,7 +309,7 @@ impl<B: ServerBackend> Services<B> {
                 let (services, method) = (Arc::clone(self), Arc::clone(method));
                 let (caller, mut requests) = (caller.clone(), requests.take());
                 let call = async move { services.serve(&method, &caller, &mut requests).await };
-                // Boxed, because the space for it would be part of every call.
+                // Boxed so that it does not inflate the future of every RPC.
                 return Box::pin(self.backend.offload().serve(call)).await?;
             }
         }
@@ -313,7 +317,7 @@ impl<B: ServerBackend> Services<B> {
     }
 }
 
-/// The error for a method that etcd does not have, in grpc-go's words.
+/// Builds the error for an unknown method, with the same wording as grpc-go.
 fn unknown(path: &str) -> ServerError {
     let text = match path
         .strip_prefix('/')

@@ -1,6 +1,7 @@
-//! The metrics of gRPC calls, with the names of go-grpc-middleware.
+//! gRPC metrics, with the same names as in go-grpc-middleware.
 //!
-//! Invariant: every method has all its series from the start, at zero, so that a rate never misses the first call.
+//! Invariant: all of a method's series are registered at startup with a value of zero, so that a rate query never
+//! misses the first RPC.
 
 use std::{
     borrow::Cow,
@@ -17,14 +18,14 @@ use node_telemetry::metrics::{RequestKind, declared::*};
 use tonic::Code;
 use transport_core::metrics::{Counter, Histogram, SharedRecorder};
 
-/// Number of messages in each direction.
+/// The type of an RPC: unary, server streaming or bidirectional streaming.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     /// One request, one response.
     Unary,
     /// One request, any number of responses.
     ServerStream,
-    /// Any number of both.
+    /// Any number of requests and responses.
     BidiStream,
 }
 
@@ -37,7 +38,7 @@ impl Flow {
         }
     }
 
-    /// The type under which etcd counts the client's request.
+    /// The request type under which etcd's metrics count this RPC.
     pub fn kind(self) -> RequestKind {
         match self {
             Flow::Unary => RequestKind::Unary,
@@ -49,7 +50,7 @@ impl Flow {
 /// Number of gRPC status codes.
 const CODES: usize = 17;
 
-/// The label value of a status code: its name in Go.
+/// The label value for a status code, which is its name in grpc-go.
 fn code_name(number: usize) -> String {
     match Code::from_i32(number as i32) {
         Code::Ok => "OK".into(),
@@ -58,7 +59,7 @@ fn code_name(number: usize) -> String {
     }
 }
 
-/// The durations of requests of one type. Their series exist from the first request on, as in etcd.
+/// Latency histograms for one request type. As in etcd, the series are created by the first request.
 struct RequestSeconds {
     recorder: SharedRecorder,
     kind: Cow<'static, str>,
@@ -89,8 +90,8 @@ impl RequestSeconds {
     }
 }
 
-/// The types under which etcd 3.7 counts a method: for requests that go through the log, and for reads (etcd:
-/// etcdserver/v3_server.go, `getRequestType`).
+/// The `type` labels that etcd 3.7 uses for a method: one for requests that go through the Raft log, and one for reads
+/// (etcd: etcdserver/v3_server.go, `getRequestType`).
 fn request_types(path: &'static str) -> [Option<Cow<'static, str>>; 2] {
     let (service, method) = path.rsplit_once('/').unwrap_or_default();
     let logged: Cow<'static, str> = match (service, method) {
@@ -107,7 +108,7 @@ fn request_types(path: &'static str) -> [Option<Cow<'static, str>>; 2] {
     [Some(logged), None]
 }
 
-/// The durations of sending to watchers, with extensive metrics.
+/// Latency histograms for sending watch responses, recorded only with extensive metrics.
 pub struct WatchSeconds {
     events: Histogram,
     event: Histogram,
@@ -144,7 +145,7 @@ impl WatchSeconds {
 pub struct MethodMetrics {
     /// `/package.Service/Method`.
     pub path: &'static str,
-    /// Number of messages in each direction.
+    /// The RPC type.
     pub flow: Flow,
     pub(super) properties: Properties,
     started: Counter,
@@ -153,15 +154,15 @@ pub struct MethodMetrics {
     sent: Counter,
     sent_bytes: Counter,
     handled: [Counter; CODES],
-    /// Reads that took longer than `--warning-apply-duration`. The store counts the writes.
+    /// Counts reads that took longer than `--warning-apply-duration`. Slow writes are counted by the store.
     pub slow_reads: Counter,
     seconds: Option<Histogram>,
-    /// For requests that go through the log, and for reads.
+    /// The latencies of requests that go through the Raft log, and of reads.
     requests: [Option<RequestSeconds>; 2],
 }
 
 impl MethodMetrics {
-    /// Records the start of a call.
+    /// Records the start of an RPC.
     pub fn started(&self) {
         self.started.increment(1);
     }
@@ -178,7 +179,7 @@ impl MethodMetrics {
         self.sent_bytes.increment(bytes as u64);
     }
 
-    /// Records the end of a call.
+    /// Records the completion of an RPC.
     pub fn handled(&self, code: Code, after: Duration) {
         self.handled[(code as usize).min(CODES - 1)].increment(1);
         if let Some(seconds) = &self.seconds {
@@ -186,7 +187,7 @@ impl MethodMetrics {
         }
     }
 
-    /// Records a unary request that was not refused as invalid.
+    /// Records the latency of a unary request that was not rejected as invalid.
     pub fn requested(&self, is_read: bool, is_success: bool, after: Duration) {
         if let Some(requests) = &self.requests[usize::from(is_read)] {
             requests.record(is_success, after);
@@ -224,7 +225,7 @@ impl MethodMetrics {
             sent: MESSAGES_SENT.counter(recorder, &labels),
             sent_bytes: CLIENT_SENT_BYTES.counter(recorder, &[]),
             handled: std::array::from_fn(handled),
-            // The store declares it.
+            // This metric is declared by the store.
             slow_reads: recorder.counter("etcd_server_slow_apply_total", &[]),
             seconds,
             requests: request_types(path)
@@ -236,13 +237,13 @@ impl MethodMetrics {
 /// The metrics of all methods.
 pub struct GrpcMetrics {
     methods: Vec<Arc<MethodMetrics>>,
-    /// Set with extensive metrics.
+    /// Present only with extensive metrics.
     pub watch: Option<WatchSeconds>,
 }
 
 impl GrpcMetrics {
-    /// Registers the metrics of these methods. The durations of calls and of sending to watchers exist only with
-    /// extensive metrics. A path that is not a method of etcd is left out.
+    /// Registers the metrics for these methods, skipping any path that is not an etcd method. The latency histograms
+    /// for RPCs and watch responses are registered only with extensive metrics.
     pub fn register(
         recorder: &SharedRecorder,
         methods: &[(&'static str, Flow)],

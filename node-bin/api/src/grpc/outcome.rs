@@ -1,10 +1,10 @@
-//! The response of the state machine to a proposal, as the response of a method.
+//! Converts the state machine's result for a proposal into an RPC response.
 
 use kvstore::Response;
 
 use super::error::ServerError;
 
-/// The error for a result of the state machine that does not match the request.
+/// The error for a state machine result that does not match the request.
 pub(crate) fn unexpected(response: &Response) -> ServerError {
     let kind = format!("{response:?}");
     let kind = kind.split('(').next().unwrap_or_default();
@@ -13,7 +13,7 @@ pub(crate) fn unexpected(response: &Response) -> ServerError {
     ))
 }
 
-/// Unwraps the expected variant of the state machine's response and completes its header.
+/// Unwraps the expected variant of the state machine's response and fills in its header.
 macro_rules! completed {
     ($backend:expr, $response:expr, $kind:ident) => {
         match $response {

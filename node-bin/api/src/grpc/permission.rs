@@ -1,7 +1,7 @@
-//! Authorization (RBAC): the permissions of a caller.
+//! Authorization: checks a client's RBAC permissions.
 //!
-//! Each method checks its caller. [`Call::propose`] does this for requests that go through the log. Other methods call
-//! [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv` does.
+//! Each handler is responsible for its own check. [`Call::propose`] does it for requests that go through the Raft log.
+//! Other handlers call [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv` does.
 
 use kvstore::{ApplyError, Operation, auth::Identity};
 use node_member::backend::{ServerBackend, try_identify};
@@ -9,32 +9,34 @@ use node_member::backend::{ServerBackend, try_identify};
 use super::{error::Result, services::Call};
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// The user of the call. The name is empty if auth is off, or if there is neither token nor certificate.
+    /// Identifies the client. The user name is empty if auth is disabled, or if the client has neither a token nor a
+    /// certificate.
     ///
     /// # Errors
-    /// `InvalidAuthToken`; a timeout if this member must apply more entries first to know the token.
+    /// Returns `InvalidAuthToken`, or a timeout if this member is too far behind to know the token yet.
     pub async fn identify(&self) -> Result<Identity> {
         Ok(try_identify(self.backend, self.caller.token(), self.caller.common_name()).await?)
     }
 
-    /// The user of a call that is open to all users.
+    /// Identifies the client for an RPC that any authenticated user may call.
     pub async fn user(&self) -> Result<Identity> {
         let user = self.identify().await?;
         self.backend.reader().auth().check_user(&user)?;
         Ok(user)
     }
 
-    /// The user of a call that requires an administrator.
+    /// Identifies the client for an RPC that requires an administrator.
     pub async fn admin(&self) -> Result<Identity> {
         let user = self.identify().await?;
         self.backend.reader().auth().check_admin(&user)?;
         Ok(user)
     }
 
-    /// The user of a request that will be proposed. Fails if the user lacks the permission.
+    /// Identifies the client for a request that will be proposed, and fails if it lacks permission.
     ///
-    /// Members check permissions again when they apply the entry. But members of 3.5 skip that check while an alarm is
-    /// active, and would apply what all others refuse. So a denied request must not reach the log.
+    /// Members check permissions again when they apply the entry. However, etcd 3.5 skips that check while an alarm is
+    /// active, and would apply a request that all other members reject. A denied request must therefore never reach the
+    /// Raft log.
     pub async fn authorize(&self, operation: Operation<'_>) -> Result<Identity> {
         let user = self.identify().await?;
         let reader = self.backend.reader();
@@ -46,8 +48,8 @@ impl<B: ServerBackend> Call<'_, B> {
             Err(error @ ApplyError::UserEmpty) => return Err(error.into()),
             Err(_) => {}
         }
-        // Another member may have just granted the permission or cleared the alarm, so apply all committed entries
-        // first.
+        // The permission may have just been granted, or the alarm cleared, through another member. Catch up with all
+        // committed entries and check again.
         Box::pin(self.backend.try_linearizable()).await?;
         let user = self.identify().await?;
         reader.permit(&user, &operation)?;

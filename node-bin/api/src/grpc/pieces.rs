@@ -1,7 +1,7 @@
-//! A response that is one message, but is read and sent in pieces.
+//! Chunked responses: a single large message that is read from the store and sent incrementally.
 //!
-//! Invariant: a piece is read only when it is asked for, in its connection's turn, with a share of the budget, on a thread
-//! that may wait for the disk.
+//! Invariant: a chunk is read only on demand, only while holding a read permit and a memory permit for its connection,
+//! and only on a thread that may block on disk I/O.
 
 use std::pin::pin;
 
@@ -20,7 +20,7 @@ use super::{
     long_work::{Summary, UnaryResponse},
 };
 
-/// The response of a call.
+/// An RPC response, either complete or to be read in chunks.
 pub(crate) enum Answered<A> {
     Whole(A),
     Pieces(Box<Pieces>),
@@ -49,13 +49,13 @@ impl<A: UnaryResponse> IntoAnswered for Answered<A> {
     }
 }
 
-/// A message whose length is known, and whose bytes are not read yet.
+/// A message whose length is known but whose content has not been read yet.
 pub(crate) struct Pieces {
     answer: Answer,
-    /// Counts what the answer holds between two pieces.
+    /// The permit for the memory that the response holds between chunks.
     share: Share,
     disk: DiskThreads,
-    /// Whether the request has changed the store.
+    /// Whether the request has modified the store.
     pub(super) is_applied: bool,
 }
 
@@ -71,7 +71,7 @@ impl Pieces {
         })
     }
 
-    /// Length of the message, without a prefix.
+    /// Length of the message, without the gRPC prefix.
     pub(crate) fn length(&self) -> usize {
         self.answer.bytes_left() as usize
     }
@@ -80,13 +80,14 @@ impl Pieces {
         summary(&self.answer)
     }
 
-    /// The pieces of the message with its prefix.
+    /// Streams the message in chunks, starting with its gRPC prefix.
     pub(super) fn framed(self) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
         let prefix = prefix(&self.answer);
         self.converted(prefix, Ok)
     }
 
-    /// The pieces of `head` and the message. Each passes `convert` on the thread that has read it. An error ends them.
+    /// Streams `head` followed by the message. Each chunk is passed through `convert` on the thread that read it. The
+    /// stream ends at the first error.
     pub(crate) fn converted(
         self,
         head: Vec<u8>,
@@ -111,7 +112,8 @@ impl Pieces {
         })
     }
 
-    /// Appends the next piece to `piece` and converts that. Also returns what is needed for the one after it, if any.
+    /// Appends the next chunk to `piece` and converts the result. If more remains, also returns the state needed to
+    /// continue.
     async fn next<C>(
         mut self,
         mut piece: Vec<u8>,
@@ -124,10 +126,10 @@ impl Pieces {
         let mut turn = account.take(Kind::Read, PIECE_BYTES).await?;
         let bytes = account.piece_bytes();
         let most = self.answer.piece_bytes_max(bytes);
-        // The port counts the piece as soon as this returns.
+        // This permit is only needed until we return, when the client port starts charging for the chunk.
         let mut _permit = account.try_take(Kind::Answer, most);
         if _permit.is_none() {
-            // A wait for memory must not hold up the reads of others.
+            // Release the read permit, so that waiting for memory does not block other clients' reads.
             drop(turn);
             _permit = Some(account.take(Kind::Answer, most).await?);
             turn = account.take(Kind::Read, PIECE_BYTES).await?;
@@ -137,14 +139,15 @@ impl Pieces {
             self.answer.read(bytes, &mut piece)?;
             let piece = convert(piece)?;
             drop(turn);
-            // A finished answer is dropped here: it may be the last user of a database that a snapshot has replaced.
+            // Drop a finished response on this thread, because it may hold the last reference to a database that a
+            // snapshot has replaced.
             let rest = (self.length() > 0).then_some((self, convert));
             Ok((piece.into(), rest))
         };
         disk.try_run(read).await?
     }
 
-    /// The whole message with its prefix, for callers within the process.
+    /// Reads the entire message, with its prefix, for in-process clients.
     pub(super) async fn whole(self) -> Result<Bytes> {
         let mut whole = Vec::with_capacity(PREFIX_BYTES + self.length());
         let mut pieces = pin!(self.framed());
@@ -155,11 +158,11 @@ impl Pieces {
     }
 }
 
-/// The error for a request that has changed the store, and whose response has failed. Clients repeat a request after
-/// most errors, so this must not be one of them.
+/// Builds the error for a request that modified the store but whose response could not be produced. Clients retry after
+/// most errors, so this has to be one that they do not retry.
 pub(super) fn applied_but(error: ServerError) -> ServerError {
     match error {
-        // etcd also applies a request whose response is too long.
+        // etcd likewise applies a request even if its response is too large.
         ServerError::Grpc(Code::ResourceExhausted, _) => error,
         ServerError::Apply(error) => ApplyError::AppliedUnread(Box::new(error)).into(),
         error => ServerError::Other(format!(
@@ -173,7 +176,7 @@ pub(super) fn summary(answer: &Answer) -> Summary {
     Summary { returned, matched }
 }
 
-/// The gRPC prefix of an answer that is not read yet, and not too long for gRPC.
+/// Builds the gRPC prefix for a response that has not been read yet and is within gRPC's size limit.
 pub(super) fn prefix(answer: &Answer) -> Vec<u8> {
     let mut prefix = vec![0];
     prefix.put_u32(answer.bytes_left() as u32);

@@ -1,4 +1,5 @@
-//! Admission control for writes: a proposal waits for its turn, and keeps it until raft is done with the proposal.
+//! Admission control for writes. Each proposal waits for a permit, and holds it until Raft has finished with the
+//! proposal.
 
 use std::{
     pin::Pin,
@@ -26,8 +27,8 @@ use super::{
 type ProposalResult = Result<Response, CallError>;
 
 impl<'a, B: ServerBackend> Call<'a, B> {
-    /// As [`ServerBackend::propose_as`], when it is the caller's turn. A recorded call has an event before and after the
-    /// proposal.
+    /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span events
+    /// are recorded before and after the proposal.
     pub async fn propose_as(
         &self,
         user: Identity,
@@ -36,7 +37,7 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         Ok(self.try_propose_as(user, request).await?)
     }
 
-    /// As [`propose_as`](Self::propose_as), with the true type of each cause.
+    /// Like [`propose_as`](Self::propose_as), but returns a typed error for every cause.
     pub(super) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
         let bytes = match self.caller.is_never_quiet {
             true => size(&request).max(QUIET_PROPOSAL_BYTES),
@@ -70,7 +71,8 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         result
     }
 
-    /// The error for a turn that never came. If raft stands still, the client learns that, and may try another member.
+    /// Chooses the error for a proposal that never got a permit. If Raft is not making progress, the error says so, so
+    /// that the client can try another member.
     fn cause_of(&self, error: MemberError) -> CallError {
         match self.backend.trouble() {
             Some(trouble) if trouble != raft_node::Trouble::Damaged => CallError::Unwell(trouble),
@@ -87,7 +89,7 @@ fn is_applied(result: &ProposalResult) -> bool {
     )
 }
 
-/// The bytes of a request that carries keys and values.
+/// Returns the encoded size of a request that carries keys and values, and 0 for any other request.
 fn size(request: &Request) -> usize {
     match request {
         Request::Put(put) => put.encoded_len(),
@@ -97,11 +99,13 @@ fn size(request: &Request) -> usize {
     }
 }
 
-/// How often a proposal without a caller looks whether raft holds proposals back. An election takes longer.
+/// How often a proposal whose RPC was cancelled checks whether Raft is holding back proposals. This is shorter than an
+/// election.
 const HELD_CHECK: Duration = Duration::from_millis(20);
 
-/// A proposal that is awaited even if its call is cancelled, once raft has taken it. If its turn ended with the call,
-/// clients that give up early could fill raft's queues. While raft takes none, dropping it withdraws it.
+/// A proposal that keeps running after its RPC is cancelled, provided that Raft has accepted it. If cancellation
+/// released the permit, clients that give up early could fill Raft's queues. While Raft is holding back proposals,
+/// dropping this withdraws the proposal instead.
 struct PendingProposal<'a, B: ServerBackend>(
     &'a Services<B>,
     Option<BoxFuture<'static, ProposalResult>>,
@@ -129,7 +133,7 @@ impl<B: ServerBackend> Drop for PendingProposal<'_, B> {
             let backend = Arc::clone(&self.0.backend);
             let until_held = async move {
                 let mut proposal = proposal;
-                // The leader may be lost just before raft takes it.
+                // Keep checking, because the leader may be lost just before Raft accepts the proposal.
                 while timeout(HELD_CHECK, &mut proposal).await.is_err()
                     && !backend.holds_proposals()
                 {}

@@ -1,4 +1,5 @@
-//! `RangeStream`: a range sent in several parts; since 3.7 (etcd: etcdserver/v3_server.go, `RangeStream`).
+//! The `RangeStream` RPC, added in etcd 3.7, which returns a range in several parts (etcd: etcdserver/v3_server.go,
+//! `RangeStream`).
 //!
 //! Invariant: all parts are read at the revision of the first, and only one part is in memory at a time.
 
@@ -49,7 +50,8 @@ impl<B: ServerBackend> Call<'_, B> {
                 } else if part.keys_only {
                     reader.range_part(&part)
                 } else {
-                    // The number of keys is a guess from the part before, whose values may have been smaller.
+                    // Cap the size, because the key count is estimated from the previous part, whose values may have
+                    // been smaller.
                     reader.range_part_within(&part, 2 * PART_BYTES)
                 }
             };
@@ -72,7 +74,8 @@ impl<B: ServerBackend> Call<'_, B> {
             responses
                 .send(&RangeStreamResponse { range_response })
                 .await?;
-            // The port counts the part now. The next poll comes when it has room for another.
+            // The client port now charges for this part. After the yield, it polls us again once it has room for
+            // another.
             drop(permit);
             tokio::task::yield_now().await;
         }
@@ -80,7 +83,7 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 }
 
-/// Refuses requests whose order or filters do not allow streaming: parts come in key order.
+/// Rejects sort orders and revision filters that cannot be streamed. Parts are always sent in key order.
 fn check_order(request: &RangeRequest) -> Result<()> {
     let by_key = request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32
@@ -131,8 +134,8 @@ impl Parts {
         self.next.clone()
     }
 
-    /// Turns a response of the store into the next part. For the last part, returns a request that counts the keys
-    /// beyond the limit, if there are any.
+    /// Turns a response from the store into the next part. After the last part, returns a request that counts any keys
+    /// beyond the limit.
     fn take(&mut self, response: &mut RangeResponse) -> Option<RangeRequest> {
         let request = self.next.take()?;
         if self.revision == 0 {
@@ -175,7 +178,7 @@ impl Parts {
     }
 }
 
-/// Number of keys for the next part, from the number and size in bytes of the previous part.
+/// Chooses the number of keys for the next part, based on the previous part's key count and size in bytes.
 fn keys_of_next(keys: i64, bytes: usize) -> i64 {
     if bytes < PART_BYTES / 2 {
         keys.saturating_mul(2)

@@ -1,7 +1,7 @@
-//! Decides where and when the records of a response are read: on the spot, at once on the offload threads, or in pieces.
+//! Decides how a KV response is read: inline on the network I/O thread, in one step on an offload thread, or in chunks.
 //!
-//! Invariant: the threads that serve sockets read only a few records, and only from memory. Beyond a few KiB, nothing is
-//! encoded or sorted before the budget has room for it.
+//! Invariant: the network I/O threads read only a few keys, and only from memory. Nothing larger than a few KiB is
+//! encoded or sorted until the in-flight budget has room for it.
 
 use std::sync::Arc;
 
@@ -22,17 +22,20 @@ use super::{
     services::Call,
 };
 
-/// Longest message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
+/// Maximum size of a message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
-/// A call may need the whole budget for sorting, or this much if the budget is smaller: over a million keys.
+/// One RPC may use the entire budget for sorting, or this much if the budget is smaller. It is enough for over a
+/// million keys.
 const SORT_BYTES_MIN: usize = 128 << 20;
 
-/// Longest response that is encoded at once: 1 MiB, which is about 1 ms of work, or less under pressure.
+/// Maximum size of a response that is encoded in one step: 1 MiB, which takes about 1 ms, or less under memory
+/// pressure.
 pub(super) fn at_once_bytes(account: &Account) -> usize {
     4 * account.piece_bytes()
 }
 
-/// A share for a response that is encoded at once, if that needs no wait. A small one may use the headroom.
+/// Returns a permit to encode a response in one step, if one is available without waiting. A small response may use the
+/// budget's headroom.
 fn permit_at_once(account: &Account, length: usize) -> Option<Share> {
     if length <= SMALL_BYTES && account.may_answer() {
         return Some(account.charge(Kind::Answer, length));
@@ -40,11 +43,11 @@ fn permit_at_once(account: &Account, length: usize) -> Option<Share> {
     (length <= at_once_bytes(account)).then(|| account.try_take(Kind::Answer, length))?
 }
 
-/// A response of the KV service.
+/// A response from the KV service.
 pub(super) type Records<A> = Answered<MaybeEncoded<A>>;
 
 impl<A> Records<A> {
-    /// The response in one piece, for callers within the process.
+    /// Collects the response into a single buffer, for in-process clients.
     pub(super) async fn whole(self) -> Result<MaybeEncoded<A>> {
         match self {
             Answered::Whole(response) => Ok(response),
@@ -56,17 +59,18 @@ impl<A> Records<A> {
     }
 }
 
-/// What the first visit to the offload threads has made of a response.
+/// The result of the first attempt to prepare a response on an offload thread.
 enum Prepared {
     Whole(Bytes, Summary, Share),
     Pieces(Answer, Share),
-    /// It needs this many bytes of [`Kind::Whole`], which are not free.
+    /// The response has to wait for a [`Kind::Whole`] permit of this many bytes.
     Waits(Deferred, usize),
     Refused(ServerError),
 }
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Answers with a response that was found in memory. `None` if it is long, or the budget has no room for it now.
+    /// Responds with a result that was read from memory. Returns `None` if it is too large, or if the budget currently
+    /// has no room for it.
     pub(super) async fn answer_from_memory<A: Message + 'static>(
         &self,
         response: A,
@@ -88,7 +92,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(Some(Answered::Whole(MaybeEncoded::Encoded(frame, summary))))
     }
 
-    /// Answers with the response that `defer` returns. It runs on the offload threads, perhaps twice.
+    /// Responds with the result of `defer`, which runs on an offload thread and may be called twice.
     pub(super) async fn answer_deferred<A>(
         &self,
         defer: impl Fn(&Reader) -> Result<Deferred, ApplyError> + Send + Sync + 'static,
@@ -119,7 +123,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(Answered::Pieces(Pieces::new(answer, share, disk)))
     }
 
-    /// Answers a request that has changed the store. An error must not look as if it had not.
+    /// Responds to a request that has already modified the store. Any error must make clear that the write was applied.
     pub(super) async fn answer_applied<A>(&self, deferred: Box<Deferred>) -> Result<Records<A>> {
         let answer = self.answer_deferred(move |_| Ok(Deferred::clone(&deferred)));
         let mut answer = answer.await.map_err(applied_but)?;
@@ -129,7 +133,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(answer)
     }
 
-    /// Reads the store on the offload threads. Connections take turns at reads that are long.
+    /// Reads from the store on an offload thread. Long reads are scheduled fairly across connections.
     pub(super) async fn read_in_turn<T: Send + 'static>(
         &self,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
@@ -141,7 +145,7 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 }
 
-/// Measures a response, and reads it if it is short. It takes only shares that need no wait.
+/// Measures a response, and reads it immediately if it is small. This never waits for a permit.
 fn prepare(
     reader: &Reader,
     deferred: Deferred,
@@ -179,7 +183,7 @@ fn prepare(
     )
 }
 
-/// Refuses a response that is too long for gRPC, in grpc-go's words.
+/// Rejects a response that is too large for gRPC, with the same error as grpc-go.
 fn check_length(answer: &Answer) -> Result<()> {
     let length = answer.bytes_left();
     if length <= MESSAGE_BYTES_MAX {

@@ -1,7 +1,8 @@
-//! Metrics, slow-call log and span of one call.
+//! Per-RPC instrumentation: metrics, the slow request log and the tracing span.
 //!
-//! The text of a request is written only for a call that is logged. Invariant: a call that was counted as started is
-//! counted as handled exactly once, even if the client disconnects.
+//! A request is formatted as text only if it is actually logged.
+//!
+//! Invariant: every RPC that is counted as started is counted as handled exactly once, even if the client disconnects.
 
 use std::{
     any::Any,
@@ -30,50 +31,50 @@ use super::{
     metrics::{Flow, MethodMetrics},
 };
 
-/// Bytes of a request that the log shows. They hold the keys of all but large transactions.
+/// How many bytes of a request are kept for logging. This covers the keys of all but large transactions.
 const SHOWN_BYTES: usize = 2048;
 
-/// For the three kinds of lines about slow calls. In a storm all calls are slow, and their lines would take a quarter of the
-/// clients' thread.
+/// Rate limiters for the three kinds of slow request log line. Under overload every request is slow, and logging them
+/// all would take a quarter of the time of the thread that serves clients.
 static TRACES: Sampler = Sampler::new();
 static SLOW_READS: Sampler = Sampler::new();
 static SLOW_CALLS: Sampler = Sampler::new();
 
-/// Unary calls that take longer are logged.
+/// The thresholds above which a unary RPC is logged as slow.
 #[derive(Clone, Copy, Debug)]
 pub struct SlowAfter {
-    /// Every call; `--warning-unary-request-duration`.
+    /// The threshold for all RPCs: `--warning-unary-request-duration`.
     pub call: Duration,
-    /// Reads, which are also counted as slow; `--warning-apply-duration`.
+    /// The threshold for reads, which are also counted in the slow apply metric: `--warning-apply-duration`.
     pub read: Duration,
 }
 
 impl SlowAfter {
-    /// Logs no call.
+    /// Disables slow request logging.
     pub const NEVER: SlowAfter = SlowAfter {
         call: Duration::MAX,
         read: Duration::MAX,
     };
 }
 
-/// The record of a running call.
+/// The instrumentation state of a running RPC.
 pub struct Record {
     method: Arc<MethodMetrics>,
     remote: SocketAddr,
     slow: SlowAfter,
     begun: Instant,
-    /// The begin of the request. It shares the memory of the message, which the decoded request needs as well.
+    /// The start of the encoded request. It shares the message's buffer, which the decoded request keeps alive anyway.
     request: Bytes,
     request_bytes: usize,
-    /// Set for reads, which no log entry records: etcd's name of this kind.
+    /// For reads, which do not go through the Raft log, the prefix that etcd uses when logging them.
     read: Option<&'static str>,
-    /// Set if the call is recorded.
+    /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
     ended: bool,
 }
 
 impl Record {
-    /// Counts a call as started.
+    /// Counts an RPC as started.
     pub fn begin(method: &Arc<MethodMetrics>, remote: SocketAddr, slow: SlowAfter) -> Record {
         method.started();
         Record {
@@ -89,13 +90,13 @@ impl Record {
         }
     }
 
-    /// Ends this span together with the call.
+    /// Attaches a span, which ends when the RPC does.
     pub(super) fn with(mut self, span: Option<&Arc<CallSpan>>) -> Record {
         self.span = span.cloned();
         self
     }
 
-    /// Counts the request of a unary call. `message` is its encoded form.
+    /// Records the request of a unary RPC. `message` is its encoded form.
     pub fn received(&mut self, message: Bytes, request: &dyn Any) {
         self.method.received(message.len());
         self.request_bytes = message.len();
@@ -103,18 +104,18 @@ impl Record {
         self.read = read_kind(request);
     }
 
-    /// Counts a unary call as handled successfully, with the size of its response.
+    /// Records that a unary RPC succeeded, along with the size of its response.
     pub fn succeeded(&mut self, response_bytes: usize, response: Summary) {
         self.method.sent(1, response_bytes);
         self.end(None, response_bytes, response);
     }
 
-    /// Counts a call as handled with this error.
+    /// Records that an RPC failed with this error.
     pub fn failed(&mut self, error: &ServerError) {
         self.end(Some(error), 0, Summary::default());
     }
 
-    /// Counts a streaming call as handled with this outcome.
+    /// Records that a streaming RPC ended with this outcome.
     pub fn ended(&mut self, outcome: &Result<()>) {
         self.end(outcome.as_ref().err(), 0, Summary::default());
     }
@@ -153,7 +154,7 @@ impl Record {
                 "apply request took too long"
             );
         }
-        // The same line at two levels.
+        // A macro, because the same line is logged at two different levels.
         macro_rules! log_stats {
             ($level:ident) => {{
                 let (request_count, response_count) = response.counts(self.method.path);
@@ -182,7 +183,7 @@ impl Record {
         }
     }
 
-    /// Logs a slow request for keys. Times within the request are in its [span](CallSpan).
+    /// Logs a trace line for a slow KV request. The timings of individual steps are in its [span](CallSpan).
     fn log_trace(&self, spent: Duration) {
         let operation = match self.method.path {
             "/etcdserverpb.KV/Range" => "range",
@@ -201,7 +202,7 @@ impl Record {
     }
 }
 
-/// Dropping an unfinished call means that the client cancelled it.
+/// An RPC that is dropped before it completes is recorded as cancelled by the client.
 impl Drop for Record {
     fn drop(&mut self) {
         if !self.ended {
@@ -210,7 +211,7 @@ impl Drop for Record {
     }
 }
 
-/// How etcd's log calls a read; `None` for other requests.
+/// Returns the prefix that etcd logs for a read, or `None` for other requests.
 fn read_kind(request: &dyn Any) -> Option<&'static str> {
     if request.is::<RangeRequest>() {
         return Some("read-only range ");

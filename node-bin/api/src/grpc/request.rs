@@ -1,4 +1,4 @@
-//! The request body of an HTTP/2 call.
+//! The body of an HTTP/2 request.
 
 use std::{
     pin::Pin,
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use h2::{Reason, RecvStream};
 use http_body::{Body, Frame};
 
-/// The request body of an HTTP/2 call. Bytes that were read give the client room for others.
+/// The body of an HTTP/2 request. Reading from it releases flow-control capacity, so the client can send more.
 pub struct RequestBody(pub RecvStream);
 
 impl Body for RequestBody {

@@ -1,6 +1,6 @@
-//! The response body of the client port, and the gRPC form of a call's outcome.
+//! The client port's response body type, and the conversion of an RPC's result to a gRPC response.
 //!
-//! A successful call sends its messages and then the status in trailers. A failed unary call sends only headers.
+//! A successful RPC sends its messages, followed by the status in trailers. A failed unary RPC sends only headers.
 
 use std::{
     convert::Infallible,
@@ -23,7 +23,7 @@ use super::{
     stream::{Next, ReplyStream},
 };
 
-// Most responses have the same headers and trailers. Copying a finished map is faster than filling a new one.
+// Most responses have the same headers and trailers, and cloning a prebuilt map is faster than filling a new one.
 
 static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
     let content_type = HeaderValue::from_static("application/grpc");
@@ -32,7 +32,7 @@ static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
 static SUCCESS: LazyLock<HeaderMap> =
     LazyLock::new(|| HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]));
 
-/// Converts the outcome of a call to a gRPC response.
+/// Converts the result of an RPC to a gRPC response.
 pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
     let body = match outcome {
         Ok(Reply::One(message)) => ResponseBody::Message(message),
@@ -45,7 +45,7 @@ pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
     with_headers(body)
 }
 
-/// As [`grpc`], for a response that may come in pieces.
+/// Like [`grpc`], but for a response that may be chunked.
 pub(super) fn answered(outcome: Result<Answered<Reply>>) -> Response<ResponseBody> {
     match outcome {
         Ok(Answered::Pieces(pieces)) => with_headers(in_pieces(*pieces)),
@@ -60,7 +60,8 @@ fn with_headers(body: ResponseBody) -> Response<ResponseBody> {
     response
 }
 
-/// The pieces of a message, and then the trailers. After an error those follow an incomplete message.
+/// Builds a body from a message's chunks, followed by the trailers. After an error, the trailers follow a truncated
+/// message.
 fn in_pieces(pieces: Pieces) -> ResponseBody {
     let frames = stream::unfold(Some(pieces.framed().boxed()), |pieces| async move {
         let mut pieces = pieces?;
@@ -74,19 +75,19 @@ fn in_pieces(pieces: Pieces) -> ResponseBody {
     ResponseBody::Http(axum::body::Body::new(body))
 }
 
-/// The body of every response of the client port.
+/// The body type of all responses on the client port.
 #[derive(Default)]
 pub enum ResponseBody {
     /// The body has ended.
     #[default]
     Empty,
-    /// A message with its prefix, followed by the trailers of a success.
+    /// A message with its prefix, followed by trailers with an OK status.
     Message(Bytes),
-    /// The trailers of a success.
+    /// Trailers with an OK status.
     Success,
-    /// The messages of a streaming call, followed by the trailers of its outcome.
+    /// The messages of a streaming RPC, followed by trailers with its final status.
     Stream(Box<ReplyStream>),
-    /// Any other body: that of an HTTP endpoint, or a message in pieces with its trailers.
+    /// Any other body: an HTTP endpoint's response, or a chunked gRPC message with its trailers.
     Http(axum::body::Body),
 }
 
@@ -128,7 +129,8 @@ impl Body for ResponseBody {
         }
     }
 
-    /// Exact only for HTTP: with an exact size, the response gets a content-length header, which gRPC does not use.
+    /// Returns an exact size only for plain HTTP. An exact size adds a `content-length` header, which gRPC does not
+    /// use.
     fn size_hint(&self) -> SizeHint {
         match self {
             ResponseBody::Http(body) => body.size_hint(),
@@ -137,14 +139,14 @@ impl Body for ResponseBody {
     }
 }
 
-/// The trailers of a success.
+/// Returns trailers with an OK status.
 pub fn success() -> HeaderMap {
     SUCCESS.clone()
 }
 
 fn failure(error: ServerError) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
-    // Cannot fail: texts are percent-encoded.
+    // Cannot fail, because the message is percent-encoded.
     let _ = Status::from(error).add_header(&mut trailers);
     trailers
 }

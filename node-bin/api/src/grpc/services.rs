@@ -1,4 +1,4 @@
-//! What all services of a member share.
+//! State shared by all of a member's gRPC services.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -26,12 +26,13 @@ use super::{
     record::SlowAfter,
 };
 
-/// Settings of the services.
+/// Settings for the gRPC services.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceOptions {
-    /// Largest request message in bytes. Responses of watchers are split above it, for clients that accept fragments.
+    /// Maximum size of a request message, in bytes. Larger watch responses are also fragmented at this size, if the
+    /// client accepts fragments.
     pub receive_max: usize,
-    /// Unary calls that take longer are logged.
+    /// The thresholds above which a unary RPC is logged as slow.
     pub slow: SlowAfter,
     /// Interval at which streams that require a leader check for one.
     pub election_timeout: Duration,
@@ -47,22 +48,22 @@ pub struct ServiceOptions {
     pub version: Version,
 }
 
-/// All services of a member, shared by its listeners.
+/// A member's gRPC services, shared by all its listeners.
 pub struct Services<B> {
     pub(crate) backend: Arc<B>,
     pub(crate) options: ServiceOptions,
     pub(super) metrics: GrpcMetrics,
     pub(super) server: Arc<ServerMetrics>,
-    /// Ends all streams and waits when it is cancelled.
+    /// When cancelled, terminates all streams and waiting RPCs.
     pub(crate) stop: CancellationToken,
     pub(super) interruptions: Arc<Interruptions>,
-    /// The budget of all listeners.
+    /// The in-flight budget, shared by all listeners.
     pub(crate) in_flight: InFlight,
-    /// The account of calls that come from no connection.
+    /// The budget account for in-process requests.
     pub(super) local: Account,
-    /// What goes on after its caller has stopped waiting: proposals, and deletions of the keys of locks and elections.
+    /// Background work that outlives a cancelled RPC: pending proposals, and the deletion of lock and election keys.
     pub(super) withdrawals: Mutex<JoinSet<()>>,
-    /// What the health service reports.
+    /// The status that the health service reports.
     pub is_serving: watch::Sender<bool>,
     /// Set with `--quota-prefix`, before clients are served.
     pub prefix_limits: OnceLock<Arc<PrefixLimits>>,
@@ -71,7 +72,7 @@ pub struct Services<B> {
 }
 
 impl<B: ServerBackend> Services<B> {
-    /// Creates the services. Streaming calls end when `stop` is cancelled.
+    /// Creates the services. Streaming RPCs are terminated when `stop` is cancelled.
     pub fn new(
         backend: Arc<B>,
         metrics: GrpcMetrics,
@@ -82,7 +83,7 @@ impl<B: ServerBackend> Services<B> {
         Services::traced(backend, metrics, server, options, stop, None)
     }
 
-    /// As [`new`](Self::new), but `tracer` records calls.
+    /// Like [`new`](Self::new), but traces RPCs with `tracer`.
     pub fn traced(
         backend: Arc<B>,
         metrics: GrpcMetrics,
@@ -95,7 +96,7 @@ impl<B: ServerBackend> Services<B> {
         Services::budgeted(backend, metrics, server, options, stop, tracer, in_flight)
     }
 
-    /// As [`traced`](Self::traced), but with this budget instead of one of the default size.
+    /// Like [`traced`](Self::traced), but uses the given in-flight budget instead of one of the default size.
     pub fn budgeted(
         backend: Arc<B>,
         metrics: GrpcMetrics,
@@ -121,12 +122,13 @@ impl<B: ServerBackend> Services<B> {
         })
     }
 
-    /// Ends the streams of a member that this trouble keeps behind. `None` takes new ones again.
+    /// Closes client streams because this fault is keeping the member behind the cluster. Pass `None` to accept new
+    /// streams again.
     pub(crate) fn send_streams_away(&self, behind: Option<Trouble>) {
         self.interruptions.set_behind(behind);
     }
 
-    /// Shows the member's state in the health service.
+    /// Updates the status that the health service reports.
     pub(crate) fn set_health(&self, is_ready: bool, health: Health) {
         let is_serving = is_ready && health == Health::Well;
         let change = |shown: &mut bool| std::mem::replace(shown, is_serving) != is_serving;
@@ -137,7 +139,8 @@ impl<B: ServerBackend> Services<B> {
     }
 }
 
-/// One call: the services and the caller. Each service adds its methods in a module of its own.
+/// The context of one RPC handler: the shared services and the client. Each service implements its methods on this type
+/// in its own module.
 pub struct Call<'a, B> {
     pub(super) services: &'a Arc<Services<B>>,
     pub(super) backend: &'a B,
@@ -154,27 +157,27 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         }
     }
 
-    /// Proposes the caller's request and waits until it is applied here.
+    /// Proposes the client's request and waits until this member has applied it.
     ///
     /// # Errors
-    /// As [`authorize`](Self::authorize) and [`ServerBackend::propose_as`].
+    /// Same as [`authorize`](Self::authorize) and [`ServerBackend::propose_as`].
     pub async fn propose(&self, request: Request) -> Result<Response> {
         let user = self.authorize(Operation::from(&request)).await?;
         Ok(self.try_propose_as(user, request).await?)
     }
 
-    /// Starts the span of a step, if the call is recorded. Boxed, because the space for it would be part of every call.
+    /// Starts a child span if the RPC is being traced. It is boxed so that it does not inflate the future of every RPC.
     pub(super) fn step(&self, request: &impl Step) -> Option<Box<StepSpan>> {
         let span = self.caller.span()?;
         Some(Box::new(span.step(request)))
     }
 
-    /// The header of a response at the current revision.
+    /// Builds a response header for the current revision.
     pub fn current_header(&self) -> Option<ResponseHeader> {
         self.header_at(0)
     }
 
-    /// The header of a response at `revision`; 0 means the current one.
+    /// Builds a response header for `revision`, or for the current revision if that is 0.
     pub fn header_at(&self, revision: i64) -> Option<ResponseHeader> {
         let mut header = Some(ResponseHeader {
             revision,

@@ -1,6 +1,8 @@
 //! Streams the database file, for `etcdctl snapshot save` (etcd: v3rpc/maintenance.go, `Snapshot`).
 //!
-//! A piece is read, hashed and encoded while the previous one is sent. Invariant: at most three pieces are in memory.
+//! Each chunk is read, hashed and encoded while the previous one is being sent.
+//!
+//! Invariant: at most three chunks are in memory at a time.
 
 use std::io;
 
@@ -19,17 +21,17 @@ use super::{
     stream::Responses,
 };
 
-/// Bytes of the file that are read at a time.
+/// Number of bytes read from the file at a time.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Memory for the two pieces that the port does not have yet.
+/// Memory for the two chunks that have not been handed to the client port yet.
 pub(crate) const HELD_BYTES: usize = 2 * PIECE_BYTES as usize;
-/// Bytes of the file per message. Clients accept at least 4 MiB; small messages keep progress bars smooth, and a
-/// message stays in the CPU's cache until it is hashed.
+/// Number of file bytes per message. Clients accept at least 4 MiB, but smaller messages keep progress bars smooth and
+/// stay in the CPU cache until they are hashed.
 const MESSAGE_BYTES: u64 = 128 << 10;
-/// Number of the field `blob` in [`SnapshotResponse`].
+/// Field number of `blob` in [`SnapshotResponse`].
 const BLOB_FIELD: u32 = 3;
 
-/// Sends the whole file and then its SHA-256. `version` is the version of the database schema.
+/// Sends the entire file, followed by its SHA-256. `version` is the storage schema version.
 pub(crate) async fn send_database(
     offload: &Offload,
     image: Image,
@@ -70,7 +72,8 @@ struct Reading {
 }
 
 impl Reading {
-    /// Reads the next piece on the offload threads, and returns its responses, each with its prefix; none at the end.
+    /// Reads the next chunk on an offload thread and returns it as framed responses. The result is empty at the end of
+    /// the file.
     async fn next(self, offload: &Offload) -> Result<(Reading, BytesMut)> {
         let read = offload.disk().try_run(move || self.read()).await?;
         read.map_err(|error| ServerError::Other(format!("reading the database: {error}")))
@@ -80,7 +83,7 @@ impl Reading {
         let end = self.image.bytes();
         let piece_end = end.min(self.at + PIECE_BYTES);
         let bytes = (piece_end - self.at) as usize;
-        // With space for the other fields of each response.
+        // Leave room for the other fields of each response.
         let mut piece = BytesMut::with_capacity(bytes + bytes / 64);
         while self.at < piece_end {
             let length = MESSAGE_BYTES.min(end - self.at);
@@ -91,7 +94,8 @@ impl Reading {
         Ok((self, piece))
     }
 
-    /// Appends a response. The file is read into its final place, because copies would take as long as the hash.
+    /// Appends one response, reading the file directly into the output buffer, because copying would cost as much as
+    /// hashing.
     fn append(&mut self, length: usize, piece: &mut BytesMut) -> io::Result<()> {
         let field = key_len(BLOB_FIELD) + encoded_len_varint(length as u64) + length;
         let encode = |piece: &mut BytesMut| {

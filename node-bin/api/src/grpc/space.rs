@@ -1,6 +1,7 @@
-//! The space quota and the free space on the disk, checked before a request is proposed (etcd: v3rpc/quota.go).
+//! Checks the storage quota and the free disk space before a request is proposed (etcd: v3rpc/quota.go).
 //!
-//! Invariant: a request that exceeds the quota raises the alarm, so that all members refuse requests that need space.
+//! Invariant: a request that exceeds the quota raises the NOSPACE alarm, so that all members reject requests that need
+//! more space.
 
 use kvstore::{
     ApplyError, Operation,
@@ -14,21 +15,22 @@ use super::{
 };
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Checks the limits of `--quota-prefix`.
+    /// Enforces the `--quota-prefix` limits.
     pub(super) async fn admit(&self, operation: Operation<'_>) -> Result<()> {
         let Some(limits) = self.services.prefix_limits.get() else {
             return Ok(());
         };
-        // Boxed, because the space for it would be part of every call.
+        // Boxed so that it does not inflate the future of every RPC.
         Box::pin(async {
-            // A caller without permission must not use up a limit, nor learn which keys exist.
+            // Authorize first, so that an unauthorized client can neither use up a limit nor learn which keys exist.
             self.authorize(operation).await?;
             Ok(limits.admit(self.backend, operation).await?)
         })
         .await
     }
 
-    /// Checks that disk and quota have room for `cost` bytes. Raises the alarm if the quota has not.
+    /// Checks that both the disk and the quota have room for `cost` bytes. Raises the NOSPACE alarm if the quota is
+    /// exceeded.
     pub async fn reserve(&self, cost: u64) -> Result<()> {
         if cost > 0 && self.backend.disk_is_full() {
             return Err(ServerError::DiskFull);
@@ -41,7 +43,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let alarm = AlarmType::Nospace;
         let is_raised = |raised: &AlarmMember| (raised.member_id, raised.alarm()) == (own.0, alarm);
         if !reader.alarms().iter().any(is_raised)
-            // A failure here does not concern the client; the next request over the quota tries again.
+            // The client does not need to know if this fails; the next request over the quota will try again.
             && let Err(error) = Box::pin(self.backend.raise(alarm, own)).await
         {
             tracing::warn!(%error, "failed to raise alarm");

@@ -1,6 +1,6 @@
-//! Calls that wait until the database has written something: backups, defragmentations and physical compactions.
+//! Support for RPCs that wait for database writes: snapshots, defragmentation and physical compaction.
 //!
-//! Invariant: such a wait holds no thread, and ends with an error when the disk is full or hangs.
+//! Invariant: waiting does not block a thread, and fails with an error if the disk is full or stalled.
 
 use std::time::Duration;
 
@@ -10,15 +10,17 @@ use tokio::time::{Instant, sleep};
 
 use super::{error::Result, services::Call};
 
-/// Interval at which a call checks the progress of the database.
+/// How often a waiting RPC checks the database's progress.
 const POLL: Duration = Duration::from_millis(5);
-/// Longest wait for one commit of the database.
+/// Maximum time to wait for a single database commit.
 const COMMIT_MAX: Duration = Duration::from_secs(30);
-/// How long a call that frees space waits for some. The log gives back space within this time, if it has any.
+/// How long an RPC that frees space waits while the disk is full. If the WAL can release any space, it does so within
+/// this time.
 pub(super) const SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Waits until `is_done`. Fails if the database lacks space for longer than `timeout`.
+    /// Waits until `is_done` returns true. Fails if the disk stays full for longer than `timeout`, or if a commit
+    /// stalls.
     pub(super) async fn until_stored(
         &self,
         timeout: Duration,

@@ -1,7 +1,7 @@
-//! The requests and responses of a streaming call.
+//! The request and response streams of a streaming RPC.
 //!
-//! The service runs inside the response body: polling the body drives it, and dropping the body ends it. Responses are
-//! encoded directly into the send buffer.
+//! The handler runs inside the response body: polling the body drives the handler, and dropping the body cancels it.
+//! Responses are encoded directly into the send buffer.
 
 mod outbox;
 
@@ -25,7 +25,7 @@ use super::{
     record::Record,
 };
 
-/// The requests of a streaming call.
+/// The incoming requests of a streaming RPC.
 pub struct Requests<Q> {
     messages: RequestMessages,
     method: Arc<MethodMetrics>,
@@ -41,10 +41,10 @@ impl<Q: Message + Default> Requests<Q> {
         }
     }
 
-    /// The next request; `None` after the client's last one. Cancel-safe.
+    /// Returns the next request, or `None` after the client's last one. This method is cancel-safe.
     ///
     /// # Errors
-    /// When the client cancelled the stream or sent a malformed request. The service should return this error.
+    /// Fails if the client cancelled the stream or sent a malformed request. The handler should return this error.
     pub async fn next(&mut self) -> Result<Option<Q>> {
         let Some(message) = self.messages.next().await? else {
             return Ok(None);
@@ -52,9 +52,9 @@ impl<Q: Message + Default> Requests<Q> {
         self.read(message).map(Some)
     }
 
-    /// The request of a call with a single request.
+    /// Returns the request of an RPC that takes only one.
     pub(super) async fn only(&mut self) -> Result<Q> {
-        // Dropping the messages gives back their share of the budget.
+        // Take and drop the message source, to release its memory permit.
         let message = self.messages.take().only().await?;
         self.read(message)
     }
@@ -65,17 +65,17 @@ impl<Q: Message + Default> Requests<Q> {
     }
 }
 
-/// Sends the responses of a streaming call.
+/// Sends the responses of a streaming RPC.
 pub struct Responses<A> {
     outbox: Arc<Outbox>,
     message: PhantomData<fn(A)>,
 }
 
 impl<A: Message> Responses<A> {
-    /// Sends a response. Waits while the client is slow to read.
+    /// Sends a response, waiting if the client is slow to read.
     ///
     /// # Errors
-    /// `Canceled` when the call has ended. Only a task that outlives the call can see this.
+    /// Returns `Canceled` if the RPC has ended, which only a task that outlives the RPC can observe.
     pub async fn send(&self, response: &A) -> Result<()> {
         self.send_all(std::iter::once(response)).await
     }
@@ -83,7 +83,7 @@ impl<A: Message> Responses<A> {
     /// Like [`Self::send`], for several responses.
     ///
     /// # Errors
-    /// `Canceled` when the call has ended; `TooManyRequests` if the queue for memory stands still.
+    /// Returns `Canceled` if the RPC has ended, or `TooManyRequests` if the queue for memory permits is not advancing.
     pub async fn send_all(&self, responses: impl Iterator<Item = impl Encode>) -> Result<()> {
         let mut responses = responses.peekable();
         let mut share = None;
@@ -100,10 +100,11 @@ impl<A: Message> Responses<A> {
         Ok(())
     }
 
-    /// Sends encoded responses, each with its prefix. Does not copy them, and therefore waits until the buffer is empty.
+    /// Sends responses that are already encoded and framed. To avoid copying them, it waits until the send buffer is
+    /// empty.
     ///
     /// # Errors
-    /// `Canceled` when the call has ended.
+    /// Returns `Canceled` if the RPC has ended.
     pub async fn send_encoded(&self, frames: BytesMut) -> Result<()> {
         let (count, bytes) = frames::measure(&frames);
         self.outbox.replace(frames, None).await?;
@@ -111,8 +112,8 @@ impl<A: Message> Responses<A> {
         Ok(())
     }
 
-    /// Sends one response of `length` bytes, of which `read` appends as many as it is asked for. Each piece is read when
-    /// the client has taken the one before it. No other response may be sent meanwhile.
+    /// Sends one response of `length` bytes in chunks. `read` must append the requested number of bytes, and is called
+    /// once the client has consumed the previous chunk. No other response may be sent in the meantime.
     pub(super) async fn send_in_pieces(
         &self,
         account: &Account,
@@ -141,10 +142,10 @@ impl<A: Message> Responses<A> {
     }
 }
 
-/// The running service of a streaming call.
+/// The handler future of a streaming RPC.
 type ServiceFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
-/// A running streaming call. Poll it for its responses and its outcome.
+/// A running streaming RPC. Poll it to get its responses and its final status.
 pub struct ReplyStream {
     service: Option<ServiceFuture>,
     outcome: Result<()>,
@@ -152,17 +153,17 @@ pub struct ReplyStream {
     record: Record,
 }
 
-/// The next item of a streaming call.
+/// The next item from a streaming RPC.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
     /// One or more responses, each with its prefix.
     Messages(Bytes),
-    /// The outcome. The stream must not be polled again.
+    /// The final status. The stream must not be polled again.
     End(Result<()>),
 }
 
 impl ReplyStream {
-    /// Starts the service with the responses that it can send.
+    /// Creates the stream, passing the handler a sender for its responses.
     pub(crate) fn new<A, F>(
         record: Record,
         method: Arc<MethodMetrics>,
@@ -184,17 +185,18 @@ impl ReplyStream {
         }
     }
 
-    /// Makes the service wait for memory of this account before it encodes a response.
+    /// Makes the handler wait for a memory permit from this account before it encodes a response.
     pub(super) fn count_on(&self, account: Account) {
         self.outbox.account.get_or_init(|| account);
     }
 
-    /// Lets a long response come in several items. That is for a body that passes their bytes on as they are.
+    /// Allows a large response to be split across several items. Use this only if the body forwards the bytes
+    /// unchanged.
     pub(super) fn allow_pieces(&self) {
         self.outbox.may_split.store(true, Relaxed);
     }
 
-    /// Polls the service until it has sent something or ended.
+    /// Polls the handler until it has sent something or finished.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Next> {
         // Responses sent during this poll need no wake-up.
         self.outbox.body.take();
@@ -207,7 +209,7 @@ impl ReplyStream {
         let mut unsent = self.outbox.take();
         if unsent.frames.is_empty() && self.service.is_some() {
             self.outbox.body.register(context.waker());
-            // Another task of the service may have sent something before the waker was registered.
+            // Another task belonging to the handler may have sent something before the waker was registered.
             unsent = self.outbox.take();
             if unsent.frames.is_empty() {
                 return Poll::Pending;

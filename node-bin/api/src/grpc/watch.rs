@@ -1,7 +1,9 @@
 //! The Watch service (etcd: v3rpc/watch.go).
 //!
-//! kvstore selects the events of each watcher; this module writes them to the stream. Events are encoded directly from
-//! the store's rows. Invariant: requests are read only while the stream's queue has room for their responses.
+//! kvstore selects the events for each watcher, and this module writes them to the stream, encoding them directly from
+//! the store's rows.
+//!
+//! Invariant: requests are read only while the stream's queue has room for their responses.
 
 use std::iter;
 
@@ -22,13 +24,14 @@ use super::{
     stream::{Encode, Requests, Responses},
 };
 
-/// Largest number of messages sent before the client's requests are checked again.
+/// Maximum number of messages to send before checking for client requests again.
 const MESSAGES_PER_TURN: usize = 256;
-/// Random share that is added to each stream's progress interval, so that the reports are spread over time.
+/// Maximum jitter added to each stream's progress interval, as a fraction of it, to spread progress notifications over
+/// time.
 const PROGRESS_SPREAD: f64 = 0.1;
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Handles one stream. After the client's last request, the stream stays open while it has watchers.
+    /// Serves one watch stream. After the client half-closes it, the stream stays open as long as it has watchers.
     pub async fn watch(
         &self,
         mut requests: Requests<WatchRequest>,
@@ -45,7 +48,7 @@ impl<B: ServerBackend> Call<'_, B> {
                     None => listening = false,
                 },
                 notification = stream.next_or_broken() => {
-                    // The client resumes its watchers, at another member if it knows one.
+                    // This error makes the client resume its watches, on another member if it knows one.
                     let notification = notification.ok_or(CallError::Unwell(Trouble::Damaged))?;
                     let sent = self.send_events(&stream, notification, &responses).await;
                     self.on_stream("send", "watch", sent)?;
@@ -71,8 +74,8 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
-    /// Checks that the user may read these keys. Checked only once: a watcher keeps working when its user loses the
-    /// permission.
+    /// Checks that the user may read these keys. This happens only when the watcher is created, so it keeps working if
+    /// the permission is revoked later.
     fn may_watch(&self, user: Result<Identity>, key: &[u8], range_end: &[u8]) -> Result<()> {
         let (user, auth) = (user?, self.backend.reader().auth());
         let bytes = Bytes::copy_from_slice;
@@ -115,7 +118,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    /// Sends the events to each watcher of a notification, as the client takes them.
+    /// Sends a large notification to each of its watchers in chunks, at the pace at which the client reads.
     async fn send_large(
         &self,
         notification: &Notification,
@@ -158,7 +161,7 @@ impl Encode for WatchMessage<'_> {
     }
 }
 
-/// Formats an error as etcd does when it refuses a watcher.
+/// Formats an error the way etcd does when it rejects a watcher.
 fn reason(error: ServerError) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }

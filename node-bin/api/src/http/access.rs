@@ -1,8 +1,8 @@
 //! Access control for the client endpoints: allowed host names and CORS origins (etcd: server/embed/serve.go,
 //! `accessController`).
 //!
-//! Invariant: a request for a host that is not listed reaches no endpoint. This prevents DNS rebinding, where a web
-//! page gives a member's address a name of its own.
+//! Invariant: a plaintext request for a host that is not on the allowlist never reaches an endpoint. This prevents DNS
+//! rebinding attacks, in which a web page points its own host name at a member's address.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -19,7 +19,7 @@ use node_go::http::{error, foreign_origin};
 use super::gateway::upgrade;
 use crate::grpc::caller::ClientInfo;
 
-/// The allowed origins and hosts. An empty list, or one with `*`, allows everything.
+/// The allowed origins and hosts. A list that is empty or contains `*` allows everything.
 #[derive(Clone, Debug)]
 pub struct Access {
     /// Origins whose pages may send requests.
@@ -29,18 +29,19 @@ pub struct Access {
 }
 
 impl Access {
-    /// Gives these routes the rule for hosts, and no CORS headers.
+    /// Applies the host allowlist to these routes, without adding CORS headers.
     pub(crate) fn for_listed_hosts(self, routes: Router) -> Router {
         routes.route_layer(from_fn_with_state(Arc::new(self), control_host))
     }
 
-    /// Protects routes whose TLS connections need a client certificate. A browser shows its certificate for the requests of
-    /// any page, so only pages of a named origin may send them.
+    /// Protects routes that require a TLS client certificate against cross-site requests. A browser presents its
+    /// certificate no matter which page made the request, so only explicitly listed origins are allowed.
     pub(crate) fn for_certificates(self, routes: Router) -> Router {
         routes.route_layer(from_fn_with_state(Arc::new(self), control_origin))
     }
 
-    /// Whether an origin is in the list. There each has its port, which a browser leaves out if it is the usual one.
+    /// Whether an origin is explicitly listed. Listed origins always include a port, whereas browsers omit the default
+    /// port.
     fn names(&self, origin: &HeaderValue) -> bool {
         let origin = origin.to_str().unwrap_or_default();
         let port = if origin.starts_with("https:") {
@@ -54,7 +55,7 @@ impl Access {
 
     fn refusal_of_host(&self, request: &Request) -> Option<Response> {
         let host = host_of(request);
-        // TLS makes DNS rebinding impossible: the member has no certificate for the other name.
+        // TLS prevents DNS rebinding, because the member has no certificate for the attacker's host name.
         if is_secure(request) || allows(&self.hosts, &host) {
             return None;
         }
@@ -95,7 +96,7 @@ fn allows(list: &BTreeSet<String>, name: &str) -> bool {
     list.is_empty() || list.contains("*") || list.contains(name)
 }
 
-/// Passes an allowed request on and rejects all others.
+/// Middleware that enforces the host allowlist and the CORS policy.
 pub(super) async fn control(
     State(access): State<Arc<Access>>,
     request: Request,
@@ -105,7 +106,7 @@ pub(super) async fn control(
         return refusal;
     }
     let origin = allowed_origin(&access.origins, request.headers());
-    // A browser leaves it to the server which pages may read from a WebSocket.
+    // Browsers do not apply CORS to WebSockets, so the server has to check the origin itself.
     if origin.is_none() && upgrade::is_asked(&request) && foreign_origin(&request).is_some() {
         let text = "pages of this origin may not open a WebSocket; allow it with --cors";
         return error(StatusCode::FORBIDDEN, text);

@@ -1,4 +1,4 @@
-//! HTTP endpoints of the client and metrics URLs: versions, health, metrics (etcd: api/etcdhttp).
+//! The HTTP endpoints on the client and metrics URLs: version, health and metrics (etcd: api/etcdhttp).
 //!
 //! Invariant: `/livez` uses only local state, so that a member without quorum is not restarted.
 
@@ -29,7 +29,7 @@ use super::access;
 
 pub use super::access::Access;
 
-/// The state of the member that the endpoints need.
+/// The member state that the endpoints need.
 pub trait ClientState: Send + Sync + 'static {
     /// Whether there is a leader.
     fn has_leader(&self) -> bool;
@@ -37,10 +37,10 @@ pub trait ClientState: Send + Sync + 'static {
     fn is_learner(&self) -> bool;
     /// The active alarms.
     fn alarms(&self) -> Vec<AlarmType>;
-    /// The response of `/version`.
+    /// The versions reported by `/version`.
     fn versions(&self) -> Versions;
-    /// Reads one key range as root: a linearizable read, or a local one if `serializable`. Ends within the request
-    /// timeout; the error is a text.
+    /// Performs a test read as root, which is linearizable unless `serializable` is set. It completes within the
+    /// request timeout, and returns an error message on failure.
     fn read(&self, serializable: bool) -> impl Future<Output = Result<(), String>> + Send;
     /// Raft's view of the cluster, for `/debug/vars`.
     fn raft_status(&self) -> serde_json::Value;
@@ -67,7 +67,7 @@ impl ClientState for RunningMember {
 
     async fn read(&self, serializable: bool) -> Result<(), String> {
         if !serializable {
-            // A local read stays possible, and a restart would not help.
+            // Only linearizable checks fail on these faults. Local reads still work, and a restart would not help.
             if let Some(trouble) = self.trouble() {
                 return Err(MemberError::from(trouble).to_string());
             }
@@ -79,7 +79,7 @@ impl ClientState for RunningMember {
                 .map_err(|error| error.to_string())?;
         }
         let request = RangeRequest {
-            // It need not exist.
+            // The key does not have to exist.
             key: "health".into(),
             // Only the index is read, so a probe never waits for the disk.
             count_only: true,
@@ -109,7 +109,7 @@ impl ClientState for RunningMember {
     }
 }
 
-/// The endpoints and what they show.
+/// The HTTP endpoints and the state that they report on.
 pub struct Endpoints<S> {
     /// The member.
     pub state: Arc<S>,
@@ -123,7 +123,7 @@ const LIVEZ: &[HealthCheck] = &[HealthCheck::SerializableRead];
 const READYZ: &[HealthCheck] = &HealthCheck::ALL;
 
 impl<S: ClientState> Endpoints<S> {
-    /// The router of a client URL. The routes of `more` have the same access control.
+    /// Builds the router for a client URL. The routes in `more` are subject to the same access control.
     pub fn client_router(self, access: Access, more: Router) -> Router {
         let (endpoints, access) = (Arc::new(self), Arc::new(access));
         Router::new()
@@ -132,7 +132,7 @@ impl<S: ClientState> Endpoints<S> {
             .layer(middleware::from_fn_with_state(access, access::control))
     }
 
-    /// The router of a metrics URL.
+    /// Builds the router for a metrics URL.
     pub fn metrics_router(self) -> Router {
         let endpoints = Arc::new(self);
         Router::new().fallback(move |request| endpoints.clone().answer_probe(request))
@@ -147,7 +147,7 @@ impl<S: ClientState> Endpoints<S> {
         }
     }
 
-    /// Answers what monitoring asks: metrics, and whether the member is healthy.
+    /// Serves the monitoring endpoints: metrics and health checks.
     async fn answer_probe(self: Arc<Self>, request: Request) -> Response {
         let (head, _) = request.into_parts();
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
@@ -216,8 +216,8 @@ impl<S: ClientState> Endpoints<S> {
         health(&reason.unwrap_or_default())
     }
 
-    /// Runs all checks of an endpoint, or the named one, and reports the result. The body lists the checks if `verbose` is
-    /// set or one of them failed.
+    /// Runs all of an endpoint's checks, or only the one named by `one`, and reports the result. The body lists the
+    /// individual checks if `verbose` is set or any of them failed.
     async fn run(
         &self,
         head: &Parts,
@@ -238,7 +238,7 @@ impl<S: ClientState> Endpoints<S> {
             return method_not_allowed("GET");
         }
         let query = query(head);
-        // A single check cannot be excluded from itself.
+        // `exclude` is ignored when a single check is requested.
         let excluded = if one.is_none() {
             values(&query, "exclude")
         } else {
@@ -293,7 +293,7 @@ impl<S: ClientState> Endpoints<S> {
     }
 }
 
-/// The response of `/health`. An empty `reason` means healthy.
+/// Builds the response for `/health`. An empty `reason` means healthy.
 pub fn health(reason: &str) -> Response {
     let is_healthy = reason.is_empty();
     let reason = json::text(reason);
@@ -305,7 +305,7 @@ pub fn health(reason: &str) -> Response {
     error(StatusCode::SERVICE_UNAVAILABLE, &output)
 }
 
-/// The first reason why the member is unhealthy; `None` if it is healthy.
+/// Returns the first reason why the member is unhealthy, or `None` if it is healthy.
 async fn unhealthy<S: ClientState>(
     state: &S,
     excluded: &[&str],
@@ -342,7 +342,7 @@ async fn result_of<S: ClientState>(state: &S, check: HealthCheck) -> Result<(), 
     }
 }
 
-/// The query parameters of a request; empty if they are malformed, as in Go.
+/// Returns a request's query parameters. As in etcd, a malformed query is treated as empty.
 fn query(head: &Parts) -> Vec<(String, String)> {
     Query::try_from_uri(&head.uri)
         .map(|Query(pairs)| pairs)

@@ -1,10 +1,12 @@
-//! The JSON gateway: each method of etcd's API but `RangeStream` as a POST with a JSON body (etcd: grpc-gateway,
+//! The JSON gateway, which exposes etcd's API as POST requests with JSON bodies (etcd: grpc-gateway,
 //! server/embed/serve.go).
 //!
-//! `routes` maps paths to methods, `request` reads bodies, `documents` splits streaming ones, `from_json` and `to_json` convert messages,
-//! `converter` long ones piece by piece, `response` and `errors` write responses, `upgrade` begins WebSockets.
-//! The call itself is handled like one over gRPC ([`Services::call`]). Invariant: every
-//! method that is served over gRPC is served here.
+//! `routes` maps paths to methods. `request` reads request bodies, and `documents` splits streaming ones into JSON
+//! documents. `from_json` and `to_json` convert messages, and `converter` converts large ones incrementally. `response`
+//! and `errors` write responses, and `upgrade` handles the WebSocket handshake. The RPC itself is handled just like one
+//! that arrived over gRPC ([`Services::call`]).
+//!
+//! Invariant: every method of etcd's services except `RangeStream` is available here.
 
 mod converter;
 pub(crate) mod documents;
@@ -40,16 +42,16 @@ use crate::grpc::{
     services::Services,
 };
 
-/// Prefixes of all paths. The second is an old name of the first.
+/// Path prefixes of the gateway. The second is a legacy alias for the first.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
-/// Longest pause of a client within the body of a unary request.
+/// How long a client may pause while sending the body of a unary request.
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
-/// Larger documents and messages are converted on the offload threads.
+/// Documents and messages larger than this are converted on an offload thread.
 const SMALL_BYTES_MAX: usize = 256 << 10;
 /// Prefix of headers that carry gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
 
-/// The routes of the gateway. The client port must add the [`ClientInfo`] to each request.
+/// Builds the gateway's router. The client port must add a [`ClientInfo`] extension to each request.
 pub fn router<B: ServerBackend>(services: Arc<Services<B>>) -> Router {
     let mut router = Router::new();
     for prefix in PREFIXES {
@@ -60,12 +62,12 @@ pub fn router<B: ServerBackend>(services: Arc<Services<B>>) -> Router {
     router.with_state(services)
 }
 
-/// A path without its prefix; `None` if it is not one of the gateway.
+/// Strips the gateway prefix from a path. Returns `None` if it is not a gateway path.
 fn route(path: &str) -> Option<&str> {
     PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))
 }
 
-/// The class of an HTTP request with this path.
+/// Returns the admission control class of an HTTP request with this path.
 pub(crate) fn traffic(path: &str) -> Traffic {
     const PROBES: [&str; 5] = ["/health", "/livez", "/readyz", "/metrics", "/version"];
     match route(path).and_then(routes::method) {
@@ -105,13 +107,14 @@ async fn handle<B: ServerBackend>(
     let (head, body) = request.into_parts();
     let bytes_max = services.options.receive_max;
     let call = async {
-        // The certificate's name does not identify the user here.
+        // The certificate's common name does not identify the user on the gateway.
         let client = ClientInfo {
             common_name: None,
             ..client
         };
         let mut caller = Caller::new(client, metadata(&head.headers))?;
-        // Over HTTP/1.1 each call has its own connection, so a crowd of writers would look quiet and pass the window.
+        // Over HTTP/1.1, concurrent requests each use their own connection. Without this, any number of writers would
+        // get the exemption for lightly loaded connections and bypass the proposal window.
         caller.is_never_quiet =
             head.version < Version::HTTP_2 && Traffic::of(method.path) != Traffic::Urgent;
         if let Some(account) = head.extensions.get::<Account>() {
@@ -125,7 +128,7 @@ async fn handle<B: ServerBackend>(
         let mut requests = if method.is_streaming {
             reader.stream(body)
         } else if head.extensions.get::<upgrade::OverWebSocket>().is_some() {
-            // The client may leave the socket open without a request.
+            // Give up on shutdown, because the client may keep the socket open without ever sending a request.
             let first = services.stop.run_until_cancelled(reader.first(body));
             first.await.ok_or(ServerError::Stopped)??
         } else {
@@ -153,14 +156,14 @@ async fn handle<B: ServerBackend>(
     }
 }
 
-/// Reads the body of a refused request. Without this, curl reports an error over HTTP/2.
+/// Reads and discards the body of a rejected request. Otherwise curl reports an error over HTTP/2.
 async fn drain(body: Body) {
     let read = Limited::new(body, SMALL_BYTES_MAX).collect();
-    // The response is sent even if the client sends more or nothing.
+    // Send the response even if the body is too large or never arrives.
     let _ = tokio::time::timeout(BODY_DEADLINE, read).await;
 }
 
-/// The gRPC metadata from a request's headers.
+/// Extracts the gRPC metadata from a request's headers.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let named = headers.iter().filter_map(|(name, value)| {
         let name = match name.as_str() {

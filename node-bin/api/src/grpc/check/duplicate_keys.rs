@@ -1,8 +1,9 @@
-//! Detection of keys that a transaction would write twice (etcd: v3rpc/key.go, `checkIntervals`).
+//! Detects keys that a transaction would write twice (etcd: v3rpc/key.go, `checkIntervals`).
 //!
-//! One pass over all operations remembers the last put of each key. The innermost list or transaction that contains
-//! both puts decides whether both can be executed. Invariant: the work is proportional to the number of operations,
-//! whatever their nesting.
+//! A single pass over all operations records the last put of each key. When a key is put again, the innermost list or
+//! transaction that contains both puts determines whether both could execute.
+//!
+//! Invariant: the cost is linear in the number of operations, regardless of nesting.
 
 use std::collections::HashMap;
 
@@ -11,10 +12,10 @@ use kvstore::{
     pb::etcdserverpb::{RequestOp, request_op::Request},
 };
 
-/// Checks one list of operations: a key may be put once, and must not be deleted as well.
+/// Checks one list of operations. A key may be put at most once, and must not be both put and deleted.
 ///
 /// # Errors
-/// `DuplicateKey`
+/// Returns `DuplicateKey` if a key would be written twice.
 pub(crate) fn check(outcome: &[RequestOp]) -> Result<(), ApplyError> {
     Walk::default().list(outcome).map(drop)
 }
@@ -24,20 +25,20 @@ pub(crate) fn check(outcome: &[RequestOp]) -> Result<(), ApplyError> {
 struct Walk<'a> {
     /// Number of puts so far.
     puts: usize,
-    /// Number of the last put for each key.
+    /// The sequence number of the last put of each key.
     last: HashMap<&'a [u8], usize>,
     /// The lists and transactions that contain the current operation, outermost first.
     enclosing: Vec<Enclosing<'a>>,
     has_deletions: bool,
 }
 
-/// A list of operations, or a transaction with its two lists.
+/// A list of operations, or a transaction with its two branches.
 struct Enclosing<'a> {
-    /// Number of puts before it.
+    /// Number of puts seen before entering it.
     puts_before: usize,
-    /// False for a transaction, of which only one list is executed.
+    /// False for a transaction, where only one of the two branches executes.
     is_list: bool,
-    /// Keys that the list has deleted so far, including nested transactions.
+    /// Keys that the list has deleted so far, including in nested transactions.
     deletions: KeySet<'a>,
 }
 
@@ -57,8 +58,7 @@ impl<'a> Walk<'a> {
         for op in ops {
             if let Some(Request::RequestDeleteRange(request)) = &op.request {
                 match KeyInterval::new(&request.key, &request.range_end) {
-                    // etcd does not detect overlaps with open-ended ranges, and both servers must accept the same
-                    // requests.
+                    // etcd does not detect overlaps with open-ended ranges, and node-bin must accept the same requests.
                     KeyInterval::From(_) => {}
                     interval => deletions.add(interval),
                 }

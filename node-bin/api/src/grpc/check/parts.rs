@@ -1,14 +1,15 @@
-//! Counts the compares and operations of a transaction before it is decoded. Each may take two bytes in the request and
-//! 150 in memory.
+//! Limits the number of comparisons and operations in a transaction before it is decoded. Each can take as little as
+//! two bytes on the wire but 150 bytes in memory.
 
 use kvstore::ApplyError;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
-/// Most parts of a transaction with all that is nested in it, unless `--max-txn-ops` allows more at one level. That is more
-/// operations than a request of the default size can hold.
+/// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
+/// more in a single level. A request within the default size limit cannot hold this many valid operations.
 const PARTS_MAX: usize = 1 << 18;
 
-/// Checks the number of parts of an encoded transaction. The decoder reports one that is malformed.
+/// Checks the number of comparisons and operations in an encoded transaction. Malformed input is left for the decoder
+/// to report.
 pub fn encoded_txn(txn: &[u8], ops_max: usize) -> Result<(), ApplyError> {
     let mut left = PARTS_MAX.max(ops_max.saturating_mul(3));
     if txn.len() / 2 <= left {
@@ -18,7 +19,7 @@ pub fn encoded_txn(txn: &[u8], ops_max: usize) -> Result<(), ApplyError> {
     while let Some(txn) = unread.pop() {
         for (number, part) in messages(txn) {
             left = left.checked_sub(1).ok_or(ApplyError::TooManyOps)?;
-            // The two lists of operations, and the transaction in one.
+            // Fields 2 and 3 are the success and failure lists. Field 4 of an operation is a nested transaction.
             if let 2 | 3 = number {
                 let nested = messages(part).filter(|(number, txn)| *number == 4 && !txn.is_empty());
                 unread.extend(nested.map(|(_, txn)| txn));
@@ -28,7 +29,7 @@ pub fn encoded_txn(txn: &[u8], ops_max: usize) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// The length-delimited fields of a message with their numbers, up to the first error.
+/// Iterates over a message's length-delimited fields and their numbers, stopping at the first error.
 fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {

@@ -1,7 +1,7 @@
-//! The send buffer of a streaming call.
+//! The send buffer of a streaming RPC.
 //!
-//! Invariant: it holds at most `UNSENT_BYTES_MAX` plus one response, or what one call of `replace` brought. A stream of
-//! events begins a large buffer only with a share of the budget.
+//! Invariant: the buffer holds at most `UNSENT_BYTES_MAX` plus one response, or the frames from a single call to
+//! `replace`. An event stream starts a large buffer only after obtaining a memory permit.
 
 use std::{
     iter::Peekable,
@@ -42,18 +42,18 @@ impl<A: Message> Encode for &A {
     }
 }
 
-/// The send buffer between a service and the response body.
+/// The send buffer between a handler and the response body.
 pub(super) struct Outbox {
-    /// `None` after the call has ended.
+    /// `None` once the RPC has ended.
     unsent: Mutex<Option<Unsent>>,
-    /// Wakes the body. Not set while the body itself polls the service.
+    /// Wakes the body. It is not registered while the body itself is polling the handler.
     pub(super) body: AtomicWaker,
     /// Wakes senders that wait for space.
     room: Notify,
     pub(super) method: Arc<MethodMetrics>,
-    /// Set for a stream that waits for memory before it encodes a response.
+    /// Set if the stream must obtain a memory permit before it encodes a response.
     pub(super) account: OnceLock<Account>,
-    /// Whether the buffer may end within a message.
+    /// Whether the buffer may end in the middle of a message.
     pub(super) may_split: AtomicBool,
 }
 
@@ -61,16 +61,16 @@ pub(super) struct Outbox {
 pub(super) struct Unsent {
     /// Encoded messages with their prefixes.
     pub(super) frames: BytesMut,
-    /// The memory that was granted for them, if the stream had to ask. The port counts them when it takes them.
+    /// The permit for these messages, if one was needed. The client port charges for them itself once it takes them.
     share: Option<Share>,
 }
 
-/// How many responses fitted into the buffer.
+/// How many of the responses fit into the buffer.
 pub(super) enum Appended<'a> {
     All,
     /// The buffer is full.
     Some,
-    /// The first one, of this length, needs a share of the account.
+    /// The next response, which has this length, first needs a permit from the account.
     None(&'a Account, usize),
 }
 
@@ -86,18 +86,18 @@ impl Outbox {
         }
     }
 
-    /// Drops the buffer. Senders then fail.
+    /// Drops the buffer, which makes all further sends fail.
     pub(super) fn close(&self) {
         *self.unsent.lock() = None;
         self.room.notify_waiters();
     }
 
-    /// The account, if a buffer that begins with `length` bytes needs a share.
+    /// Returns the account if starting a buffer with `length` bytes requires a permit.
     fn must_ask(&self, length: usize) -> Option<&Account> {
         (self.account.get()).filter(|account| length > SMALL_BYTES || !account.may_answer())
     }
 
-    /// Waits until the body has taken the buffer, or the call has ended.
+    /// Waits until the body has taken the buffer or the RPC has ended.
     pub(super) async fn emptied(&self) {
         let room = self.room.notified();
         if !self.is_empty() {
@@ -106,7 +106,7 @@ impl Outbox {
         }
     }
 
-    /// Makes these frames the buffer, as soon as that is empty.
+    /// Waits until the buffer is empty, then replaces it with these frames.
     pub(super) async fn replace(&self, frames: BytesMut, share: Option<Share>) -> Result<()> {
         loop {
             self.emptied().await;
@@ -121,7 +121,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Appends responses until the buffer is full. A large response begins a buffer of its own.
+    /// Appends responses until the buffer is full. A large response always starts a new buffer.
     pub(super) fn append(
         &self,
         responses: &mut Peekable<impl Iterator<Item = impl Encode>>,

@@ -1,34 +1,34 @@
-//! Converts a protobuf message to JSON while its pieces arrive.
+//! Incrementally converts a protobuf message to JSON as its chunks arrive.
 //!
-//! Invariant: the JSON is that of [`to_json::write`](super::to_json::write), wherever the pieces are cut. Between two
-//! pieces only a part of one key, value or number is kept.
+//! Invariant: the output is identical to that of [`to_json::write`](super::to_json::write), regardless of where the
+//! chunk boundaries fall. Between chunks, at most one partial key, value or number is buffered.
 
 use node_schema::{Field, Kind, Message};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::to_json::{Malformed, begin_field, end_message, write_field};
 
-/// Most bytes of the key of a field, and its number or length.
+/// Maximum size of a field header: its key plus a varint value or length.
 const HEAD_BYTES_MAX: usize = 15;
 
 /// The state of a conversion.
 pub(super) struct Converter {
-    /// The messages that have begun, the outermost first.
+    /// The stack of messages being converted, outermost first.
     open: Vec<Open>,
     has_begun: bool,
-    /// The beginning of a field that the last piece has cut.
+    /// The start of a field that was cut off at the end of the previous chunk.
     rest: Vec<u8>,
 }
 
 struct Open {
     message: &'static Message,
-    /// Bytes of its fields that have not begun.
+    /// Number of bytes in the message's fields that have not been started yet.
     left: usize,
     before: Option<&'static Field>,
 }
 
 impl Converter {
-    /// Begins a `message` of `length` bytes.
+    /// Starts converting a `message` of `length` bytes.
     pub(super) fn new(message: &'static Message, length: usize) -> Converter {
         Converter {
             open: vec![Open {
@@ -41,7 +41,7 @@ impl Converter {
         }
     }
 
-    /// The JSON for the next piece.
+    /// Converts the next chunk and returns the resulting JSON.
     pub(super) fn convert(&mut self, piece: &[u8]) -> Result<Vec<u8>, Malformed> {
         let mut joined = std::mem::take(&mut self.rest);
         let mut bytes = piece;
@@ -90,8 +90,8 @@ impl Converter {
     }
 }
 
-/// The number of the first field, the length of its key and its varint, and that of the bytes after them. `None` if the
-/// varint is not complete yet.
+/// Parses the first field's header, returning the field number, the header length and the length of the data that
+/// follows. Returns `None` if the header is incomplete.
 fn head(bytes: &[u8]) -> Result<Option<(u32, usize, usize)>, Malformed> {
     let mut rest = bytes;
     let head = decode_key(&mut rest).and_then(|key| Ok((key, decode_varint(&mut rest)?)));

@@ -1,22 +1,22 @@
 //! Splits the body of a streaming request into JSON documents.
 //!
-//! Invariant: each byte is examined once, however small the pieces are, and an incomplete document exceeds the limit by
-//! at most one piece.
+//! Invariant: each byte is scanned only once, however small the chunks are, and an incomplete document exceeds the size
+//! limit by at most one chunk.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Splits one body. Every document must be an object.
+/// Splits one request body into documents, each of which must be a JSON object.
 #[derive(Debug)]
 pub(crate) struct Documents {
     /// Bytes not yet returned as a document.
     received: BytesMut,
-    /// Largest document, in bytes.
+    /// Maximum document size, in bytes.
     bytes_max: usize,
-    /// Number of bytes of `received` that were examined.
+    /// Number of bytes in `received` that have been scanned.
     seen: usize,
-    /// Number of open objects and lists at that position.
+    /// Number of open objects and arrays at the scan position.
     depth: usize,
-    /// Whether that position is inside a string.
+    /// Whether the scan position is inside a string.
     within: LexerState,
 }
 
@@ -28,7 +28,7 @@ enum LexerState {
     Escape,
 }
 
-/// Why a body is refused.
+/// An error from splitting a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoDocument {
     /// The document is not an object.
@@ -43,7 +43,7 @@ pub(crate) enum NoDocument {
 }
 
 impl Documents {
-    /// Starts a body whose documents may have up to `bytes_max` bytes.
+    /// Creates a splitter for documents of up to `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> Documents {
         Documents {
             received: BytesMut::new(),
@@ -54,25 +54,25 @@ impl Documents {
         }
     }
 
-    /// Adds a piece of the body.
+    /// Adds a chunk of the body.
     pub(crate) fn push(&mut self, piece: &[u8]) {
         self.received.extend_from_slice(piece);
     }
 
-    /// Number of bytes that were not returned as a document yet.
+    /// Number of bytes that have not been returned as a document yet.
     pub(crate) fn unread(&self) -> usize {
         self.received.len()
     }
 
-    /// Frees the buffer of a large document, which the rest would keep alive.
+    /// Copies the remaining bytes to a new buffer, so that they do not keep a large document's buffer alive.
     pub(crate) fn shrink(&mut self) {
         self.received = BytesMut::from(&self.received[..]);
     }
 
-    /// The next document; `None` until it has arrived completely.
+    /// Returns the next document, or `None` if it has not fully arrived yet.
     ///
     /// # Errors
-    /// `NoObject` and `TooLarge`. The rest of the body cannot be read after that.
+    /// Returns `NoObject` or `TooLarge`, after which the rest of the body cannot be read.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, NoDocument> {
         if self.depth == 0 {
             let blank = self.received.len() - self.received.trim_ascii_start().len();
@@ -111,10 +111,10 @@ impl Documents {
         Ok(None)
     }
 
-    /// Checks that the body did not end within a document.
+    /// Checks that the body did not end in the middle of a document.
     ///
     /// # Errors
-    /// `CutShort`.
+    /// Returns `CutShort` if it did.
     pub(crate) fn finish(&self) -> Result<(), NoDocument> {
         if self.received.is_empty() {
             Ok(())

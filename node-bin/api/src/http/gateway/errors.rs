@@ -1,6 +1,7 @@
-//! Errors of the gateway as JSON, with their HTTP status.
+//! Formats gateway errors as JSON and maps them to HTTP status codes.
 //!
-//! The gateway of etcd 3.5 has other fields than that of 3.6, and some clients tell errors apart by them.
+//! The error objects of etcd 3.5 have different fields from those of 3.6, and some clients rely on those fields to tell
+//! errors apart.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -12,22 +13,22 @@ use tonic::Code;
 
 use crate::grpc::error::ServerError;
 
-/// The form of a member's errors.
+/// The error format that a member uses.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Errors {
-    /// Whether they also have the fields of 3.5.
+    /// Whether errors also include the fields that etcd 3.5 sends.
     has_old_fields: bool,
 }
 
 impl Errors {
-    /// The form for a member that announces this version.
+    /// Returns the format for a member that announces this version.
     pub(crate) fn of(announced: Version) -> Errors {
         Errors {
             has_old_fields: (announced.major, announced.minor) < (3, 6),
         }
     }
 
-    /// The response for a unary call that failed.
+    /// Builds the response for a failed unary RPC.
     pub(crate) fn unary(self, error: &ServerError) -> Response<Body> {
         let (code, message) = (error.code(), error.to_string());
         let mut json = json!({"code": code as i32, "message": message});
@@ -45,12 +46,12 @@ impl Errors {
         response
     }
 
-    /// The response for a streaming call that failed before its first message.
+    /// Builds the response for a streaming RPC that failed before its first message.
     pub(super) fn of_stream(self, error: &ServerError) -> Response<Body> {
         build_response(status(error.code()), JSON, Bytes::from(self.line(error)))
     }
 
-    /// The last line of a streaming call that failed.
+    /// Builds the last line of a failed streaming response.
     pub(super) fn line(self, error: &ServerError) -> Vec<u8> {
         let (code, status) = (error.code() as i32, status(error.code()));
         let mut json = json!({"code": code, "message": error.to_string()});

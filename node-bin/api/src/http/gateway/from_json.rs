@@ -1,7 +1,8 @@
-//! Converts JSON requests to protobuf, by the rules of etcd's gateway.
+//! Converts JSON requests to protobuf, following the same rules as etcd's gateway.
 //!
-//! The result is an encoded message, so it passes the same checks as a gRPC request. Invariant: memory use is at most a
-//! small multiple of the text.
+//! The result is an encoded message, so it goes through the same validation as a gRPC request.
+//!
+//! Invariant: memory use is at most a small multiple of the input size.
 
 use std::fmt;
 
@@ -17,10 +18,10 @@ use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 
-/// Converts the first JSON document and ignores the rest. An empty text is an empty message.
+/// Converts the first JSON document and ignores anything after it. Empty input yields an empty message.
 ///
 /// # Errors
-/// The reason, with line and column.
+/// Fails if the JSON is invalid or does not match the message type. The error includes the line and column.
 pub(crate) fn read(message: &'static Message, json: &[u8]) -> Result<Bytes, serde_json::Error> {
     let mut to = Writer::default();
     if !json.trim_ascii().is_empty() {
@@ -31,8 +32,8 @@ pub(crate) fn read(message: &'static Message, json: &[u8]) -> Result<Bytes, serd
     Ok(to.finish())
 }
 
-/// Encodes a message in one pass. A nested message starts with its length, which is known only at its end; `finish`
-/// inserts the lengths.
+/// Encodes a message in a single pass. A nested message is prefixed with its length, which is not known until its end,
+/// so `finish` inserts the lengths afterwards.
 #[derive(Default)]
 struct Writer {
     /// The message without the lengths of nested messages.
@@ -58,7 +59,7 @@ impl Writer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Encodes a nested message, which `write` writes.
+    /// Encodes a nested message whose content is produced by `write`.
     fn nest<E>(&mut self, write: impl FnOnce(&mut Writer) -> Result<(), E>) -> Result<(), E> {
         let (begin, lengths, place) = (self.bytes.len(), self.lengths, self.nested.len());
         self.nested.push((begin, 0));
@@ -85,7 +86,7 @@ impl Writer {
     }
 }
 
-/// Reads an object as the fields of a message.
+/// Deserializes a JSON object as the fields of a message.
 struct Fields<'a> {
     message: &'static Message,
     to: &'a mut Writer,
@@ -132,7 +133,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 }
 
-/// Reads the value of a field. Returns false if the field stays unset, as after null.
+/// Deserializes a field's value. Yields false if the field remains unset, for example because the value is null.
 struct Value<'a> {
     field: &'static Field,
     to: &'a mut Writer,
@@ -142,7 +143,7 @@ struct Value<'a> {
 
 impl Value<'_> {
     fn varint<E: Error>(self, value: u64) -> Result<bool, E> {
-        // Protobuf omits zeros, except in a list or a oneof.
+        // Protobuf omits zero values, except in a repeated field or a oneof.
         if value != 0 || self.field.is_repeated || self.field.one_of.is_some() {
             self.to.key(self.field, WireType::Varint);
             self.to.varint(value);
@@ -225,7 +226,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
         let shown = Unexpected::Float(value);
-        // A number outside of i128 is clamped, which no field accepts.
+        // A number outside the range of i128 saturates, and no field accepts the saturated value.
         if value.fract() == 0.0 {
             self.integer(value as i128, shown)
         } else {
@@ -244,7 +245,7 @@ impl<'de> Visitor<'de> for Value<'_> {
             },
             Kind::Enum(choice) => match choice.number(value) {
                 Some(number) => self.varint(number as u64),
-                // etcd ignores unknown names, like unknown fields.
+                // etcd ignores unknown enum names, just as it ignores unknown fields.
                 None => Ok(false),
             },
             Kind::Int64 | Kind::Uint32 | Kind::Uint64 => {
@@ -290,7 +291,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 }
 
-/// Decodes base64 as etcd 3.6 does: both alphabets, with or without padding and line breaks.
+/// Decodes base64 as etcd 3.6 does, accepting the standard and URL-safe alphabets, optional padding and line breaks.
 fn base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &STANDARD,

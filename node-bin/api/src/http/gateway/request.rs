@@ -1,6 +1,7 @@
-//! Reads the body of a request, and converts its JSON documents to messages.
+//! Reads a request body and converts its JSON documents to protobuf messages.
 //!
-//! Invariant: no more of a large document is read until the budget has granted its memory.
+//! Invariant: once a document turns out to be large, no more of it is read until the in-flight budget has granted its
+//! memory.
 
 use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
@@ -18,17 +19,19 @@ use crate::grpc::{
     intake::RequestPermit,
 };
 
-/// Largest ratio of a JSON document to its message: base64 adds a third; the rest is for escapes and spaces.
+/// Maximum size of a JSON document, as a multiple of the message size limit. Base64 adds a third, and the rest allows
+/// for escapes and whitespace.
 const JSON_FACTOR: usize = 4;
-/// Largest document that is read without a share of the budget.
+/// Maximum size of a document that is read without a memory permit.
 const UNCOUNTED_BYTES_MAX: usize = 8 << 10;
-/// Assumed size of a large document whose length is not announced: the JSON of the largest request, by default.
+/// The size assumed for a large document of unknown length. It matches the JSON form of the largest request allowed by
+/// default.
 const UNKNOWN_BYTES: usize = 2 << 20;
 
-/// Reads the requests of one call.
+/// Reads the requests of one RPC.
 pub(super) struct Reader {
     pub(super) message: &'static Message,
-    /// Largest message, in bytes.
+    /// Maximum message size, in bytes.
     pub(super) bytes_max: usize,
     pub(super) account: Account,
 }
@@ -55,7 +58,7 @@ impl Reader {
         };
         Ok(match room {
             None => RequestMessages::Read(message),
-            // The stream keeps the room until the call drops it.
+            // The stream holds the permit until the RPC drops it.
             Some(room) => {
                 let message =
                     stream::iter([message]).scan(room, |_, message| async { Some(Ok(message)) });
@@ -64,7 +67,7 @@ impl Reader {
         })
     }
 
-    /// Reads the message of a unary request from a body that goes on.
+    /// Reads the message of a unary request from a body that stays open, such as a WebSocket.
     pub(super) async fn first(self, body: Body) -> Result<RequestMessages> {
         let (mut body, mut documents) = (body.into_data_stream(), Documents::new(self.json_max()));
         let read = timeout(BODY_DEADLINE, self.next(&mut body, &mut documents)).await;
@@ -113,7 +116,8 @@ impl Reader {
         Ok((json, room))
     }
 
-    /// Reads the rest of a refused request. A client that cannot send its body reports that instead of the response.
+    /// Reads and discards the rest of a rejected request. A client that cannot finish sending its body would report
+    /// that failure instead of our response.
     async fn discard(&self, mut body: BodyDataStream) {
         let mut left = self.json_max();
         while left > 0
@@ -173,7 +177,7 @@ impl Reader {
     }
 }
 
-/// The next piece of a body. `received` is the length of the current document so far.
+/// Reads the next chunk of a body. `received` is the length of the current document so far.
 async fn next_piece(
     body: &mut BodyDataStream,
     room: &mut Option<RequestPermit>,

@@ -1,4 +1,4 @@
-//! Responses of the gateway: one JSON document for a unary call, one line per response for a streaming call.
+//! Gateway responses: a single JSON document for a unary RPC, or one line per message for a streaming RPC.
 //!
 //! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk.
 
@@ -26,12 +26,12 @@ use crate::grpc::{
     stream::{Next, ReplyStream},
 };
 
-/// The usual size of a message as JSON: base64 adds a third, and there are the names of the fields.
+/// Estimates a message's size as JSON, allowing a third for base64 and some more for field names.
 fn json_bytes(message_bytes: usize) -> usize {
     message_bytes + message_bytes / 2 + 128
 }
 
-/// The response for a successful unary call. `framed` is the message with its gRPC prefix.
+/// Builds the response for a successful unary RPC. `framed` is the message with its gRPC prefix.
 pub(crate) async fn unary(
     offload: &Offload,
     message: &'static Message,
@@ -56,7 +56,8 @@ pub(crate) async fn unary(
     )))
 }
 
-/// The response for a unary call whose message comes in pieces. An error breaks it off, because its status is sent.
+/// Builds the response for a unary RPC whose message is read in chunks. An error aborts the body, because the HTTP
+/// status has already been sent.
 pub(crate) fn in_pieces(message: &'static Message, pieces: Pieces) -> Response<Body> {
     let mut converter = Converter::new(message, pieces.length());
     let convert = move |piece: Vec<u8>| converter.convert(&piece).map_err(internal);
@@ -65,8 +66,8 @@ pub(crate) fn in_pieces(message: &'static Message, pieces: Pieces) -> Response<B
     succeeded(response)
 }
 
-/// The response for a streaming call. Waits for the first message, because an earlier failure needs an HTTP status of
-/// its own.
+/// Builds the response for a streaming RPC. It waits for the first message, because a failure before that has to be
+/// reported in the HTTP status.
 pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
@@ -91,7 +92,7 @@ fn internal(malformed: to_json::Malformed) -> ServerError {
     ServerError::Grpc(Code::Internal, malformed.to_string())
 }
 
-/// Adds the header that marks the response of a service.
+/// Adds the header that marks a response as coming from a gRPC service.
 fn succeeded(mut response: Response<Body>) -> Response<Body> {
     const CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
     let grpc = HeaderValue::from_static("application/grpc");
@@ -102,9 +103,9 @@ fn succeeded(mut response: Response<Body>) -> Response<Body> {
 /// The body of a streaming response: one line per message.
 #[derive(Default)]
 struct Lines {
-    /// The call and the type of its responses; `None` once it has ended.
+    /// The response type and the running RPC, or `None` once it has ended.
     reply: Option<(&'static Message, Box<ReplyStream>)>,
-    /// Messages that are not written yet, each with its gRPC prefix.
+    /// Messages that have not been written yet, each with its gRPC prefix.
     frames: Bytes,
     errors: Errors,
 }

@@ -1,10 +1,11 @@
-//! The paths of the gateway and their gRPC methods.
+//! Maps gateway paths to gRPC methods.
 //!
-//! Invariant: every method of etcd's services but `RangeStream` has a path.
+//! Invariant: every method of etcd's services except `RangeStream` has a path.
 
 use node_schema::{Method, generated::api::METHODS};
 
-/// Paths below `/v3/`, and their methods without the package. Some lease methods have a second path for older clients.
+/// The paths under `/v3/` and their methods, without the package name. Some lease methods have a second path for older
+/// clients.
 const ROUTES: &[(&str, &str)] = &[
     ("kv/range", "KV/Range"),
     ("kv/put", "KV/Put"),
@@ -59,7 +60,7 @@ const ROUTES: &[(&str, &str)] = &[
     ("election/resign", "Election/Resign"),
 ];
 
-/// The method of a path below `/v3/`.
+/// Looks up the method for a path under `/v3/`.
 pub(crate) fn method(path: &str) -> Option<&'static Method> {
     let (_, method) = ROUTES.iter().find(|(route, _)| *route == path)?;
     METHODS.iter().find(|known| {

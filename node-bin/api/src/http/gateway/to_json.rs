@@ -1,7 +1,9 @@
-//! Converts protobuf messages to the JSON of etcd's gateway.
+//! Converts protobuf messages to the JSON format of etcd's gateway.
 //!
-//! Field names are those of the .proto files, 64-bit integers are strings, bytes are base64, and zero values are
-//! omitted. Invariant: the fields keep their order.
+//! Field names are taken from the .proto files, 64-bit integers become strings, bytes become base64, and zero values
+//! are omitted.
+//!
+//! Invariant: fields appear in the same order as in the encoded message.
 
 use std::io::Write;
 
@@ -24,7 +26,7 @@ impl From<prost::DecodeError> for Malformed {
 /// Decodes `bytes` as a `message` and appends it to `json`.
 ///
 /// # Errors
-/// `Malformed`; `json` may then contain a part of the message.
+/// Returns `Malformed` if the bytes cannot be decoded, in which case `json` may contain partial output.
 pub(crate) fn write(
     message: &Message,
     mut bytes: &[u8],
@@ -39,7 +41,8 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// Takes the next field of a `message` from `bytes` and appends it. `before` is the field that was written last.
+/// Consumes the next field of a `message` from `bytes` and appends it to `json`. `before` is the previously written
+/// field.
 pub(super) fn write_field<'m>(
     message: &'m Message,
     before: &mut Option<&'m Field>,
@@ -59,7 +62,7 @@ pub(super) fn write_field<'m>(
     values(field, wire_type, bytes, json)
 }
 
-/// Appends all that comes between the value of the field `before` and that of `field`.
+/// Appends the punctuation and field name that separate the value of `before` from the value of `field`.
 pub(super) fn begin_field(before: Option<&Field>, field: &Field, json: &mut Vec<u8>) {
     let goes_on = field.is_repeated && before.is_some_and(|before| before.number == field.number);
     if !goes_on {
@@ -76,7 +79,7 @@ pub(super) fn begin_field(before: Option<&Field>, field: &Field, json: &mut Vec<
     }
 }
 
-/// Ends a message after its `last` field.
+/// Closes a message's JSON object after its `last` field.
 pub(super) fn end_message(last: Option<&Field>, json: &mut Vec<u8>) {
     end_list(last, json);
     json.push(b'}');
@@ -88,7 +91,7 @@ fn end_list(field: Option<&Field>, json: &mut Vec<u8>) {
     }
 }
 
-/// Writes the value after one key: a single element or a packed list of numbers.
+/// Writes the value that follows a field key: either a single element or a packed list of numbers.
 fn values(
     field: &Field,
     wire_type: WireType,

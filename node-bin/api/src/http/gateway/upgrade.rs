@@ -1,6 +1,6 @@
-//! The request that turns a connection into a WebSocket (RFC 6455, section 4.2), and the call that it stands for.
+//! The WebSocket opening handshake (RFC 6455, section 4.2), and the gateway request that is derived from it.
 //!
-//! Invariant: that call passes the same checks as any other, because it is a request to the same router.
+//! Invariant: the derived request goes through the same router as any other, and therefore the same checks.
 
 use axum::body::Body;
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -10,13 +10,14 @@ use http::{
 use node_go::http::error;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-/// The standard's constant for the proof that a server knows WebSockets.
+/// The GUID that RFC 6455 specifies for computing `Sec-WebSocket-Accept`.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const PROTOCOL_VERSION: &str = "13";
-/// A browser can set no header but the list of subprotocols. So a token comes as `Bearer, TOKEN` in that list.
+/// The subprotocol list is the only header that a browser lets a page set, so tokens are passed in it as
+/// `Bearer, TOKEN`.
 const BEARER: &str = "Bearer";
 
-/// Marks a request whose body consists of messages. It does not end after the document of a unary call.
+/// Marks a request whose body is a sequence of WebSocket messages. Such a body stays open after a unary RPC's document.
 #[derive(Clone, Copy)]
 pub(super) struct OverWebSocket;
 
@@ -30,7 +31,7 @@ pub(crate) fn is_asked<T>(request: &Request<T>) -> bool {
         && has(header::CONNECTION, "upgrade")
 }
 
-/// Accepts or refuses a request that [asks](is_asked) for a WebSocket.
+/// Accepts or rejects a request that [asks](is_asked) for a WebSocket.
 pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
     let headers = request.headers();
     let is_known = items(headers, header::SEC_WEBSOCKET_VERSION, ',')
@@ -57,11 +58,11 @@ pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
     if items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER) {
         response = response.header(header::SEC_WEBSOCKET_PROTOCOL, BEARER);
     }
-    // All these values are valid.
+    // Cannot fail, because all these header values are valid.
     response.body(Body::empty()).unwrap_or_default()
 }
 
-/// The call that follows if the request is accepted; `None` if it asks for no WebSocket.
+/// Builds the gateway request to run once the upgrade is accepted. Returns `None` if this is not a WebSocket request.
 pub(crate) fn call<T>(request: &Request<T>) -> Option<Request<()>> {
     if !is_asked(request) {
         return None;
@@ -79,7 +80,7 @@ pub(crate) fn call<T>(request: &Request<T>) -> Option<Request<()>> {
     Some(call)
 }
 
-/// As in etcd, the cookie `token` counts before the subprotocol.
+/// Extracts the auth token. As in etcd, the `token` cookie takes precedence over the subprotocol.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let mut cookies = items(headers, header::COOKIE, ';');
     let mut protocols = items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',');
