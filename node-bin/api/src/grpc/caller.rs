@@ -57,7 +57,7 @@ pub struct Caller {
     span: Option<Arc<CallSpan>>,
     account: Option<Account>,
     /// Whether admission control counts even its first small write.
-    pub(crate) is_never_quiet: bool,
+    pub(crate) always_counts_writes: bool,
 }
 
 impl Caller {
@@ -76,7 +76,7 @@ impl Caller {
             deadline,
             span: None,
             account: None,
-            is_never_quiet: false,
+            always_counts_writes: false,
         })
     }
 
@@ -96,7 +96,7 @@ impl Caller {
             deadline: None,
             span: None,
             account: None,
-            is_never_quiet: false,
+            always_counts_writes: false,
         }
     }
 

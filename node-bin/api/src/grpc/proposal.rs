@@ -39,7 +39,7 @@ impl<'a, B: ServerBackend> Call<'a, B> {
 
     /// Like [`propose_as`](Self::propose_as), but returns a typed error for every cause.
     pub(super) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
-        let bytes = match self.caller.is_never_quiet {
+        let bytes = match self.caller.always_counts_writes {
             true => size(&request).max(QUIET_PROPOSAL_BYTES),
             false => size(&request),
         };

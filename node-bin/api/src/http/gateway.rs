@@ -115,7 +115,7 @@ async fn handle<B: ServerBackend>(
         let mut caller = Caller::new(client, metadata(&head.headers))?;
         // Over HTTP/1.1, concurrent requests each use their own connection. Without this, any number of writers would
         // get the exemption for lightly loaded connections and bypass the proposal window.
-        caller.is_never_quiet =
+        caller.always_counts_writes =
             head.version < Version::HTTP_2 && Traffic::of(method.path) != Traffic::Urgent;
         if let Some(account) = head.extensions.get::<Account>() {
             caller.count_on(account);
