@@ -1,6 +1,7 @@
-//! The caller of a gRPC method: its connection and the metadata of the call.
+//! The context of an RPC: the client's connection and the request metadata.
 //!
-//! Invariant: nothing here trusts the client. Token and common name are only what it presents; `auth` verifies them.
+//! Invariant: nothing here is trusted. The token and common name are only what the client presents; `auth` verifies
+//! them.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -19,52 +20,54 @@ use tonic::Code;
 
 use super::error::{Result, ServerError};
 
-// These keys are `HeaderName`s because the map would parse a text again for each call.
+// These keys are `HeaderName`s because the map would otherwise parse a string on every lookup.
 
-/// Metadata key of calls that require a leader, if its value is `true`.
+/// Metadata key that, when set to `true`, marks a request as requiring a leader.
 static REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
-/// Metadata key of the client's API version.
+/// Metadata key for the client's API version.
 static CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
-/// Metadata key of the token. Older clients use `authorization`.
+/// Metadata key for the auth token. Older clients use `authorization`.
 static TOKEN: HeaderName = HeaderName::from_static("token");
-/// Metadata key that an etcd gateway adds. The certificate of such a call is the gateway's, not the user's.
+/// Metadata key that etcd's JSON gateway adds. On such a request, the certificate belongs to the gateway, not the user.
 static GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
-/// Metadata key of the call's timeout.
+/// Metadata key for the request timeout.
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-/// Largest number of digits in a timeout.
+/// Maximum number of digits in a timeout.
 const TIMEOUT_DIGITS_MAX: usize = 8;
 
-/// The client of a connection.
+/// Information about the client on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientInfo {
-    /// Its address.
+    /// The client's address.
     pub remote: SocketAddr,
     /// Whether the connection uses TLS.
     pub is_secure: bool,
-    /// Common name of its certificate with `--client-cert-auth`; empty if the certificate has none.
+    /// With `--client-cert-auth`, the common name in the client's certificate. It is empty if the certificate has none.
     pub common_name: Option<Arc<str>>,
 }
 
-/// The caller of a method: its client and metadata.
+/// The context of an RPC: the client that sent it and its metadata.
 ///
-/// A call that is cancelled or past its deadline needs no check: its future is dropped.
+/// Handlers do not need to check for cancellation or an expired deadline, because their future is dropped in both
+/// cases.
 #[derive(Clone)]
 pub struct Caller {
     client: ClientInfo,
     metadata: HeaderMap,
     deadline: Option<Instant>,
-    /// Set if the call is recorded.
+    /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
     account: Option<Account>,
-    /// Whether admission control counts even its first small write.
+    /// Whether admission control counts every write, without the usual exemption for a connection's first few small
+    /// ones.
     pub(crate) always_counts_writes: bool,
 }
 
 impl Caller {
-    /// Creates a caller from gRPC metadata. Its timeout starts now.
+    /// Creates the context from gRPC metadata. The request timeout starts now.
     ///
     /// # Errors
-    /// When the timeout is malformed.
+    /// Fails if the timeout is malformed.
     pub fn new(client: ClientInfo, metadata: HeaderMap) -> Result<Caller> {
         let deadline = match metadata.get(&TIMEOUT) {
             None => None,
@@ -80,11 +83,11 @@ impl Caller {
         })
     }
 
-    /// The caller of a call within the process. Its user is that of `token`.
+    /// Creates the context for an in-process request, authenticated by `token`.
     pub(crate) fn local(token: Option<HeaderValue>) -> Caller {
         Caller {
             client: ClientInfo {
-                // Only for the log of slow calls.
+                // Only used in the slow request log.
                 remote: (Ipv4Addr::UNSPECIFIED, 0).into(),
                 is_secure: false,
                 common_name: None,
@@ -100,24 +103,24 @@ impl Caller {
         }
     }
 
-    /// Counts the call on this account, unless it has one.
+    /// Charges the RPC to this budget account, unless it already has one.
     pub(crate) fn count_on(&mut self, account: &Account) {
         self.account.get_or_insert_with(|| account.clone());
     }
 
-    /// The account of the caller's connection.
+    /// The in-flight budget account of the client's connection.
     pub fn account(&self) -> &Account {
-        /// For a caller that was not passed to `Services::call`.
+        /// A fallback for a `Caller` that was never passed to `Services::call`.
         static DETACHED: LazyLock<Account> = LazyLock::new(|| InFlight::default().local_account());
         self.account.as_ref().unwrap_or_else(|| &DETACHED)
     }
 
-    /// Starts the span of a call of this method, if it is to be recorded.
+    /// Starts a span for this RPC if the tracer samples it.
     pub(super) fn trace(&mut self, tracer: &Tracer, method: &'static str) {
         self.span = tracer.call(method, self.client.remote, &self.metadata);
     }
 
-    /// The span of a recorded call.
+    /// The RPC's span, if it is being traced.
     pub(super) fn span(&self) -> Option<&Arc<CallSpan>> {
         self.span.as_ref()
     }
@@ -127,25 +130,25 @@ impl Caller {
         self.client.remote
     }
 
-    /// The user that the client's certificate names. A call through a gateway has none.
+    /// The user named in the client's certificate. Returns `None` for requests that came through a gateway.
     pub fn common_name(&self) -> Option<&str> {
         let name = self.client.common_name.as_deref()?;
         (!self.metadata.contains_key(&GATEWAY)).then_some(name)
     }
 
-    /// The token without its optional prefix.
+    /// The auth token, without its optional prefix.
     pub fn token(&self) -> Option<&[u8]> {
         let token = self.metadata.get(&TOKEN);
         let token = token.or_else(|| self.metadata.get(AUTHORIZATION))?;
         Some(bare_token(token.as_bytes()))
     }
 
-    /// When the client stops waiting. The call is cancelled at that time.
+    /// The client's deadline, at which the RPC is cancelled.
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// Whether the call must fail, and its streams end, while there is no leader.
+    /// Whether the client asked for the RPC to fail, and its stream to be closed, when there is no leader.
     pub fn requires_leader(&self) -> bool {
         let required = self.metadata.get(&REQUIRE_LEADER);
         required.is_some_and(|required| required == "true")
