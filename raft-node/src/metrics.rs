@@ -7,50 +7,50 @@ use crate::{Health, Trouble, admit::DropReason};
 transport_core::declare_metrics! {
     ALL;
     HAS_LEADER = Gauge Flag "etcd_server_has_leader" [],
-        "1 while a leader is known, 0 otherwise.",
-        "At 0 this member serves no write and no linearizable read.";
+        "1 if this member knows of a leader, 0 otherwise.",
+        "Without a leader, this member cannot serve writes or linearizable reads.";
     IS_LEADER = Gauge Flag "etcd_server_is_leader" [],
-        "1 while this member leads, 0 otherwise.",
-        "If the sum over all members is 0, the cluster takes no writes.";
+        "1 if this member is the leader, 0 otherwise.",
+        "If the sum across all members is 0, the cluster cannot accept writes.";
     LEADER_CHANGES = Counter Count "etcd_server_leader_changes_seen_total" [],
-        "Leaders this member has come to know.",
-        "Growth without a restart means a slow disk, a bad network or too little CPU time.";
+        "Number of leader changes seen by this member.",
+        "An increase without a restart indicates a slow disk, an unreliable network or CPU starvation.";
     HEARTBEAT_SEND_FAILURES = Counter Count "etcd_server_heartbeat_send_failures_total" [],
-        "Heartbeats that left late, most often because the disk is slow.",
-        "If it grows, elections are near.";
+        "Number of heartbeats sent late, usually because of a slow disk.",
+        "If it keeps increasing, a leader election is likely.";
     PROPOSALS_APPLIED = Gauge Count "etcd_server_proposals_applied_total" [],
-        "Index of the last entry applied.",
-        "Thousands below the leader's committed index mean that this member does not keep up.";
+        "Index of the last applied entry.",
+        "If it is thousands below the leader's commit index, this member cannot keep up.";
     PROPOSALS_COMMITTED = Gauge Count "etcd_server_proposals_committed_total" [],
         "Index of the last entry known to be committed.",
-        "If it stands still while clients write, this member has no contact with a majority.";
+        "If it stops increasing while clients are writing, this member has lost contact with the quorum.";
     PROPOSALS_FAILED = Counter Count "etcd_server_proposals_failed_total" [],
-        "Local proposals that failed.",
-        "Growth means an election, a lost majority or overload.";
+        "Number of proposals submitted through this member that failed.",
+        "An increase indicates a leader election, quorum loss or overload.";
     PROPOSALS_PENDING = Gauge Count "etcd_server_proposals_pending" [],
-        "Local proposals that wait for their result.",
-        "If it grows while few entries are applied, writes are stuck.";
+        "Number of proposals submitted through this member that are waiting for a result.",
+        "If it rises while few entries are being applied, writes are stalled.";
     READ_INDEXES_FAILED = Counter Count "etcd_server_read_indexes_failed_total" [],
-        "Read index requests nobody answered in time.",
-        "Growth means that linearizable reads fail, for lack of a leader or a majority.";
+        "Number of ReadIndex requests that timed out.",
+        "An increase means that linearizable reads are failing because there is no leader or no quorum.";
     SLOW_READ_INDEXES = Counter Count "etcd_server_slow_read_indexes_total" [],
-        "Read index requests that had to be repeated.",
-        "Growth means that the leader answers late, or that messages are lost.";
+        "Number of ReadIndex requests that had to be retried.",
+        "An increase means that the leader is slow to respond or that messages are being lost.";
     SNAPSHOT_APPLYING = Gauge Flag "etcd_server_snapshot_apply_in_progress_total" [],
-        "1 while a received snapshot is being installed.",
-        "At 1 this member has old data.";
+        "1 while a received snapshot is being installed, 0 otherwise.",
+        "While this is 1, this member's data is stale.";
     TICK_DELAY = Histogram Seconds "raft_node_tick_delay_seconds" [] in Buckets::Exponential(0.000_25, 2.0, 16),
-        "How late raft's thread has run each tick.",
-        "Delays near the election timeout cause elections; the process lacks CPU time or was paused.";
+        "Delay between when a Raft tick was due and when it ran.",
+        "Delays close to the election timeout trigger elections; the process is starved of CPU or was paused.";
     TROUBLE = Gauge Flag "raft_node_trouble" [cause],
-        "1 while this member has a trouble of this cause, 0 otherwise.",
-        "At 1 the disk is full or hangs, the database is damaged, the member applies nothing, or the cluster commits nothing.";
+        "1 while this member has a fault with the given cause, 0 otherwise.",
+        "1 indicates a full or stalled disk, a corrupt database, or that entries are not being applied or committed.";
     BEHIND = Gauge Flag "raft_node_behind" [],
-        "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
-        "At 1 its writes and linearizable reads wait or fail.";
+        "1 while a fault prevents this member from keeping up with committed entries, 0 otherwise.",
+        "While this is 1, writes and linearizable reads on this member wait or fail.";
     MESSAGES_DROPPED = Counter Count "raft_node_messages_dropped_total" [reason],
-        "Received messages that were not handed to raft, by reason.",
-        "Steady growth means overload, or a member that sends impossible messages.";
+        "Number of received messages dropped before reaching Raft, by reason.",
+        "A steady increase indicates overload or a peer that is sending invalid messages.";
 }
 
 /// Returns the metrics that a node and its log can record, with their buckets and help texts.

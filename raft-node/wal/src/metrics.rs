@@ -5,23 +5,23 @@ use transport_core::metrics::{Buckets, Gauge, Histogram, Metric, SharedRecorder}
 transport_core::declare_metrics! {
     pub(crate) ALL;
     FSYNC = Histogram Seconds "etcd_disk_wal_fsync_duration_seconds" [] in Buckets::USUAL,
-        "Duration of fdatasync of the write-ahead log.",
-        "If 1 of 100 takes more than 10 ms, the disk is slow; every write waits for it.";
+        "Latency of fdatasync calls on the write-ahead log.",
+        "A 99th percentile above 10 ms indicates a slow disk, which delays every write.";
     WRITE = Histogram Seconds "etcd_disk_wal_write_duration_seconds" [] in Buckets::USUAL,
-        "Duration of one write to the write-ahead log.",
-        "Milliseconds mean that the system holds writers back, for lack of memory or of disk speed.";
+        "Latency of write calls on the write-ahead log.",
+        "Values of a millisecond or more mean that the kernel is throttling writes because of low memory or a slow disk.";
     WRITE_BYTES = Gauge Bytes "etcd_disk_wal_write_bytes_total" [],
-        "Bytes written to the write-ahead log.",
-        "A rate near that of the disk makes syncs slow.";
+        "Total bytes written to the write-ahead log.",
+        "A rate close to the disk's throughput increases fsync latency.";
     SNAP_SAVE = Histogram Seconds "etcd_debugging_snap_save_total_duration_seconds" [] in Buckets::USUAL,
-        "Duration of saving a snapshot file.",
-        "The file is small, so a long time means a slow disk.";
+        "Time taken to save a Raft snapshot file.",
+        "The file is small, so high values indicate a slow disk.";
     SNAP_MARSHALLING = Histogram Seconds "etcd_debugging_snap_save_marshalling_duration_seconds" [] in Buckets::USUAL,
-        "Duration of encoding a snapshot file.",
-        "More than a millisecond means too little CPU time.";
+        "Time taken to encode a Raft snapshot file.",
+        "Values above a millisecond indicate CPU starvation.";
     SNAP_FSYNC = Histogram Seconds "etcd_snap_fsync_duration_seconds" [] in Buckets::USUAL,
-        "Duration of writing and syncing a snapshot file.",
-        "The file is small, so a long time means a slow disk.";
+        "Time taken to write and fsync a Raft snapshot file.",
+        "The file is small, so high values indicate a slow disk.";
 }
 
 /// Returns the WAL and snapshot file metrics, with their buckets and help texts.

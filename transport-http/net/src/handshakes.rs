@@ -11,8 +11,8 @@ use crate::error::{HandshakeCause, HandshakeError};
 transport_core::declare_metrics! {
     pub METRICS;
     FAILURES = Counter Count "rafthttp_handshake_failures_total" [side, cause],
-        "Connections of members and clients that failed before their first request, by side and cause.",
-        "Growth with a cause other than `closed` means a wrong certificate or scheme.";
+        "Number of peer and client connections that failed before their first request, by side and cause.",
+        "An increase with any cause other than `closed` indicates a bad certificate or the wrong URL scheme.";
 }
 
 /// The causes that an alert counts. Their series begin at 0, because a rate misses the first value of a series.

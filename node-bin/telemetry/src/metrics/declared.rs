@@ -8,80 +8,80 @@ mod member {
     transport_core::declare_metrics! {
         pub OF_MEMBER;
         SERVER_ID = Gauge Flag "etcd_server_id" [server_id],
-            "1 for this member's id.",
-            "Another id at the same address means that the member has lost its data.";
+            "Always 1; the label is this member's ID.",
+            "A new ID at the same address means that the member lost its data.";
         SERVER_VERSION = Gauge Flag "etcd_server_version" [server_version],
-            "1 for the version of this member.",
-            "Different versions in a cluster mean an unfinished upgrade.";
+            "Always 1; the label is the etcd version that this member reports.",
+            "Different versions within a cluster indicate an incomplete upgrade.";
         COMPILER_VERSION = Gauge Flag "etcd_server_go_version" [server_go_version],
-            "1 for the compiler version; Go's server shows Go's version.",
-            "No value is bad.";
+            "Always 1; the label is the Rust compiler version, where etcd reports its Go version.",
+            "Informational only.";
         BUILD_INFO = Gauge Flag "node_bin_build_info" [version, revision],
-            "1 for the version and the commit of this program.",
-            "Different values in a cluster mean an unfinished upgrade.";
+            "Always 1; the labels are the version and commit of this binary.",
+            "Different values within a cluster indicate an incomplete upgrade.";
         FEATURE_ENABLED = Gauge Flag "etcd_server_feature_enabled" [name, stage],
-            "1 for a feature that is on, 0 for one that is off.",
-            "Different values in a cluster mean that the members have different flags.";
+            "1 if the feature gate is enabled, 0 otherwise.",
+            "Different values within a cluster mean that the members are configured differently.";
         HEALTH_SUCCESS = Counter Count "etcd_server_health_success" [],
-            "Successful responses of /health.",
-            "If it stands still, no probe calls, or all fail.";
+            "Number of successful /health checks.",
+            "If it stops increasing, either nothing is probing the member or every probe is failing.";
         HEALTH_FAILURES = Counter Count "etcd_server_health_failures" [],
-            "Failed responses of /health.",
-            "Growth means an alarm, no leader, or a trouble of this member.";
+            "Number of failed /health checks.",
+            "An increase indicates an active alarm, a missing leader or a fault on this member.";
         HEALTH_CHECK = Gauge Flag "etcd_server_healthcheck" [type, name],
-            "Result of the last run of each check: 1 passed, 0 failed.",
-            "At 0 the probe of this type fails.";
+            "Result of the most recent run of each health check: 1 if it passed, 0 if it failed.",
+            "0 means that the corresponding probe is failing.";
         HEALTH_CHECKS = Counter Count "etcd_server_healthchecks_total" [type, name, status],
-            "Health checks of /livez and /readyz, by result.",
-            "Errors of `livez` make Kubernetes restart the member.";
+            "Number of health checks run for /livez and /readyz, by result.",
+            "Failed `livez` checks cause Kubernetes to restart the member.";
         PROMOTE_SUCCESSES = Counter Count "etcd_server_learner_promote_successes" [],
-            "Learners promoted while this member led.",
-            "No value is bad.";
+            "Number of learners promoted while this member was the leader.",
+            "Informational only.";
         PROMOTE_FAILURES = Counter Count "etcd_server_learner_promote_failures" [Reason],
-            "Failed promotions while this member led, by reason.",
-            "Growth means that a learner does not catch up.";
+            "Number of failed learner promotions while this member was the leader, by reason.",
+            "An increase means that a learner is not catching up.";
         CERTIFICATE_BEGIN = Gauge Seconds "node_bin_certificate_not_before_timestamp_seconds" [flag],
-            "Begin of the certificate in the file of this flag, in Unix time.",
-            "If it is in the future, handshakes fail; check the clock.";
+            "Start of the validity period of the certificate configured by the given flag, in Unix seconds.",
+            "If it is in the future, TLS handshakes fail; check the system clock.";
         CERTIFICATE_END = Gauge Seconds "node_bin_certificate_not_after_timestamp_seconds" [flag],
-            "End of the certificate in the file of this flag, in Unix time. For a chain it is the first end; for a bundle of CAs, that of the member's own CA.",
-            "After it, handshakes fail.";
+            "Expiry time of the certificate configured by the given flag, in Unix seconds. A chain reports its earliest expiry; a CA bundle reports the member's own CA.",
+            "After this time, TLS handshakes fail.";
         AUTO_DEFRAG = Gauge Flag "node_bin_auto_defrag" [],
-            "1 if this member shrinks its file and clears its space alarm by itself.",
-            "At 0, a person must do both.";
+            "1 if this member defragments its database and clears its NOSPACE alarm automatically, 0 otherwise.",
+            "If it is 0, an operator must do both manually.";
         SPACE_ACTIONS = Counter Count "node_bin_space_actions_total" [action],
-            "What this member has done by itself to stay below the quota.",
-            "Steady growth of `compact` or `disarm` means that the quota is too small for the load.";
+            "Number of automatic maintenance actions taken to stay below the quota, by action.",
+            "A steady increase in `compact` or `disarm` means that the quota is too small for the workload.";
         SPACE_FREED = Counter Bytes "node_bin_space_freed_bytes_total" [],
-            "Bytes by which this member has shrunk its database by itself.",
-            "No value is bad.";
+            "Total bytes reclaimed by automatic defragmentation.",
+            "Informational only.";
         PREFIX_BYTES = Gauge Bytes "node_bin_prefix_bytes" [prefix],
-            "Live data below a prefix of --quota-prefix.",
-            "At its limit, new keys below the prefix are refused.";
+            "Size of the live data under a prefix configured with --quota-prefix.",
+            "When it reaches the prefix quota, new keys under the prefix are rejected.";
         PREFIX_LIMIT = Gauge Bytes "node_bin_prefix_limit_bytes" [prefix],
-            "The limit that --quota-prefix sets.",
-            "Different values in a cluster mean that the members have different flags.";
+            "Quota configured for the prefix with --quota-prefix.",
+            "Different values within a cluster mean that the members are configured differently.";
         PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
-            "Requests that --quota-prefix has refused.",
-            "Growth means that a writer has filled its prefix.";
+            "Number of requests rejected because of --quota-prefix.",
+            "An increase means that a client has used up the prefix quota.";
         HEAL_STEP = Gauge Flag "node_bin_heal_step" [step],
-            "1 for the step at which a healing of this member is; only with --self-heal.",
-            "A step that lasts for minutes lacks a majority or a permission; /readyz and the log say which.";
+            "1 for the self-healing step that this member is currently in. Requires --self-heal.",
+            "A step that takes minutes is waiting for a quorum or a permission; /readyz and the log show which.";
         HEALS = Counter Count "node_bin_heals_total" [reason],
-            "Healings that this member has finished since it was last started; only with --self-heal.",
-            "Each means that data was lost or damaged here. Check the disk.";
+            "Number of times this member has healed itself since it was last started. Requires --self-heal.",
+            "Any increase means that this member's data was lost or corrupt; check the disk.";
         BACKUP_COVERED = Gauge Seconds "node_bin_backup_covered_timestamp_seconds" [],
-            "Unix time up to which the backup alone can restore all writes; 0 before the first base. Only with --backup-url.",
-            "If it is minutes old, newer writes have no backup; the failures and the log say why.";
+            "Time up to which all writes can be restored from the backup, in Unix seconds; 0 until the first base snapshot is stored. Requires --backup-url.",
+            "If it is minutes old, recent writes are not backed up; check the backup failure counter and the log.";
         BACKUP_FAILURES = Counter Count "node_bin_backup_failures_total" [reason],
-            "Failed steps of the backup, by reason. Only with --backup-url.",
-            "Growth means that the backup falls behind; the log names the cause.";
+            "Number of failed continuous backup operations, by reason. Requires --backup-url.",
+            "An increase means that the backup is falling behind; the log gives the cause.";
         BACKUP_QUEUE = Gauge Bytes "node_bin_backup_queue_bytes" [],
-            "Entries that wait for their upload. Only with --backup-url.",
-            "At 64 MiB they are dropped, and the backup needs a new base.";
+            "Size of the entries waiting to be uploaded to the backup. Requires --backup-url.",
+            "At 64 MiB, the entries are dropped and the backup needs a new base snapshot.";
         DROPPED_SPANS = Counter Count "node_bin_dropped_spans_total" [],
-            "Spans that the collector did not get.",
-            "Growth means that the collector is down or too slow.";
+            "Number of trace spans that could not be delivered to the collector.",
+            "An increase means that the collector is down or too slow.";
     }
 }
 
@@ -96,51 +96,51 @@ mod calls {
     transport_core::declare_metrics! {
         pub OF_CALLS;
         CALLS_STARTED = Counter Count "grpc_server_started_total" [grpc_type, grpc_service, grpc_method],
-            "Started gRPC calls.",
-            "If it outgrows the finished calls, calls hang or streams are left open.";
+            "Number of RPCs started.",
+            "If it grows faster than the number of completed RPCs, requests are hanging or streams are being left open.";
         CALLS_HANDLED = Counter Count "grpc_server_handled_total" [grpc_type, grpc_service, grpc_method, grpc_code],
-            "Finished gRPC calls, by status code.",
-            "`Unavailable` means no leader or a timeout; `ResourceExhausted` means the quota or overload.";
+            "Number of RPCs completed, by status code.",
+            "`Unavailable` indicates a missing leader or a timeout; `ResourceExhausted` indicates a full quota or overload.";
         MESSAGES_RECEIVED = Counter Count "grpc_server_msg_received_total" [grpc_type, grpc_service, grpc_method],
-            "Messages received in gRPC calls.",
-            "A jump for `Watch` means that clients create their watchers again.";
+            "Number of gRPC messages received.",
+            "A spike for `Watch` means that clients are recreating their watchers.";
         MESSAGES_SENT = Counter Count "grpc_server_msg_sent_total" [grpc_type, grpc_service, grpc_method],
-            "Messages sent in gRPC calls.",
-            "If it stands still for `Watch` while keys change, watchers get no events.";
+            "Number of gRPC messages sent.",
+            "If it stops increasing for `Watch` while keys are changing, watchers are not receiving events.";
         CALL_SECONDS = Histogram Seconds "grpc_server_handling_seconds" [grpc_type, grpc_service, grpc_method] in GRPC,
-            "Duration of gRPC calls. Only with --metrics=extensive.",
-            "Unary calls above 150 ms mean a slow disk, large reads or overload.";
+            "Latency of RPCs. Requires --metrics=extensive.",
+            "Unary RPCs slower than 150 ms indicate a slow disk, large reads or overload.";
         REQUEST_SECONDS = Histogram Seconds "etcd_server_request_duration_seconds" [type, success] in Buckets::USUAL,
-            "Duration of requests, by type and success.",
-            "Slow writes point to the disk or the network; slow reads, to their size.";
+            "Latency of requests, by type and outcome.",
+            "Slow writes point to the disk or the network; slow reads are usually large ones.";
         CLIENT_REQUESTS = Counter Count "etcd_server_client_requests_total" [type, client_api_version],
-            "gRPC calls, by type and client API version.",
-            "An old version shows a client that was not upgraded.";
+            "Number of gRPC requests, by type and client API version.",
+            "An old version identifies a client that has not been upgraded.";
         CLIENT_RECEIVED_BYTES = Counter Bytes "etcd_network_client_grpc_received_bytes_total" [],
-            "Bytes of messages received from gRPC clients.",
-            "A high rate means large values, which every member must write.";
+            "Total bytes received from gRPC clients.",
+            "A high rate indicates large values, which every member has to write to disk.";
         CLIENT_SENT_BYTES = Counter Bytes "etcd_network_client_grpc_sent_bytes_total" [],
-            "Bytes of messages sent to gRPC clients.",
-            "A high rate means that clients list many keys again and again.";
+            "Total bytes sent to gRPC clients.",
+            "A high rate means that clients are repeatedly listing many keys.";
         STREAM_FAILURES = Counter Count "etcd_network_server_stream_failures_total" [Type, API],
-            "Streams of watches and lease renewals that failed, by direction. A client that leaves is not counted.",
-            "`receive` means malformed or oversized requests; `send` means no memory for events.";
+            "Number of failed watch and lease keep-alive streams, by direction. Client disconnects are not counted.",
+            "`receive` indicates malformed or oversized requests; `send` means that no memory was available for events.";
         WATCH_SEND_SECONDS = Histogram Seconds "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds" []
             in Buckets::USUAL,
-            "Duration of sending events to a watcher. Only with --metrics=extensive.",
-            "Long times mean that a client reads slowly.";
+            "Time taken to send a batch of events to a watcher. Requires --metrics=extensive.",
+            "High values indicate a slow client.";
         WATCH_EVENT_SECONDS = Histogram Seconds
             "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds" [] in Buckets::USUAL,
-            "Duration of sending events to a watcher, divided by their number. Only with --metrics=extensive.",
-            "Long times mean large values, or a client that reads slowly.";
+            "Time taken to send a batch of events to a watcher, divided by the number of events. Requires --metrics=extensive.",
+            "High values indicate large values or a slow client.";
         WATCH_CONTROL_SECONDS = Histogram Seconds "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds" []
             in Buckets::USUAL,
-            "Duration of telling a client that a watcher was created or canceled. Only with --metrics=extensive.",
-            "Long times mean that a client reads slowly.";
+            "Time taken to notify a client that a watcher was created or cancelled. Requires --metrics=extensive.",
+            "High values indicate a slow client.";
         WATCH_PROGRESS_SECONDS = Histogram Seconds "etcd_debugging_server_watch_send_loop_progress_duration_seconds" []
             in Buckets::USUAL,
-            "Duration of sending a progress notification. Only with --metrics=extensive.",
-            "Long times mean that a client reads slowly.";
+            "Time taken to send a progress notification. Requires --metrics=extensive.",
+            "High values indicate a slow client.";
     }
 }
 
@@ -151,23 +151,23 @@ mod budget {
     transport_core::declare_metrics! {
         pub OF_BUDGET;
         IN_FLIGHT_BYTES = Gauge Bytes "node_bin_in_flight_bytes" [kind],
-            "Bytes that clients have in flight, without the first few KiB of each connection.",
-            "At the limit, calls wait.";
+            "Size of in-flight client requests and responses, excluding the first few KiB of each connection.",
+            "When it reaches the limit, requests have to wait.";
         IN_FLIGHT_LIMIT = Gauge Bytes "node_bin_in_flight_limit_bytes" [kind],
-            "Bytes in flight at which calls begin to wait.",
-            "No value is bad.";
+            "Number of in-flight bytes at which requests start to wait.",
+            "Informational only.";
         IN_FLIGHT_WAITING = Gauge Count "node_bin_in_flight_waiting" [kind],
-            "Calls that wait for memory or for their turn.",
-            "If it stays above 0, clients ask for more than the member can give.";
+            "Number of requests waiting for memory or an execution slot.",
+            "If it stays above 0, client demand exceeds the member's capacity.";
         IN_FLIGHT_WAITS = Histogram Seconds "node_bin_in_flight_wait_duration_seconds" [kind] in Buckets::USUAL,
-            "Time that calls have waited for memory or for their turn, if they had to.",
-            "Seconds mean overload; the log names the client that holds the most.";
+            "Time that queued requests spent waiting for memory or an execution slot.",
+            "Waits of a second or more indicate overload; the log identifies the largest consumer.";
         IN_FLIGHT_REFUSED = Counter Count "node_bin_in_flight_refused_total" [kind],
-            "Calls that were refused because too much was in flight.",
-            "Growth means overload; the log names the client that holds the most.";
+            "Number of requests rejected by admission control.",
+            "An increase indicates overload; the log identifies the largest consumer.";
         IN_FLIGHT_STALLS = Counter Count "node_bin_in_flight_stalls_total" [],
-            "Calls and connections that were ended because their client stalled while others waited.",
-            "Growth means that a client does not read its answers.";
+            "Number of requests and connections aborted because the client stalled while other requests were waiting.",
+            "An increase means that a client is not reading its responses.";
     }
 }
 
@@ -176,44 +176,44 @@ mod process {
     transport_core::declare_metrics! {
         pub OF_PROCESS;
         DROPPED_LOG_LINES = Counter Count "node_bin_dropped_log_lines_total" [],
-            "Log lines that were dropped, because an output was too slow or failed.",
-            "Growth means that nobody reads the log's pipe, or that its disk is full.";
+            "Number of log lines dropped because a log output was too slow or failed.",
+            "An increase means that nothing is reading the log pipe or that the log disk is full.";
         LOG_BACKLOG = Gauge Bytes "node_bin_log_backlog_bytes" [],
-            "Log lines that wait for an output.",
-            "If it stays high, lines will be dropped.";
+            "Size of the log lines waiting to be written.",
+            "If it stays high, log lines will be dropped.";
         FD_LIMIT = Gauge Count "os_fd_limit" [],
-            "Largest number of open file descriptors.",
-            "A low limit allows few connections.";
+            "Maximum number of open file descriptors.",
+            "A low limit restricts the number of connections.";
         FD_USED = Gauge Count "os_fd_used" [],
-            "Open file descriptors.",
-            "Near the limit, new clients are refused.";
+            "Number of open file descriptors.",
+            "Close to the limit, new client connections are rejected.";
         CPU_SECONDS = Counter Seconds "process_cpu_seconds_total" [],
-            "CPU time used, in user and system mode.",
-            "A rate near the number of cores delays calls and heartbeats.";
+            "Total user and system CPU time used.",
+            "A rate close to the number of cores delays requests and heartbeats.";
         MAX_FDS = Gauge Count "process_max_fds" [],
-            "Largest number of open file descriptors.",
-            "A low limit allows few connections.";
+            "Maximum number of open file descriptors.",
+            "A low limit restricts the number of connections.";
         OPEN_FDS = Gauge Count "process_open_fds" [],
-            "Open file descriptors.",
-            "Near the limit, new clients are refused.";
+            "Number of open file descriptors.",
+            "Close to the limit, new client connections are rejected.";
         NETWORK_RECEIVED = Counter Bytes "process_network_receive_bytes_total" [],
-            "Bytes received in this network namespace.",
-            "A rate near that of the network card delays heartbeats.";
+            "Total bytes received in the process's network namespace.",
+            "A rate close to the network bandwidth delays heartbeats.";
         NETWORK_SENT = Counter Bytes "process_network_transmit_bytes_total" [],
-            "Bytes sent in this network namespace.",
-            "A rate near that of the network card delays heartbeats.";
+            "Total bytes sent in the process's network namespace.",
+            "A rate close to the network bandwidth delays heartbeats.";
         RESIDENT_MEMORY = Gauge Bytes "process_resident_memory_bytes" [],
-            "Memory in use.",
-            "At the limit of its container, the member is killed.";
+            "Resident memory size of the process.",
+            "If it reaches the container's memory limit, the member is killed.";
         START_TIME = Gauge Seconds "process_start_time_seconds" [],
-            "Start time of the process, in Unix time.",
-            "Each change is a restart.";
+            "Start time of the process, in Unix seconds.",
+            "A change means that the process restarted.";
         VIRTUAL_MEMORY = Gauge Bytes "process_virtual_memory_bytes" [],
-            "Address space in use.",
-            "It matters only below a limit of the address space.";
+            "Virtual memory size of the process.",
+            "This matters only if the address space is limited.";
         VIRTUAL_MEMORY_LIMIT = Gauge Bytes "process_virtual_memory_max_bytes" [],
-            "Largest address space.",
-            "At this limit the member ends.";
+            "Maximum virtual memory size of the process.",
+            "The member exits if it reaches this limit.";
     }
 }
 
@@ -222,19 +222,19 @@ mod proxy {
     transport_core::declare_metrics! {
         pub OF_PROXY;
         JOINED_WATCHERS = Gauge Count "etcd_grpc_proxy_watchers_coalescing_total" [],
-            "Watchers that share the watch of another one.",
-            "At 0 the proxy saves the members no work.";
+            "Number of watchers that share an upstream watch with another watcher.",
+            "If it is 0, the proxy is not reducing the watch load on the members.";
         JOINED_EVENTS = Counter Count "etcd_grpc_proxy_events_coalescing_total" [],
-            "Events that a member did not have to send, because watchers share a watch.",
-            "If it stands still, the proxy saves the members no work.";
+            "Number of events that members did not have to send because watchers were coalesced.",
+            "If it stops increasing, the proxy is not reducing the watch load on the members.";
         CACHE_HITS = Counter Count "etcd_grpc_proxy_cache_hits_total" [],
-            "Always 0: this proxy has no cache.",
-            "No value is bad.";
+            "Always 0, because this proxy has no cache.",
+            "Informational only.";
         CACHE_KEYS = Counter Count "etcd_grpc_proxy_cache_keys_total" [],
-            "Always 0: this proxy has no cache.",
-            "No value is bad.";
+            "Always 0, because this proxy has no cache.",
+            "Informational only.";
         CACHE_MISSES = Counter Count "etcd_grpc_proxy_cache_misses_total" [],
-            "Always 0: this proxy has no cache.",
-            "No value is bad.";
+            "Always 0, because this proxy has no cache.",
+            "Informational only.";
     }
 }

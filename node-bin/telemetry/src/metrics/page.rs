@@ -12,27 +12,27 @@ const UPDATE: &str = "UPDATE_PAGE=1 cargo xtask test node-telemetry page";
 fn page() -> String {
     let mut page = format!(
         "# Metrics\n\n\
-         Every metric of `/metrics`, layer by layer. Those that begin with `rafthttp_`, `raft_node_`, `kvstore_` and `node_bin_`\n\
-         are our own. The others have the names, types, labels and buckets of etcd. [Monitoring](monitoring.md) has the alerts.\n\n\
-         This page is generated from the declarations in the code: `{UPDATE}`.\n"
+         This page lists every metric served at `/metrics`, grouped by layer. Metrics with the prefixes `rafthttp_`, `raft_node_`,\n\
+         `kvstore_` and `node_bin_` are specific to `node-bin`. All others have the same names, types, labels and buckets as in etcd.\n\n\
+         See [Monitoring](monitoring.md) for the alerting rules. This page is generated from the code by `{UPDATE}`.\n"
     );
     #[rustfmt::skip]
     let layers = [
         ("Transport", "`transport_http::declared_metrics`", transport_http::declared_metrics()),
-        ("Raft and its log", "`raft_node::declared_metrics`", raft_node::declared_metrics()),
+        ("Raft and the WAL", "`raft_node::declared_metrics`", raft_node::declared_metrics()),
         ("Store", "`kvstore::declared_metrics`", kvstore::declared_metrics()),
         ("Member", "", declared::OF_MEMBER.to_vec()),
-        ("Calls of clients", "", declared::OF_CALLS.to_vec()),
-        ("Memory for clients", "", declared::OF_BUDGET.to_vec()),
+        ("Client requests", "", declared::OF_CALLS.to_vec()),
+        ("Admission control", "", declared::OF_BUDGET.to_vec()),
         ("Process", "", declared::OF_PROCESS.to_vec()),
         ("`grpc-proxy`", "", declared::OF_PROXY.to_vec()),
     ];
     for (layer, call, metrics) in layers {
         page += &format!("\n## {layer}\n\n");
         if !call.is_empty() {
-            page += &format!("A program that uses this crate gets the list from {call}.\n\n");
+            page += &format!("Applications that use the crate can list these metrics with {call}.\n\n");
         }
-        page += "| metric and labels | type | what it is | what a bad value means |\n|---|---|---|---|\n";
+        page += "| Metric and labels | Type | Description | What to watch for |\n|---|---|---|---|\n";
         page.extend(metrics.iter().map(row));
     }
     page
