@@ -8,11 +8,11 @@ use raft_node::{Metric, SharedRecorder};
 transport_core::declare_metrics! {
     ALL;
     STATES_DIFFER = Gauge Flag "replica_states_differ" [],
-        "1 if the last comparison has found a member with another hash of its state, 0 otherwise.",
-        "At 1, members give different answers. The log names them.";
+        "1 if the last comparison found a member with a different state hash, 0 otherwise.",
+        "1 means that the members' states have diverged; the log identifies the members.";
     SUBSCRIPTION_BYTES = Gauge Bytes "replica_subscription_bytes" [],
-        "Bytes of applied commands that wait for subscriptions.",
-        "A subscription ends when 16 MiB wait for it.";
+        "Size of the applied commands that subscribers have not yet consumed.",
+        "A subscription is closed when its backlog reaches 16 MiB.";
 }
 
 pub(crate) fn states_differ(recorder: &SharedRecorder) -> Gauge {

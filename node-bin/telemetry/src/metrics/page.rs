@@ -30,9 +30,11 @@ fn page() -> String {
     for (layer, call, metrics) in layers {
         page += &format!("\n## {layer}\n\n");
         if !call.is_empty() {
-            page += &format!("Applications that use the crate can list these metrics with {call}.\n\n");
+            page +=
+                &format!("Applications that use the crate can list these metrics with {call}.\n\n");
         }
-        page += "| Metric and labels | Type | Description | What to watch for |\n|---|---|---|---|\n";
+        page +=
+            "| Metric and labels | Type | Description | What to watch for |\n|---|---|---|---|\n";
         page.extend(metrics.iter().map(row));
     }
     page
