@@ -1,4 +1,4 @@
-# For `promtool test rules`. In each test the job "etcd" fires, and the job "etcd-below" stays just below the limit.
+# Tests for `promtool test rules`. In each test, the job "etcd" triggers the alert and "etcd-below" stays just below the threshold.
 rule_files: [alerts.yaml]
 tests:
   - name: EtcdOneDiskSlow

@@ -1,14 +1,15 @@
-# Alerts for Prometheus. They add to those of etcd's own mixin, and expect a job with "etcd" in its name.
-# As there, the members of one cluster are the targets that differ only in `instance` and `pod`.
-# The limits are those of `doctor`. Rules without rafthttp_, raft_node_, kvstore_ and node_bin_ also work for Go's members.
+# Prometheus alerting rules that supplement those of the etcd mixin. They expect a job with "etcd" in its name.
+# As in the mixin, targets belong to the same cluster if their labels differ only in `instance` and `pod`.
+# The thresholds match those of `etcdctl doctor`. Rules that use no rafthttp_, raft_node_, kvstore_ or node_bin_ metric
+# also work for etcd members. Each `runbook_url` is the path of a page in the node-bin repository.
 groups:
   - name: etcd-layers
     rules:
       - record: instance:etcd_disk_wal_fsync_duration_seconds:p99
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0
 
-      # `increase` misses what a counter has counted before its first scrape. That is news, unless Prometheus has only just
-      # begun to scrape an old process. This lists those.
+      # `increase` ignores the value that a counter has at its first scrape. Some rules below treat that value as recent,
+      # except for long-running processes that Prometheus has only just started scraping. This rule lists those processes.
       - record: instance:process_start_time_seconds:unwatched10m
         expr: time() - process_start_time_seconds{job=~".*etcd.*"} > 600 unless process_start_time_seconds offset 10m
 
@@ -22,16 +23,18 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has a slower disk than the other members. Look for other programs on it."
+          summary: "WAL fsync latency on {{ $labels.instance }} is much higher than on the other members. Check for other processes using its disk."
+          runbook_url: node-bin/docs/runbooks/slow-disk.md
 
       - alert: EtcdStoreBehind
         expr: rate(kvstore_backlog_wait_seconds_sum{job=~".*etcd.*"}[5m]) > 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Writes at {{ $labels.instance }} wait for the database. Check its disk, and run doctor --writers."
+          summary: "Writes on {{ $labels.instance }} are blocked on backend commits. Check its disk and run etcdctl doctor --writers."
+          runbook_url: node-bin/docs/runbooks/slow-disk.md
 
-      # A member that was added and has not started reads no stream either, so the reader must be among the targets.
+      # A member that was added but never started has no streams either, so the remote member must be a scrape target.
       - alert: EtcdOneWayLink
         expr: |
           min without (stream) (rafthttp_stream_attached{job=~".*etcd.*"}) == 0
@@ -40,7 +43,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Member {{ $labels.Remote }} reads no stream of {{ $labels.instance }}. Try the peer URL from there."
+          summary: "Member {{ $labels.Remote }} is running but is not connected to {{ $labels.instance }}. Test the peer URL from that member's machine."
+          runbook_url: node-bin/docs/runbooks/peer-connectivity.md
 
       - alert: EtcdMessagesDropped
         expr: |
@@ -50,9 +54,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} drops messages on its link with member {{ $labels.Remote }}. One of them is overloaded."
+          summary: "{{ $labels.instance }} is dropping Raft messages exchanged with member {{ $labels.Remote }}. One of the two is overloaded."
+          runbook_url: node-bin/docs/runbooks/peer-connectivity.md
 
-      # Members are scraped at different moments. Without the offset, a busy cluster would always seem to lag.
+      # Members are scraped at different times. Without the offset, members of a busy cluster would always appear to lag.
       - alert: EtcdFollowerBehind
         expr: |
           max without (instance, pod) (etcd_server_proposals_committed_total{job=~".*etcd.*"} offset 1m)
@@ -60,21 +65,24 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is far behind the others, and may need a whole snapshot. Run doctor."
+          summary: "{{ $labels.instance }} is lagging far behind the other members and may need a snapshot to catch up. Run etcdctl doctor."
+          runbook_url: node-bin/docs/runbooks/follower-behind.md
 
       - alert: EtcdHeartbeatsLate
         expr: rate(etcd_server_heartbeat_send_failures_total{job=~".*etcd.*"}[5m]) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The leader {{ $labels.instance }} sends heartbeats too late. Check its disk and its CPU time."
+          summary: "The leader {{ $labels.instance }} is sending heartbeats late. Check its disk latency and CPU usage."
+          runbook_url: node-bin/docs/runbooks/leader-elections.md
 
       - alert: EtcdMemberUnwell
         expr: raft_node_trouble{job=~".*etcd.*"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} is unwell: {{ $labels.cause }}. Run doctor."
+          summary: "{{ $labels.instance }} is unhealthy (cause: {{ $labels.cause }}). Run etcdctl doctor."
+          runbook_url: node-bin/docs/runbooks/unhealthy-member.md
 
       - alert: EtcdCertificates
         expr: |
@@ -87,7 +95,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses certificates: {{ $labels.cause }}. Its log names the other side."
+          summary: "TLS handshakes on {{ $labels.instance }} are failing with certificate errors (cause: {{ $labels.cause }}). Its log identifies the remote address."
+          runbook_url: node-bin/docs/runbooks/certificate-expired.md
 
       - alert: EtcdCertificateEnds
         expr: |
@@ -98,7 +107,8 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of --{{ $labels.flag }} at {{ $labels.instance }} has {{ $value | humanizeDuration }} left. Renew it."
+          summary: "The --{{ $labels.flag }} certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it."
+          runbook_url: node-bin/docs/runbooks/certificate-expired.md
 
       - alert: EtcdCertificateEnds
         expr: |
@@ -109,16 +119,18 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The certificate of --{{ $labels.flag }} at {{ $labels.instance }} has {{ $value | humanizeDuration }} left. Renew it."
+          summary: "The --{{ $labels.flag }} certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it."
+          runbook_url: node-bin/docs/runbooks/certificate-expired.md
 
       - alert: EtcdReconnecting
         expr: sum without (stream, cause) (increase(rafthttp_reconnects_total{job=~".*etcd.*"}[10m])) > 10
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} keeps losing its streams from member {{ $labels.Remote }}. That one restarts, or the network breaks them."
+          summary: "{{ $labels.instance }} keeps losing its connections to member {{ $labels.Remote }}. Either that member is restarting or the network is unstable."
+          runbook_url: node-bin/docs/runbooks/peer-connectivity.md
 
-      # Prometheus itself must have watched for the whole time.
+      # Fires only if Prometheus has been scraping the cluster for the full 26 hours.
       - alert: EtcdNoBackup
         expr: |
           sum without (instance, pod, grpc_type, grpc_service, grpc_method, grpc_code) (
@@ -131,24 +143,28 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "Nobody has saved a snapshot of {{ $labels.job }} for 26 hours. Run etcdctl snapshot save."
+          summary: "No snapshot of {{ $labels.job }} has been saved in 26 hours. Run etcdctl snapshot save."
+          runbook_url: node-bin/docs/runbooks/stale-backup.md
 
-      # A member that is down, or has lost its flags, has no such series. After a start it is 0 until the first base is stored.
+      # The series disappears if the member is down or restarts without the backup flags. After a restart, it is 0 until
+      # the first base snapshot is stored.
       - alert: EtcdBackupBehind
         expr: time() - max_over_time(node_bin_backup_covered_timestamp_seconds{job=~".*etcd.*"}[26h]) > 900
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The continuous backup of {{ $labels.instance }} lacks the latest writes. Check that the member runs, and read its log."
+          summary: "The continuous backup on {{ $labels.instance }} is missing recent writes. Check that the member is running, and read its log."
+          runbook_url: node-bin/docs/runbooks/stale-backup.md
 
       - alert: EtcdFilesRunOut
         expr: process_open_fds{job=~".*etcd.*"} / process_max_fds > 0.8
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} runs out of file descriptors. Raise LimitNOFILE."
+          summary: "{{ $labels.instance }} is running out of file descriptors. Raise LimitNOFILE."
+          runbook_url: node-bin/docs/runbooks/file-descriptors.md
 
-      # A healing can end before the first scrape of the new process.
+      # Self-healing can finish before the new process is first scraped.
       - alert: EtcdMemberHealed
         expr: |
           sum without (reason) (
@@ -157,14 +173,16 @@ groups:
           ) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} had lost data, and has replaced itself. Nothing is left to do but to check its disk."
+          summary: "{{ $labels.instance }} lost its data and has recovered by replacing itself. Check its disk; no other action is needed."
+          runbook_url: node-bin/docs/runbooks/self-healing.md
 
       - alert: EtcdHealingWaits
         expr: node_bin_heal_step{job=~".*etcd.*"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} heals itself, but does not get past the step {{ $labels.step }}. Its log says why."
+          summary: "Self-healing on {{ $labels.instance }} is stuck at step {{ $labels.step }}. Its log gives the reason."
+          runbook_url: node-bin/docs/runbooks/self-healing.md
 
       - alert: EtcdPrefixFull
         expr: |
@@ -176,4 +194,5 @@ groups:
           ) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses new keys below {{ $labels.prefix }}. Stop the writer, or raise --quota-prefix."
+          summary: "{{ $labels.instance }} is rejecting new keys under {{ $labels.prefix }} because the prefix quota is full. Stop the writer or raise --quota-prefix."
+          runbook_url: node-bin/docs/runbooks/prefix-quota.md

@@ -1,5 +1,7 @@
 //! Tests that the alerts and the dashboard fit the metrics and the doctor. `cargo xtask monitoring` runs them.
 
+use std::path::Path;
+
 use node_checks::limits;
 use node_telemetry::metrics::declared_metrics;
 
@@ -61,5 +63,22 @@ fn alerts_have_the_limits_of_the_doctor() {
             .split("- alert: ")
             .find(|rule| rule.starts_with(alert));
         assert!(rule.unwrap().contains(&limit), "{alert} lacks {limit}");
+    }
+}
+
+#[test]
+fn every_alert_links_to_a_runbook_that_names_it() {
+    let runbooks = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/runbooks");
+    let rules: Vec<&str> = ALERTS.split("- alert: ").skip(1).collect();
+    assert!(!rules.is_empty());
+    for rule in rules {
+        let alert = rule.lines().next().unwrap();
+        let Some((_, rest)) = rule.split_once("runbook_url: node-bin/docs/runbooks/") else {
+            panic!("{alert} has no runbook_url");
+        };
+        let file = rest.lines().next().unwrap();
+        let runbook = std::fs::read_to_string(runbooks.join(file))
+            .unwrap_or_else(|error| panic!("cannot read {file}, the runbook of {alert}: {error}"));
+        assert!(runbook.contains(alert), "{file} does not mention {alert}");
     }
 }

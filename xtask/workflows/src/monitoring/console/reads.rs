@@ -40,19 +40,19 @@ const SOME: Expected = Some(1e-9..=f64::MAX);
 
 /// By the begin of the title. All other panels count faults or writes, so they show nothing or 0.
 const PANELS: [(&str, Expected); 13] = [
-    ("Sync of the log", None),
-    ("Round trip to a member", SOME),
-    ("Round trip, sender", SHORT),
+    ("WAL fsync latency", None),
+    ("Round-trip time relative", SOME),
+    ("Round-trip time by sender", SHORT),
     ("Bytes sent", SOME),
-    ("Streams read", Some(2.0..=2.0)),
-    ("Wait in a queue", SHORT),
-    ("Delay of raft", SHORT),
-    ("Bytes in a write", Some(1.0..=1000.0)),
-    ("Writes to streams", Some(0.0..=f64::MAX)),
+    ("Connected streams", Some(2.0..=2.0)),
+    ("Queue wait time", SHORT),
+    ("Raft tick delay", SHORT),
+    ("Mean stream write size", Some(1.0..=1000.0)),
+    ("Stream writes", Some(0.0..=f64::MAX)),
     (ENCODED, None),
-    ("Time to encode", SHORT),
-    ("Time to decode", SHORT),
-    ("Unused share", Some(0.0..=1.0)),
+    ("Encode time", SHORT),
+    ("Decode time", SHORT),
+    ("Database fragmentation", Some(0.0..=1.0)),
 ];
 const ENCODED: &str = "Entries encoded";
 
