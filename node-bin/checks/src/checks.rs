@@ -1,4 +1,4 @@
-//! The list of all checks.
+//! The table of all checks, and the functions that run them.
 
 mod certificates;
 mod chores;
@@ -19,7 +19,7 @@ use crate::{
 
 type Check = fn(&Cluster, &mut Notes);
 
-/// Each check with its id. Causes stand before their effects, and a report keeps this order within a level.
+/// All checks with their IDs. Causes are listed before their effects, and reports keep this order within each level.
 const CHECKS: [(&str, Check); 33] = [
     ("reach", members::reach),
     ("split", members::split),
@@ -56,20 +56,20 @@ const CHECKS: [(&str, Check); 33] = [
     ("even", members::even),
 ];
 
-/// The checks that would be wrong about a part of the members.
+/// Checks that need the full member list, because a subset of the members would give wrong results.
 const NEED_LIST: [&str; 5] = ["split", "quorum", "backup", "learner", "even"];
 
-/// The ids of all checks. They never change.
+/// Returns the IDs of all checks. The IDs are stable.
 pub fn check_ids() -> impl Iterator<Item = &'static str> {
     CHECKS.into_iter().map(|(id, _)| id)
 }
 
-/// Runs the checks whose ids are wanted.
+/// Runs the checks whose ID satisfies `is_wanted`.
 pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
     examine_in(cluster, &Context::default(), is_wanted)
 }
 
-/// As [`examine`], with more knowledge.
+/// Like [`examine`], but also uses the additional data in `context`.
 pub fn examine_in(
     cluster: &Cluster,
     context: &Context,
@@ -82,7 +82,8 @@ pub fn examine_in(
             check(cluster, &mut notes);
         }
         if cluster.unlisted.is_some() {
-            notes.not_possible = vec!["only the members at the endpoints were seen".into()];
+            notes.not_possible =
+                vec!["only the members at the given endpoints were checked".into()];
         }
         report.checks += 1;
         report.fine += usize::from(notes.findings.is_empty() && notes.not_possible.is_empty());

@@ -1,4 +1,4 @@
-//! What an observer has learnt about a cluster.
+//! The state of a cluster as seen by an observer, which is either `doctor` or the member serving the console.
 
 use crate::{
     histogram::{Histogram, Tail},
@@ -6,73 +6,74 @@ use crate::{
     text::{NAME_CHARS_MAX, printable},
 };
 
-/// Members send link heartbeats every 1.7 s. After this many seconds without a byte, the links are dead.
+/// Seconds without any received bytes after which a member's links count as dead. Link heartbeats are sent every 1.7 s.
 pub(crate) const SILENCE: f64 = 4.0;
 
-/// A cluster, as an observer has seen it.
+/// A cluster as seen by an observer.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    /// All members of its list.
+    /// All members in the member list.
     pub members: Vec<Member>,
-    /// Endpoints that the observer was given, and at which no member of this list answers but another one.
+    /// Endpoints given to the observer that are served by a member outside this list.
     pub strangers: Vec<String>,
-    /// Why the observer has no list. The members are then only those at its endpoints.
+    /// Why the member list could not be fetched. If set, `members` only contains the members at the observer's
+    /// endpoints.
     pub unlisted: Option<String>,
 }
 
-/// One member, as an observer has seen it. What the observer has not tried is `None`.
+/// A member as seen by an observer. Fields that the observer did not try to collect are `None`.
 #[derive(Clone, Debug, Default)]
 pub struct Member {
-    /// Its id, hexadecimal.
+    /// The member ID in hexadecimal.
     pub id: String,
-    /// Its name for people; see [`Cluster::new`].
+    /// The display name; see [`Cluster::new`].
     pub name: String,
-    /// Whether it has no vote.
+    /// Whether the member is a learner.
     pub is_learner: bool,
-    /// Whether it was added, and has never run.
+    /// Whether the member was added but has never started.
     pub is_unstarted: bool,
-    /// Why it has not answered.
+    /// Why the member did not respond.
     pub silent: Option<String>,
     /// Why its metrics could not be read.
     pub unread: Option<String>,
-    /// Why it has shown only its metrics.
+    /// Why only its metrics are available, and not its status.
     pub no_status: Option<String>,
-    /// A reading from some seconds ago.
+    /// A reading taken a few seconds earlier.
     pub before: Option<Reading>,
     /// The latest reading.
     pub now: Option<Reading>,
-    /// The ids in its own list of members.
+    /// The IDs in this member's own member list.
     pub listed: Option<Vec<String>>,
-    /// Seconds by which its clock is at least ahead of the observer's, or behind if negative.
+    /// A lower bound on its clock skew relative to the observer, in seconds. Negative if its clock is behind.
     pub clock_ahead: Option<f64>,
-    /// Seconds until its certificate for clients ends; infinite without TLS.
+    /// Seconds until its client-facing certificate expires; infinite without TLS.
     pub certificate_left: Option<f64>,
-    /// Whether other machines can use it without a certificate and without a user.
+    /// Whether other machines can access it without a certificate or credentials.
     pub is_open: Option<bool>,
-    /// The hash of its data, if the observer was asked for it; the error says why there is none.
+    /// The hash of its data, if hashes were requested, or the reason why it is unavailable.
     pub hash: Option<Result<Hash, String>>,
 }
 
-/// A member's answer to `HashKV`. All members were asked for the same revision.
+/// A member's `HashKV` response. All members are queried at the same revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hash {
     /// The hash.
     pub value: u32,
-    /// Hashes are comparable only if this is equal.
+    /// The compaction revision. Two hashes are only comparable if this is equal.
     pub compact_revision: i64,
 }
 
-/// Two readings of one process.
+/// Two readings of the same process, from which rates are computed.
 #[derive(Clone, Copy, Debug)]
 pub struct Window<'a> {
-    /// The earlier one.
+    /// The earlier reading.
     pub before: &'a Reading,
-    /// The later one.
+    /// The later reading.
     pub now: &'a Reading,
 }
 
 impl Cluster {
-    /// A cluster of these members. Their names become printable, and get the id if they are empty or not unique.
+    /// Creates a cluster from `members`. Names are escaped for display, and empty or duplicate names get the member ID.
     pub fn new(mut members: Vec<Member>) -> Cluster {
         let names = members
             .iter()
@@ -92,27 +93,29 @@ impl Cluster {
         }
     }
 
-    /// The name of the member with this id, or the id.
+    /// Returns the name of the member with this ID, or the ID itself if there is no such member.
     pub fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
         let member = self.members.iter().find(|member| member.id == id);
         member.map_or(id, |member| &member.name)
     }
 
-    /// The leader. If several members claim to lead, it is the one that has applied most.
+    /// Returns the leader. If several members claim leadership, the one with the highest applied index wins.
     pub fn leader(&self) -> Option<&Member> {
         let leaders = self.members.iter().filter(|member| member.leads());
         let applied = |member: &Member| member.value(|now| now.applied).unwrap_or(0.0);
         leaders.max_by(|a, b| applied(a).total_cmp(&applied(b)))
     }
 
-    /// Entries that a member has applied less than the one that is furthest.
+    /// Returns how many entries `member` is behind the highest applied index in the cluster.
     pub fn lag(&self, member: &Member) -> Option<f64> {
         Some(self.highest(|member| member.now.as_ref())? - member.value(|now| now.applied)?)
     }
 
-    /// The bytes that the leader has left to send, if a snapshot is on its way to this member. Only ours tell that.
+    /// Returns the bytes the leader has left to send, if it is sending a snapshot to `member`. Only node-bin reports
+    /// this.
     ///
-    /// A reading has only the number of snapshots. They are taken to be on the links with the most bytes left.
+    /// A reading only has the total number of snapshots in flight, so they are attributed to the links with the most
+    /// queued bytes.
     pub(crate) fn snapshot_left(&self, member: &Member) -> Option<f64> {
         let leader = self.leader()?.now.as_ref()?;
         let link = leader.links.get(&member.id)?;
@@ -122,7 +125,7 @@ impl Cluster {
         link.queue_bytes.filter(|bytes| is_sending && *bytes > 0.0)
     }
 
-    /// The highest applied index in one reading of each member.
+    /// The highest applied index across all members, in the reading that `reading` selects.
     pub(crate) fn highest(&self, reading: fn(&Member) -> Option<&Reading>) -> Option<f64> {
         let applied = self
             .members
@@ -131,14 +134,14 @@ impl Cluster {
         applied.reduce(f64::max)
     }
 
-    /// The alarms that any member knows.
+    /// The alarms reported by any member.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = &Alarm> {
         let readings = self.members.iter().filter_map(|any| any.now.as_ref());
         readings.flat_map(|now| &now.alarms)
     }
 
     pub(crate) fn is_corrupt(&self, member: &Member) -> bool {
-        // The id is 0 if no majority has agreed on a hash.
+        // The alarm has member ID 0 if no majority agreed on a hash.
         let is_about = |alarm: &Alarm| [&*member.id, "0"].contains(&&*alarm.member);
         self.alarms()
             .any(|alarm| alarm.kind == "CORRUPT" && is_about(alarm))
@@ -152,7 +155,7 @@ impl Cluster {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    /// Whether a voter knows a leader. A learner never forgets its last one.
+    /// Whether any voter has a leader. Learners are ignored, because they never forget their last leader.
     pub(crate) fn has_leader(&self) -> bool {
         let knows = |voter: &Member| voter.value(|now| now.has_leader) == Some(true);
         self.voters()
@@ -163,44 +166,45 @@ impl Cluster {
         self.voters().count() / 2 + 1
     }
 
-    /// The other members that answer.
+    /// The other members that respond.
     pub(crate) fn others<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a Member> {
         let members = self.members.iter();
         members.filter(|other| other.id != member.id && other.answers())
     }
 
-    /// Whether a member answers the observer, but has no contact with the others that do.
+    /// Whether `member` responds to the observer but has no contact with the other responding members.
     pub fn is_cut_off(&self, member: &Member) -> Option<bool> {
         let now = member.now.as_ref().filter(|now| now.kind.is_some())?;
         let is_active =
             |other: &Member| now.links.get(&other.id).is_some_and(|link| link.is_active);
-        // Go's members take minutes to notice a silent link.
+        // etcd takes minutes to detect a dead link.
         let window = member.window().filter(|window| window.seconds() >= SILENCE);
         let hears_nothing =
             window.and_then(|window| window.growth(|at| at.received_bytes)) == Some(0.0);
-        // A sole voter needs nobody.
+        // The only voter of a cluster does not depend on any other member.
         let has_others = self.others(member).any(|other| !other.is_learner);
         Some(has_others && (hears_nothing || !self.others(member).any(is_active)))
     }
 
-    /// Whether a member's links are worth a look. Otherwise one finding explains all of them.
+    /// Whether the member is connected to the cluster. If not, one finding covers all its links and they are not
+    /// checked individually.
     pub(crate) fn is_connected(&self, member: &Member) -> bool {
         member.answers() && self.is_cut_off(member) != Some(true) && !member.is_alone(self)
     }
 }
 
 impl Member {
-    /// Whether it runs and has answered.
+    /// Whether the member is running and responded to the observer.
     pub fn answers(&self) -> bool {
         !self.is_unstarted && self.silent.is_none()
     }
 
-    /// Its two readings, unless it was restarted between them.
+    /// Returns the member's two readings, unless it restarted between them.
     pub fn window(&self) -> Option<Window<'_>> {
         Window::new(self.before.as_ref()?, self.now.as_ref()?)
     }
 
-    /// A value of its latest reading.
+    /// Extracts a value from the latest reading.
     pub fn value<T>(&self, value: impl FnOnce(&Reading) -> Option<T>) -> Option<T> {
         value(self.now.as_ref()?)
     }
@@ -213,7 +217,7 @@ impl Member {
         self.value(|now| now.is_leader) == Some(true)
     }
 
-    /// Whether its own list has none of the other members.
+    /// Whether this member's own member list contains none of the other members.
     pub(crate) fn is_alone(&self, cluster: &Cluster) -> bool {
         let knows_none = |listed: &Vec<String>| {
             let mut others = cluster.members.iter().filter(|other| other.id != self.id);
@@ -222,7 +226,7 @@ impl Member {
         cluster.members.len() > 1 && self.listed.as_ref().is_some_and(knows_none)
     }
 
-    /// The slow events of a histogram between the two readings; `None` with too few events.
+    /// The tail latency of a histogram between the two readings, or `None` if there are too few observations.
     pub(crate) fn tail(&self, histogram: impl Fn(&Reading) -> Option<&Histogram>) -> Option<Tail> {
         self.window()?.events(histogram)?.tail()
     }
@@ -234,9 +238,9 @@ impl Member {
 }
 
 impl<'a> Window<'a> {
-    /// `None` unless both readings are of the same process, and in this order.
+    /// Returns `None` unless both readings come from the same process and are in chronological order.
     pub fn new(before: &'a Reading, now: &'a Reading) -> Option<Window<'a>> {
-        // The system's time of boot, on which a start time is based, can move by a second.
+        // The process start time is derived from the system boot time, which can shift by a second.
         let is_restarted = before
             .started
             .zip(now.started)
@@ -244,27 +248,28 @@ impl<'a> Window<'a> {
         (now.at > before.at && !is_restarted).then_some(Window { before, now })
     }
 
-    /// Its length.
+    /// The length of the window.
     pub fn seconds(self) -> f64 {
         self.now.at - self.before.at
     }
 
-    /// By how much a counter has grown.
+    /// The increase of a counter over the window.
     pub fn growth(self, counter: impl Fn(&Reading) -> Option<f64>) -> Option<f64> {
         Some(counter(self.now)? - counter(self.before)?).filter(|growth| *growth >= 0.0)
     }
 
-    /// The growth of a counter in a second.
+    /// The per-second rate of a counter.
     pub fn rate(self, counter: impl Fn(&Reading) -> Option<f64>) -> Option<f64> {
         Some(self.growth(counter)? / self.seconds())
     }
 
-    /// The growth of a counter of the link to `peer` in a second. Go's series begin with their first event.
+    /// The per-second rate of a counter on the link to `peer`. A missing series counts as zero, because etcd only
+    /// creates it on the first event.
     pub fn link_rate(self, peer: &str, counter: impl Fn(&Link) -> f64) -> Option<f64> {
         self.rate(|at| at.kind.map(|_| at.links.get(peer).map_or(0.0, &counter)))
     }
 
-    /// The events that a histogram has got.
+    /// The observations added to a histogram during the window.
     pub fn events(self, histogram: impl Fn(&Reading) -> Option<&Histogram>) -> Option<Histogram> {
         histogram(self.now)?.since(histogram(self.before)?)
     }

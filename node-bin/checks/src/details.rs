@@ -1,4 +1,5 @@
-//! What an observer has learnt beyond a [`Cluster`], whose released types cannot get new fields.
+//! Additional observations that supplement a [`Cluster`], whose published types cannot gain fields without breaking the
+//! API.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -11,33 +12,33 @@ use crate::{
     text::printable,
 };
 
-/// Longest prefix or flag, in characters. Beyond it, the text is cut.
+/// Maximum length of a prefix or flag name, in characters. Longer names are truncated.
 const NAME_CHARS_MAX: usize = 100;
 
 /// Seconds between two link heartbeats on a stream.
 const LINK_HEARTBEAT: f64 = 5.0 / 3.0;
-/// Bytes a second that take more than one raft heartbeat in that time.
+/// A byte rate above which a stream carries more than one Raft heartbeat per link heartbeat interval.
 const BUSY_BYTES: f64 = 60.0;
 
-/// The details of a cluster.
+/// Additional observations about a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
-    /// By the id of the member.
+    /// Per-member details, keyed by member ID.
     pub members: BTreeMap<String, Details>,
-    /// The observer's certificates, by their options.
+    /// The observer's own certificates, keyed by command-line option.
     pub certificates: BTreeMap<String, Lifetime>,
     /// The observer's Unix time.
     pub at: f64,
 }
 
-/// The details of one member.
+/// Additional observations about one member.
 #[derive(Clone, Debug, Default)]
 pub struct Details {
     /// From the metrics of [`Member::before`].
     pub before: Extras,
     /// From the metrics of [`Member::now`].
     pub now: Extras,
-    /// The certificates that it has shown in handshakes, by their flags.
+    /// The certificates it presented in TLS handshakes, keyed by the flag that configures them.
     pub shown: BTreeMap<String, Lifetime>,
 }
 
@@ -45,17 +46,17 @@ pub struct Details {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extras {
-    /// Bytes of raft messages, by the id of their sender. Link heartbeats have the id 0.
+    /// Bytes of Raft messages received, keyed by sender ID. Link heartbeats are counted under ID 0.
     pub(crate) received: BTreeMap<String, f64>,
     pub(crate) certificates: BTreeMap<String, Lifetime>,
     pub(crate) prefixes: BTreeMap<String, Prefix>,
-    /// Whether it has `--self-heal`.
+    /// Whether the member runs with `--self-heal`.
     pub(crate) can_heal: bool,
     pub(crate) heal_step: Option<String>,
     pub(crate) heals: f64,
-    /// `None` for Go's members, and for ours before this metric.
+    /// `None` for etcd members and for node-bin versions that predate this metric.
     pub(crate) auto_defrag: Option<bool>,
-    /// Only with `--backup-url`; 0 before the first base.
+    /// Only set with `--backup-url`; 0 until the first base snapshot is stored.
     pub(crate) backup_covered: Option<f64>,
     pub(crate) pending_events: Option<f64>,
     pub(crate) watch_requests: Option<f64>,
@@ -70,7 +71,7 @@ pub struct Lifetime {
     pub end: f64,
 }
 
-/// A limit of `--quota-prefix`.
+/// The usage and limit of one `--quota-prefix` prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Prefix {
@@ -80,7 +81,7 @@ pub(crate) struct Prefix {
 }
 
 impl Extras {
-    /// Reads the text of `/metrics`. Any text gives a result of bounded size.
+    /// Parses `/metrics` output. The size of the result is bounded for any input.
     pub fn from_metrics(text: &str) -> Extras {
         let mut extras = Extras::default();
         for sample in samples(text) {
@@ -89,11 +90,11 @@ impl Extras {
         extras.bounded()
     }
 
-    /// Limits the size of one from another process, and makes its texts [printable].
+    /// Bounds the size of a value received from another process, and makes its strings [printable].
     pub fn bounded(mut self) -> Extras {
         fn bound<T>(map: &mut BTreeMap<String, T>) {
             let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
-            // Another member has escaped its texts already.
+            // Avoid escaping twice: the sending member has already escaped its strings.
             let clean = |key: String| printable(key, NAME_CHARS_MAX).replace(r"\\", r"\");
             map.extend(entries.map(|(key, value)| (clean(key), value)));
         }
@@ -104,7 +105,7 @@ impl Extras {
         self
     }
 
-    /// Whether the member tells of its certificates.
+    /// Whether the member exports certificate metrics.
     pub fn has_certificates(&self) -> bool {
         !self.certificates.is_empty()
     }
@@ -153,7 +154,8 @@ impl Extras {
 }
 
 impl Details {
-    /// The bytes of raft messages from this sender between the two readings. Go's series begin with their first byte.
+    /// Bytes of Raft messages received from `from` between the two readings. A missing series counts as zero, because
+    /// etcd only creates it on the first byte.
     pub(crate) fn received(&self, from: &str) -> Option<f64> {
         let of = |at: &Extras| at.received.get(from).copied().unwrap_or(0.0);
         (!self.before.received.is_empty()).then(|| of(&self.now) - of(&self.before))
@@ -166,15 +168,15 @@ impl Context {
         self.members.get(&member.id).unwrap_or(&NONE)
     }
 
-    /// Whether the leader has got raft messages from a member between its two readings. A follower may get entries while
-    /// its answers are lost, and Go's members keep such a link for minutes.
+    /// Whether the leader received Raft messages from `member` between its two readings. A follower can receive entries
+    /// while its responses are lost, and etcd reports such a link as active for minutes.
     pub(crate) fn is_heard(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
         let leader = cluster.leader()?;
         leader
             .window()
             .filter(|window| window.before.is_leader == Some(true))?;
         let hears = |any: &Member| Some(self.of(leader).received(&any.id)? > 0.0);
-        // One that hears nobody is at fault itself, unless it needs nobody.
+        // If the leader hears from no one, the fault is the leader's, unless it is a quorum by itself.
         let is_sound =
             cluster.majority() == 1 || cluster.others(leader).any(|any| hears(any) == Some(true));
         match leader.id == member.id {
@@ -183,20 +185,22 @@ impl Context {
         }
     }
 
-    /// Whether a member takes part, as far as that is known.
+    /// Whether the member participates in the cluster, as far as we can tell.
     pub(crate) fn works(&self, cluster: &Cluster, member: &Member) -> bool {
         cluster.is_connected(member)
             && member.value(|now| Some(now.is_behind)) != Some(true)
             && self.is_heard(cluster, member) != Some(false)
     }
 
-    /// Whether a follower of Go has got link heartbeats on all its active links. It counts them without their sender. To
-    /// other followers it sends nothing else, so the least bytes to a peer are the measure for one link.
+    /// Whether an etcd follower received link heartbeats on all its active links.
+    ///
+    /// etcd counts link heartbeats without recording the sender. A follower sends nothing else to other followers, so
+    /// its lowest send rate to any peer gives the expected rate for one link.
     pub(crate) fn hears_all(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
         let window = member
             .window()
             .filter(|window| window.seconds() >= SILENCE)?;
-        // One that has led has sent more.
+        // A member that was the leader during the window has sent more than link heartbeats.
         window
             .growth(|at| at.leader_changes)
             .filter(|changes| *changes == 0.0)?;
@@ -210,7 +214,8 @@ impl Context {
             .filter(|rate| *rate > 0.0)
             .reduce(f64::min)?;
         let links = sent.len() as f64;
-        // Ours send link heartbeats only on an idle stream. So a leader that keeps one busy sends between none and half.
+        // node-bin only sends link heartbeats on idle streams. A node-bin leader that keeps one of its two streams busy
+        // therefore sends between none and half of the usual number.
         let (least, most_without_one) = match leader.is_ours() {
             false => (links, links - 1.0),
             true if details.received(&leader.id)? >= BUSY_BYTES * window.seconds() => {
@@ -219,7 +224,8 @@ impl Context {
             true => (links - 1.0, links - 1.0),
         };
         let heard = details.received("0")? / (one * window.seconds());
-        // Each stream may have one more within the sample. That bound is reached exactly, so rounding must not decide.
+        // Each stream may fit one extra heartbeat into the sample. This bound can be hit exactly, so allow for rounding
+        // errors.
         let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT).floor();
         match heard {
             _ if heard < (least + most_without_one) / 2.0 => Some(false),
@@ -227,8 +233,9 @@ impl Context {
         }
     }
 
-    /// A member that the observer cannot reach counts as down only if the others show that. Otherwise it becomes one
-    /// whose metrics cannot be read: the observer may sit behind a firewall or a forwarded port.
+    /// Decides which unreachable members are really down. A member only counts as down if the other members' metrics
+    /// confirm it. Otherwise it is marked as having unreadable metrics, since the observer may be behind a firewall or
+    /// a forwarded port.
     pub fn weigh_silence(&self, cluster: &mut Cluster) {
         let members = cluster.members.iter();
         let are_down: Vec<bool> = members.map(|any| self.seems_down(cluster, any)).collect();
@@ -256,7 +263,8 @@ impl Context {
             has_link |= is_active;
             lacks_link |= !is_active;
             is_heard |= is_active && bytes > Some(0.0);
-            // Go's members keep a silent link for minutes, but each follower answers the leader's heartbeats.
+            // etcd reports a dead link as active for minutes, but a live follower always responds to the leader's
+            // heartbeats.
             is_missed |= has_led && bytes == Some(0.0);
         }
         let mut voters = cluster.voters();

@@ -1,4 +1,4 @@
-//! What the checks report. Scripts read it as JSON: ids and fields stay, texts may change.
+//! Findings and reports. Scripts consume them as JSON, so IDs and field names are stable, but the texts may change.
 
 use serde::Serialize;
 
@@ -9,86 +9,87 @@ use crate::{
     text::time,
 };
 
-/// The checks that tell whether a cluster works. None of them needs a load, or a member of ours.
+/// The checks that determine whether a cluster is working. They need no client load and also work on upstream etcd.
 const MAIN: [&str; 6] = ["reach", "cut-off", "quorum", "leader", "behind", "quota"];
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// Nothing is known to be wrong now, but something could be better, or was wrong earlier.
+    /// Nothing is known to be wrong now, but something could be improved or was wrong earlier.
     Hint,
-    /// The cluster works, and needs attention.
+    /// The cluster works but needs attention.
     Warning,
     /// Clients are affected, or will be soon.
     Problem,
 }
 
-/// Something that is wrong.
+/// An issue detected by a check.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Finding {
-    /// The id of its check.
+    /// The ID of the check that produced this finding.
     pub id: &'static str,
-    /// How bad it is.
+    /// The severity.
     pub level: Level,
-    /// The name of the member that is to blame, if it is one.
+    /// The name of the member at fault, if the finding concerns a single member.
     pub member: Option<String>,
-    /// The finding in one sentence, such as "n2 has a slow disk".
+    /// A one-sentence summary, such as "n2 has a slow disk".
     pub says: String,
-    /// The evidence, in sentences.
+    /// The evidence, in prose.
     pub because: String,
-    /// The evidence, in numbers.
+    /// The measurements behind the finding.
     pub evidence: Vec<Evidence>,
-    /// What to do.
+    /// The recommended steps.
     #[serde(rename = "do")]
     pub steps: Vec<String>,
 }
 
-/// A value that is beyond its limit.
+/// A measurement that crossed its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Evidence {
-    /// Where the value is from.
+    /// The metric or other source of the value.
     pub metric: &'static str,
-    /// The value.
+    /// The measured value.
     pub value: f64,
-    /// The limit.
+    /// The threshold.
     pub limit: f64,
 }
 
-/// A check that could not judge all members.
+/// A check that could not evaluate every member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NotPossible {
-    /// The id of the check.
+    /// The ID of the check.
     pub id: &'static str,
     /// The reason.
     pub why: String,
 }
 
-/// The results of some checks.
+/// The results of running a set of checks.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     /// The number of checks that ran.
     pub checks: usize,
-    /// The number of those that judged everything and found nothing.
+    /// The number of checks that evaluated every member and found nothing.
     pub fine: usize,
-    /// The worst first.
+    /// The findings, most severe first.
     pub findings: Vec<Finding>,
-    /// At most one for each check.
+    /// The incomplete checks, with one entry per check.
     pub not_possible: Vec<NotPossible>,
 }
 
 impl Report {
-    /// The level of the worst finding.
+    /// The level of the most severe finding.
     pub fn level(&self) -> Option<Level> {
         self.findings.iter().map(|finding| finding.level).max()
     }
 
-    /// Whether no check could judge all members.
+    /// Whether every check was incomplete.
     pub fn is_blind(&self) -> bool {
         self.not_possible.len() == self.checks
     }
 
-    /// Whether the absence of findings means that the cluster is well: the main checks among these have judged all members.
+    /// Whether an absence of findings means that the cluster is healthy. This requires that the main checks that ran
+    /// evaluated every member.
     #[doc(hidden)]
     pub fn is_conclusive(&self) -> bool {
         let mut open = self.not_possible.iter();
@@ -132,7 +133,7 @@ impl Finding {
     }
 }
 
-/// What one check notes.
+/// Collects the results of one check.
 pub(crate) struct Notes<'a> {
     id: &'static str,
     pub context: &'a Context,
@@ -165,14 +166,15 @@ impl<'a> Notes<'a> {
         &mut self.findings[at]
     }
 
-    /// Adds a finding about a member. Its name is the subject of `does`.
+    /// Adds a finding about a member. The summary is the member's name followed by `does`.
     pub(crate) fn blame(&mut self, level: Level, member: &Member, does: &str) -> &mut Finding {
         let finding = self.found(level, format!("{} {does}", member.name));
         finding.member = Some(member.name.clone());
         finding
     }
 
-    /// Adds a hint if `events` since a start were slower than `limit`. They do not tell whether that has ended.
+    /// Adds a hint if the tail latency since startup reached `limit`. Cumulative histograms do not show whether the
+    /// slowness is ongoing.
     pub(crate) fn recall(
         &mut self,
         member: &Member,
@@ -182,13 +184,13 @@ impl<'a> Notes<'a> {
         limit: f64,
     ) {
         if let Some(Tail { slow, count, above }) = tail.filter(|tail| tail.above >= limit) {
-            self.blame(Level::Hint, member, &format!("{had} at some time"))
+            self.blame(Level::Hint, member, &format!("{had} at some point"))
                 .because(format!(
-                    "{slow} of {count} {events} since the start took more than {}. There are too few new ones to tell \
-                     whether that has ended.",
+                    "{slow} of {count} {events} since startup took more than {}. There are too few recent ones to \
+                     tell whether this is still happening.",
                     time(above)
                 ))
-                .step("Look again while clients write, and for longer: `doctor --sample=1m`.");
+                .step("Check again under write load, with a longer sample: `doctor --sample=1m`.");
         }
     }
 
@@ -196,18 +198,18 @@ impl<'a> Notes<'a> {
         self.not_possible.push(why.into());
     }
 
-    /// Notes that a member could not be judged.
+    /// Records that a member could not be evaluated.
     pub(crate) fn lacks(&mut self, member: &Member) {
         let name = &member.name;
         self.cannot(match (&member.silent, &member.unread) {
-            (Some(_), _) => format!("{name} does not answer"),
-            (_, Some(_)) if member.now.is_none() => format!("{name} cannot be asked from here"),
+            (Some(_), _) => format!("{name} does not respond"),
+            (_, Some(_)) if member.now.is_none() => format!("{name} cannot be reached from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
-            _ => format!("{name} has too little data to judge"),
+            _ => format!("there is not enough data for {name}"),
         });
     }
 
-    /// Judges each member that has started. `judge` returns `None` if it lacks data.
+    /// Evaluates each started member. `judge` returns `None` if it does not have enough data.
     pub(crate) fn each(
         &mut self,
         cluster: &Cluster,

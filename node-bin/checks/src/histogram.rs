@@ -1,43 +1,43 @@
-//! A histogram of a scrape, and what can be said about its slow events.
+//! Scraped Prometheus histograms and their tail latency.
 
 use serde::{Deserialize, Serialize};
 
-/// Most buckets of a histogram. Beyond it, further ones are ignored.
+/// Maximum number of buckets in a histogram. Additional buckets are ignored.
 const BUCKETS_MAX: usize = 32;
-/// With this many events, one of 100 can be judged.
+/// Minimum number of observations for evaluating the 99th percentile.
 const MANY: f64 = 100.0;
-/// With fewer events, nothing can be judged; and fewer slow ones are chance.
+/// Minimum number of observations for any evaluation, and of slow observations for ruling out chance.
 const FEW: f64 = 2.0;
 
-/// Durations in seconds, summed over the series of a metric.
+/// A histogram of durations in seconds, summed over all series of a metric.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Histogram {
-    /// Each finite bound with the number of events up to it.
+    /// Each finite upper bound with its cumulative count.
     pub(crate) buckets: Vec<(f64, f64)>,
-    /// The number of events.
+    /// The number of observations.
     pub count: f64,
-    /// The sum of their durations.
+    /// The sum of all observed durations.
     pub sum: f64,
 }
 
-/// How slow the slow events of a histogram are.
+/// The tail latency of a histogram.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Tail {
-    /// This many events took more than `above`.
+    /// The number of observations that took longer than `above`.
     pub slow: f64,
     pub count: f64,
-    /// A bucket's bound, or 0. It is exact, where a percentile would be an estimate.
+    /// A bucket bound, or 0. Unlike an interpolated percentile, this is exact.
     pub above: f64,
 }
 
 impl Histogram {
-    /// The mean duration, if there is an event.
+    /// The mean duration, or `None` if the histogram is empty.
     pub fn mean(&self) -> Option<f64> {
         (self.count > 0.0).then(|| self.sum / self.count)
     }
 
-    /// The events since an earlier state; `None` if the counts have begun again.
+    /// Returns the observations made since `earlier`, or `None` if the counters were reset.
     pub fn since(&self, earlier: &Histogram) -> Option<Histogram> {
         let less = |&(bound, count): &(f64, f64)| {
             let before = earlier.buckets.iter().find(|(known, _)| *known == bound);
@@ -50,8 +50,9 @@ impl Histogram {
         })
     }
 
-    /// The highest bound that more than 1 of 100 events exceed. A slow disk completes few writes, so with fewer than 100
-    /// events it is the bound that more than half of them exceed. `None` if there are too few to judge.
+    /// Returns the highest bucket bound that more than 1% of the observations exceed. A slow disk completes few writes,
+    /// so with fewer than 100 observations the median is used instead. Returns `None` if there are too few
+    /// observations.
     pub(crate) fn tail(&self) -> Option<Tail> {
         let count = Some(self.count).filter(|count| *count >= FEW)?;
         let share = if count >= MANY { 0.01 } else { 0.5 };
@@ -69,7 +70,7 @@ impl Histogram {
         }))
     }
 
-    /// Adds a line of a scrape. `part` is the end of its name.
+    /// Adds one scraped sample. `part` is the suffix of the metric name.
     pub(crate) fn add(&mut self, part: &str, bound: Option<f64>, value: f64) {
         match (part, bound) {
             ("_count", _) => self.count += value,

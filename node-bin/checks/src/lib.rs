@@ -1,10 +1,12 @@
-//! A part of the server `node-bin`: the checks behind `doctor` and `/console`, as pure functions from readings to findings.
+//! Part of the `node-bin` server: the health checks behind `doctor` and `/console`, written as pure functions from
+//! readings to findings.
 //!
-//! A [`Reading`] holds the numbers of one member at one moment, ours or Go's. A [`Cluster`] has two of them for each
-//! member. [`examine`] runs the checks on it, and [`may_restart`] says whether a member may stop. The alert rules use the
-//! same [`limits`].
+//! A [`Reading`] holds the metrics of one node-bin or etcd member at one point in time. A [`Cluster`] has two readings
+//! per member. [`examine`] runs the checks on a cluster, and [`may_restart`] decides whether a member can be stopped
+//! safely. The alert rules use the same [`limits`].
 //!
-//! Invariant: this crate is sans-IO: no I/O, no clock. What cannot be read is "not possible", never "fine".
+//! Invariant: this crate is sans-IO; it performs no I/O and reads no clock. A check whose data is missing is reported
+//! as "not possible", never as "fine".
 
 #![forbid(unsafe_code)]
 

@@ -1,64 +1,64 @@
-//! The limits of the checks, each with its reason. Times are in seconds.
+//! The thresholds used by the checks. Times are in seconds.
 
-/// A slow sync of the log; etcd's advice for 99 of 100.
+/// Threshold for a slow WAL fsync; etcd's recommendation for the 99th percentile.
 pub const FSYNC: f64 = 0.01;
-/// A slow commit of Go's database; etcd's advice for 99 of 100.
+/// Threshold for a slow backend commit in etcd; its recommendation for the 99th percentile.
 pub const COMMIT: f64 = 0.025;
-/// A slow round trip: the election timeout should be at least ten of them.
+/// Threshold for a slow round trip. The election timeout should be at least ten times the round-trip time.
 pub const ROUND_TRIP: f64 = 0.05;
-/// The time for which a member must have run before round trips to it count. A probe waits while a member starts, and the
-/// smoothed time takes this long to forget that.
+/// Minimum uptime of a member before round-trip times to it are evaluated. Probes are delayed while a member starts,
+/// and the smoothed round-trip time takes this long to recover.
 pub const ROUND_TRIP_AGE: f64 = 120.0;
-/// A sync or a round trip of this length is a problem: it is the time between two heartbeats.
+/// The heartbeat interval. An fsync or round trip that takes this long is a problem, not just a warning.
 pub const HEARTBEAT: f64 = 0.1;
-/// The share of the time that apply may wait for our database, which commits in the background.
+/// Maximum fraction of time that apply may be blocked on node-bin's database, which commits in the background.
 pub const STORE_WAIT_SHARE: f64 = 0.1;
-/// A member stands out if it takes this many times as long as the others.
+/// A member is an outlier if it is this many times slower than the others.
 pub const OUTLIER: f64 = 3.0;
-/// A slow mean time for applying or reading: half of that at which etcd warns of a single request.
+/// Threshold for the mean apply or read time: half the duration at which etcd warns about a single request.
 pub const WORK: f64 = 0.05;
-/// Proposals that wait at a member.
+/// Threshold for pending proposals on a member.
 pub const PENDING: f64 = 100.0;
-/// Late heartbeats a second.
+/// Threshold for late heartbeats per second.
 pub const LATE_RATE: f64 = 0.1;
-/// Failed sends a second, as in etcd's own alert.
+/// Threshold for failed sends per second, as in etcd's own alert.
 pub const DROP_RATE: f64 = 0.01;
-/// Entries by which a member may lag.
+/// Maximum number of entries that a member may lag behind.
 pub const LAG: f64 = 1000.0;
-/// With this lag, a member may need a whole snapshot.
+/// The lag at which a member may need a full snapshot to catch up.
 pub const LAG_PROBLEM: f64 = 5000.0;
-/// Changes of the leader in 15 minutes that are a problem, as in etcd's own alert.
+/// The number of leader changes in 15 minutes that counts as a problem, as in etcd's own alert.
 pub const ELECTIONS: f64 = 4.0;
-/// The share of the leader's log that a learner needs for its promotion; etcd's rule.
+/// The fraction of the leader's log that a learner needs before it can be promoted, as in etcd.
 pub const LEARNER_READY: f64 = 0.9;
-/// The share of the quota that may be used.
+/// The fraction of the quota above which a warning is reported.
 pub const QUOTA: f64 = 0.8;
-/// At this share of the quota, writes are about to stop.
+/// The fraction of the quota at which writes are about to be rejected.
 pub const QUOTA_PROBLEM: f64 = 0.95;
-/// The share of the database file that may be free, as in etcd's own alert.
+/// Maximum fraction of the database file that may be free space, as in etcd's own alert.
 pub const FREE_SHARE: f64 = 0.5;
-/// Less free space, in bytes, is not worth a defragmentation.
+/// Minimum free space, in bytes, that makes defragmentation worthwhile.
 pub const FREE_BYTES: f64 = 100e6;
-/// Revisions of history that need a compaction.
+/// The number of uncompacted revisions above which compaction is recommended.
 pub const HISTORY_REVISIONS: f64 = 1e6;
-/// The time without a compaction; Kubernetes compacts every 5 minutes.
+/// Maximum time without a compaction. Kubernetes compacts every 5 minutes.
 pub const HISTORY_TIME: f64 = 3600.0;
 /// A certificate gets a warning when less than this share of its lifetime, and less than a year, is left: a month for a
 /// one-year certificate. Automatic renewals come earlier.
 pub(crate) const LIFE_SHARE: f64 = 0.08;
 /// The warning becomes a problem when less than this share of the lifetime is left: a week for a one-year certificate.
 pub(crate) const LIFE_SHARE_PROBLEM: f64 = 0.02;
-/// The end of a certificate is no problem before this time, however long it has lived.
+/// A certificate with more than this much time left is never a problem, regardless of its lifetime.
 pub const CERTIFICATE: f64 = 30.0 * 86_400.0;
-/// About the time at which the end of a certificate of one year becomes a problem.
+/// The approximate remaining time at which a one-year certificate becomes a problem.
 pub const CERTIFICATE_PROBLEM: f64 = 7.0 * 86_400.0;
-/// The difference between two clocks.
+/// Maximum clock skew.
 pub const CLOCK: f64 = 2.0;
-/// The share of the file descriptors that may be used.
+/// Maximum fraction of the file descriptor limit that may be in use.
 pub const FILES: f64 = 0.8;
-/// The time without a backup: one a day, with some slack.
+/// Maximum time without a backup: one day, plus some slack.
 pub const BACKUP: f64 = 26.0 * 3600.0;
-/// The age of the newest write that a continuous backup covers. It is usually seconds.
+/// Maximum age of the latest write in a continuous backup. It is normally a few seconds.
 pub(crate) const BACKUP_COVERED: f64 = 900.0;
-/// The time for which a member must have run before another one stops.
+/// Minimum uptime of the other members before a member may be stopped.
 pub const SETTLED: f64 = 60.0;

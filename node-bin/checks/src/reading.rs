@@ -1,6 +1,6 @@
-//! The numbers of one member at one moment.
+//! Readings: the metrics of one member at one point in time.
 //!
-//! Members send readings to each other as JSON. So a field is never renamed, and a missing one is `None`.
+//! Members exchange readings as JSON, so fields are never renamed, and missing fields default to `None`.
 
 use std::collections::BTreeMap;
 
@@ -8,43 +8,43 @@ use serde::{Deserialize, Serialize};
 
 use crate::{histogram::Histogram, text::printable};
 
-/// Most entries of a list or map in a reading. Beyond it, further ones are ignored.
+/// Maximum number of entries in each list or map of a reading. Additional entries are ignored.
 pub(crate) const ENTRIES_MAX: usize = 32;
-/// Longest text in a reading, in characters. Beyond it, the text is cut.
+/// Maximum length of a string in a reading, in characters. Longer strings are truncated.
 const WORD_CHARS_MAX: usize = 32;
 
-/// Which server a member runs.
+/// The server implementation that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// This one.
+    /// node-bin.
     Ours,
-    /// Go's etcd.
+    /// Upstream etcd.
     Go,
 }
 
-/// An alarm of the cluster.
+/// An active cluster alarm.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Alarm {
-    /// The id of the member that it is about.
+    /// The ID of the member that the alarm refers to.
     pub member: String,
     /// `NOSPACE` or `CORRUPT`.
     pub kind: String,
 }
 
-/// The numbers of one member at one moment. Ids are hexadecimal, times are seconds, and sizes are bytes. Counters count
-/// from the start of the process.
+/// The metrics of one member at one point in time. IDs are hexadecimal, times are in seconds, and sizes are in bytes.
+/// Counters are cumulative since the process started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "`scrape` names the metric of each field")]
 pub struct Reading {
     /// Unix time of the reading.
     pub at: f64,
-    /// `None` without metrics.
+    /// `None` if the member's metrics are unavailable.
     pub kind: Option<Kind>,
     pub id: Option<String>,
     pub version: Option<String>,
-    /// Unix time of the start of the process.
+    /// The process start time, in Unix seconds.
     pub started: Option<f64>,
 
     pub has_leader: Option<bool>,
@@ -53,18 +53,18 @@ pub struct Reading {
     pub late_heartbeats: Option<f64>,
     pub applied: Option<f64>,
     pub pending: Option<f64>,
-    /// The cause for which one of ours is unwell.
+    /// The fault that makes a node-bin member unhealthy, if any.
     pub trouble: Option<String>,
     pub is_behind: bool,
     pub alarms: Vec<Alarm>,
-    /// No metric has it.
+    /// Not available from metrics.
     pub is_downgrading: bool,
 
     pub fsync: Histogram,
     pub commit: Histogram,
-    /// The time that apply has waited for our database.
+    /// Total time that apply has been blocked on node-bin's database.
     pub store_wait: Option<f64>,
-    /// The times of applying and of reading.
+    /// Apply and range durations, combined.
     pub work: Histogram,
     pub slow_applies: Option<f64>,
     pub requests: Option<f64>,
@@ -79,7 +79,7 @@ pub struct Reading {
     pub compact_revision: Option<f64>,
     /// Unix time of the last compaction; 0 for none.
     pub compacted: Option<f64>,
-    /// No metric has it.
+    /// Not available from metrics.
     pub leases: Option<f64>,
     pub watchers: Option<f64>,
     pub slow_watchers: Option<f64>,
@@ -90,22 +90,22 @@ pub struct Reading {
     pub files: Option<f64>,
     pub files_max: Option<f64>,
 
-    /// From all peers, link heartbeats included.
+    /// Bytes received from all peers, including link heartbeats.
     pub received_bytes: Option<f64>,
     pub snapshots_in_flight: Option<f64>,
-    /// By the id of the peer.
+    /// Links to peers, keyed by peer ID.
     pub links: BTreeMap<String, Link>,
 }
 
-/// A member's half of its link to one peer.
+/// One member's view of its link to a peer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Link {
     /// Whether the peer is reachable by any channel.
     pub is_active: bool,
-    /// Whether the peer reads both streams of this member. Only ours know that.
+    /// Whether the peer is attached to both of this member's outgoing streams. Only reported by node-bin.
     pub is_attached: Option<bool>,
-    /// The times of probes.
+    /// Probe round-trip times.
     pub round_trip: Histogram,
     /// Bytes sent to the peer.
     pub sent_bytes: f64,
@@ -113,23 +113,24 @@ pub struct Link {
     pub send_failures: f64,
     /// Snapshots that the peer has accepted.
     pub snapshots: f64,
-    /// Bytes that wait to be sent, with the rest of a snapshot. Only ours know that, and the following.
+    /// Bytes queued for sending, including the remainder of a snapshot. This and the following fields are only reported
+    /// by node-bin.
     pub queue_bytes: Option<f64>,
     /// Dropped messages by reason.
     pub drops: BTreeMap<String, f64>,
-    /// Lost streams from the peer by cause.
+    /// Disconnects of streams from the peer, by cause.
     pub reconnects: BTreeMap<String, f64>,
     /// Failed dials by cause.
     pub dial_failures: BTreeMap<String, f64>,
 }
 
 impl Reading {
-    /// The time for which the member has run.
+    /// The member's uptime in seconds.
     pub fn uptime(&self) -> Option<f64> {
         Some((self.at - self.started?).max(0.0))
     }
 
-    /// Limits the size of a reading from another process, and makes its texts [printable].
+    /// Bounds the size of a reading received from another process, and makes its strings [printable].
     pub fn bounded(mut self) -> Reading {
         let word = |text: &mut String| *text = printable(&*text, WORD_CHARS_MAX);
         let texts = [&mut self.id, &mut self.version, &mut self.trouble];

@@ -1,4 +1,4 @@
-//! Whether a member may stop now, without a pause for the clients of the others.
+//! The restart check: whether a member can be stopped now without interrupting clients of the other members.
 
 use serde::Serialize;
 
@@ -9,41 +9,41 @@ use crate::{
     text::{list, time},
 };
 
-/// The answer in a word.
+/// The verdict of the restart check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
-    /// The others keep a majority.
+    /// The remaining members still form a quorum.
     Yes,
-    /// Writes would stop, or a snapshot would be lost.
+    /// Writes would stop, or a snapshot transfer would be aborted.
     No,
-    /// Too little is known about the others.
+    /// There is not enough information about the other members.
     Unknown,
 }
 
-/// Whether a member may stop.
+/// The result of the restart check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Restart {
-    /// The answer.
+    /// The verdict.
     pub answer: Answer,
-    /// Its reason, in sentences.
+    /// A human-readable explanation.
     pub why: String,
 }
 
-/// Says whether the other voters are a majority that is well, up to date, settled and able to elect a leader, and no
-/// snapshot is on its way.
+/// Checks whether `member` can be stopped safely. The other voters must form a quorum of healthy, up-to-date members
+/// that have not just started and can elect a leader, and no snapshot may be in flight.
 pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
     may_restart_in(cluster, &Context::default(), member)
 }
 
-/// As [`may_restart`], with more knowledge.
+/// Like [`may_restart`], but also uses the additional data in `context`.
 pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> Restart {
     let restart = |answer, why| Restart { answer, why };
     let mut members = cluster.members.iter();
     if let Some(busy) = members.find(|any| any.value(|now| now.snapshots_in_flight) > Some(0.0)) {
         return restart(
             Answer::No,
-            format!("{} sends or receives a snapshot.", busy.name),
+            format!("{} is sending or receiving a snapshot.", busy.name),
         );
     }
     let has_ended = |any: &&Member| {
@@ -60,12 +60,15 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     );
     if !ended.is_empty() {
         let why = format!(
-            "A peer certificate of {ended} has ended, so new connections would fail. Renew it first."
+            "A peer certificate of {ended} has expired, so new connections would fail. Renew it first."
         );
         return restart(Answer::No, why);
     }
     if member.is_learner {
-        return restart(Answer::Yes, "A learner has no vote.".into());
+        return restart(
+            Answer::Yes,
+            "A learner does not count toward the quorum.".into(),
+        );
     }
     let (mut ready, mut unknown, mut obstacles) = (Vec::new(), Vec::new(), Vec::new());
     for voter in cluster.voters().filter(|voter| voter.id != member.id) {
@@ -77,7 +80,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     }
     let majority = cluster.majority();
     if ready.len() >= majority {
-        // Under a leader that stays, that one has heard from each of them.
+        // If the leader keeps running, no election is needed, and the leader has heard from each of these voters.
         let leader_stays = cluster
             .leader()
             .is_some_and(|leader| leader.id != member.id);
@@ -86,12 +89,12 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         }
         let ready = ready.iter().map(|voter| &voter.name);
         let hands_over = match member.leads() {
-            true => " It leads, and hands over at a clean stop.",
+            true => " It is the leader, and transfers leadership on a graceful shutdown.",
             false => "",
         };
         restart(
             Answer::Yes,
-            format!("{} keep a majority.{hands_over}", list(ready)),
+            format!("{} still form a quorum.{hands_over}", list(ready)),
         )
     } else if ready.len() + unknown.len() >= majority {
         restart(
@@ -106,13 +109,14 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         restart(
             Answer::No,
             format!(
-                "A write needs {majority} of the voters, and {left} would be ready.{obstacles}"
+                "A quorum needs {majority} of the voting members, but {left} would be ready.{obstacles}"
             ),
         )
     }
 }
 
-/// Why the ready voters may fail to elect one of them, if that is so. It needs links to a majority.
+/// Returns why the `ready` voters might fail to elect a leader, if there is any doubt. A candidate needs working links
+/// to a quorum.
 fn election(
     cluster: &Cluster,
     context: &Context,
@@ -143,14 +147,14 @@ fn election(
         return None;
     } else if can_elect(|link| link != Some(false)) {
         let why = format!(
-            "Go's members keep a silent link for minutes, and the link heartbeats do not prove that between {}. Try \
-             `doctor --sample=20s --restart`, and their peer URLs from each other's machine.",
+            "etcd reports a dead link as active for minutes, and the link heartbeats do not confirm the link between \
+             {}. Try `doctor --sample=20s --restart`, and test each member's peer URL from the other's machine.",
             named(None)
         );
         (Answer::Unknown, why)
     } else {
         let why = format!(
-            "The others could elect no leader. There is no link between {}.",
+            "The remaining members could not elect a leader, because there is no link between {}.",
             named(Some(false))
         );
         (Answer::No, why)
@@ -158,7 +162,7 @@ fn election(
     Some(Restart { answer, why })
 }
 
-/// Whether two followers reach each other; `None` if that is not proved.
+/// Whether two followers can reach each other, or `None` if this cannot be confirmed.
 fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Option<bool> {
     let is_active = |from: &Member, to: &Member| {
         from.value(|now| Some(now.links.get(&to.id)?.is_active)) == Some(true)
@@ -166,7 +170,7 @@ fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Op
     if !is_active(a, b) || !is_active(b, a) {
         return Some(false);
     }
-    // Ours end a silent link within seconds.
+    // node-bin closes a dead link within seconds.
     let is_proved = a.is_ours()
         || b.is_ours()
         || (context.hears_all(cluster, a) == Some(true)
@@ -174,17 +178,17 @@ fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Op
     is_proved.then_some(true)
 }
 
-/// What keeps a voter from standing in, if anything; `None` if that is unknown.
+/// Returns why `voter` cannot be counted toward the remaining quorum: `Some(None)` if it can, and `None` if unknown.
 fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Option<String>> {
     if !voter.answers() {
-        return Some(Some("does not answer".into()));
+        return Some(Some("does not respond".into()));
     }
     if cluster.is_corrupt(voter) {
-        return Some(Some("has the alarm CORRUPT".into()));
+        return Some(Some("has a CORRUPT alarm".into()));
     }
     let now = voter.now.as_ref().filter(|now| now.kind.is_some())?;
     let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
-    // A few entries can be minutes on a slow link.
+    // On a slow link, even a few entries can take minutes.
     let is_late = cluster.highest(|any| any.before.as_ref()) > now.applied;
     let is_heard = || {
         // Without a known leader, the voters must be able to elect one.
@@ -194,7 +198,7 @@ fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Opti
         let own = leader.now.as_ref().filter(|now| now.kind.is_some())?;
         let is_active =
             leader.id == voter.id || own.links.get(&voter.id).is_some_and(|link| link.is_active);
-        // Ours end a silent link within seconds.
+        // node-bin closes a dead link within seconds.
         let by_link = (leader.is_ours() || !is_active).then_some(is_active);
         context
             .is_heard(cluster, voter)
@@ -204,13 +208,13 @@ fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Opti
     Some(if !cluster.is_connected(voter) || !now.has_leader? {
         Some("has no contact with the leader".into())
     } else if !is_heard()? {
-        Some("is not heard by the leader".into())
+        Some("is not getting through to the leader".into())
     } else if now.trouble.is_some() {
-        Some("is unwell".into())
+        Some("is unhealthy".into())
     } else if is_late || lag >= limits::LAG {
         Some(format!("is {lag} entries behind"))
     } else if uptime < limits::SETTLED {
-        Some(format!("has run for only {}", time(uptime)))
+        Some(format!("has been running for only {}", time(uptime)))
     } else {
         None
     })

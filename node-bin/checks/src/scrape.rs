@@ -1,12 +1,12 @@
-//! Takes a [`Reading`] from the text of `/metrics`, ours or Go's.
+//! Parses the `/metrics` output of node-bin or etcd into a [`Reading`].
 //!
-//! Invariant: any text gives a reading of bounded size. Lines that make no sense are skipped.
+//! Invariant: the size of the reading is bounded for any input. Malformed lines are skipped.
 
 use std::collections::BTreeMap;
 
 use crate::reading::{Alarm, ENTRIES_MAX, Kind, Link, Reading};
 
-/// One line with a value.
+/// One sample line in the Prometheus text format.
 pub(crate) struct Sample<'a> {
     pub name: &'a str,
     /// The text between the braces.
@@ -14,7 +14,7 @@ pub(crate) struct Sample<'a> {
     pub value: f64,
 }
 
-/// The lines with values in a text of `/metrics`.
+/// Iterates over the samples in `/metrics` output.
 pub(crate) fn samples(text: &str) -> impl Iterator<Item = Sample<'_>> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.filter_map(Sample::parse)
@@ -35,7 +35,7 @@ impl<'a> Sample<'a> {
         })
     }
 
-    /// The value of a label, with its escapes.
+    /// Returns the value of a label, without unescaping it.
     pub(crate) fn label(&self, wanted: &str) -> Option<&'a str> {
         let mut is_escaped = false;
         let mut parts = self.labels.split(move |char| {
@@ -52,13 +52,14 @@ impl<'a> Sample<'a> {
     }
 }
 
-/// JSON has only finite numbers.
+/// Parses a finite number. JSON cannot represent NaN or infinity.
 fn number(text: &str) -> Option<f64> {
     text.parse().ok().filter(|number: &f64| number.is_finite())
 }
 
 impl Reading {
-    /// The numbers in a text of `/metrics` that was fetched at this Unix time. `None` if it is not etcd's.
+    /// Parses `/metrics` output that was fetched at Unix time `at`. Returns `None` if it does not contain etcd's
+    /// metrics.
     pub fn from_metrics(text: &str, at: f64) -> Option<Reading> {
         let mut reading = Reading {
             at,
@@ -66,7 +67,7 @@ impl Reading {
             ..Reading::default()
         };
         for sample in samples(text) {
-            // Each ignores the samples of the others.
+            // Each of these ignores the samples that it does not recognize.
             reading.add_sum(&sample);
             reading.add_state(&sample);
             reading.add_duration(&sample);

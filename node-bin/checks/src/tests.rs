@@ -233,15 +233,15 @@ fn a_fault_that_may_have_ended_is_a_hint_and_its_check_not_possible() {
     let cases: [(Fault, &str, &str); 4] = [
         (|c| both(c, 2, |at| earlier(&mut at.fsync)), "disk-log", "nc had a slow disk"),
         (|c| both(c, 2, |at| { at.kind = Some(Kind::Go); earlier(&mut at.commit) }), "disk-store", "nc had a slow database"),
-        (|c| for from in [0, 1] { both(c, from, |at| earlier(&mut link(at, "c").round_trip)) }, "network", "nc answered slowly"),
-        (|c| all(c, |at| at.leader_changes = Some(40.0)), "elections", "the leader changed often"),
+        (|c| for from in [0, 1] { both(c, from, |at| earlier(&mut link(at, "c").round_trip)) }, "network", "nc responded slowly"),
+        (|c| all(c, |at| at.leader_changes = Some(40.0)), "elections", "the leader changed frequently"),
     ];
     for (fault, id, says) in cases {
         let mut cluster = healthy();
         fault(&mut cluster);
         let report = examine(&cluster, |_| true);
         assert_eq!(report.level(), Some(Hint), "{report:#?}");
-        assert_eq!(report.findings[0].says, format!("{says} at some time"));
+        assert_eq!(report.findings[0].says, format!("{says} at some point"));
         assert!(report.not_possible.iter().any(|check| check.id == id));
     }
 }
@@ -287,14 +287,14 @@ fn what_cannot_be_read_is_not_fine() {
 fn a_member_may_stop_if_the_others_can_stand_in() {
     #[rustfmt::skip]
     let cases: [(Fault, Answer, &str); 11] = [
-        (|_| {}, Answer::Yes, "nb and nc keep a majority. It leads, and hands over"),
-        (|c| silence(c, 0), Answer::Yes, "nb and nc keep"),
-        (|c| silence(c, 1), Answer::No, "nb does not answer"),
+        (|_| {}, Answer::Yes, "nb and nc still form a quorum. It is the leader"),
+        (|c| silence(c, 0), Answer::Yes, "nb and nc still form"),
+        (|c| silence(c, 1), Answer::No, "nb does not respond"),
         (|c| now(c, 1).applied = Some(720_000.0), Answer::No, "nb is 1000 entries behind"),
-        (|c| now(c, 1).started = Some(START + 7200.0), Answer::No, "nb has run for only 10 s"),
-        (|c| now(c, 1).trouble = Some("stuck".into()), Answer::No, "nb is unwell"),
-        (|c| alarm(c, "CORRUPT"), Answer::No, "nb has the alarm CORRUPT"),
-        (|c| alarm(c, "NOSPACE"), Answer::Yes, "nb and nc keep"),
+        (|c| now(c, 1).started = Some(START + 7200.0), Answer::No, "nb has been running for only 10 s"),
+        (|c| now(c, 1).trouble = Some("stuck".into()), Answer::No, "nb is unhealthy"),
+        (|c| alarm(c, "CORRUPT"), Answer::No, "nb has a CORRUPT alarm"),
+        (|c| alarm(c, "NOSPACE"), Answer::Yes, "nb and nc still form"),
         (|c| now(c, 2).snapshots_in_flight = Some(1.0), Answer::No, "snapshot"),
         (|c| c.members[1].now = None, Answer::Unknown, "metrics of nb"),
         (|c| c.members.truncate(1), Answer::No, "0 would be ready"),
@@ -383,7 +383,7 @@ fn a_member_that_gets_a_snapshot_is_not_taken_for_broken() {
         let found = format!("{:?}", examine(&cluster, |_| true));
         assert!(found.contains("7.5 MB left to send"), "{found}");
         assert!(
-            !found.contains("its disk may be full") && !found.contains("does not apply"),
+            !found.contains("its disk may be full") && !found.contains("is not applying"),
             "{found}"
         );
     }

@@ -1,10 +1,11 @@
-//! Numbers and names as people read them.
+//! Human-readable formatting of numbers and names.
 
-/// Longest name of a member, in characters. Beyond it, the name is cut.
+/// Maximum length of a member name, in characters. Longer names are truncated.
 pub const NAME_CHARS_MAX: usize = 48;
 
-/// A foreign text that cannot change the text around it, or pose as another one: control characters, direction marks
-/// and bytes that are no UTF-8 become escapes. It is cut after `chars_max` characters.
+/// Escapes untrusted text so that it cannot alter the surrounding output or impersonate another string. Control
+/// characters, bidirectional marks and invalid UTF-8 are escaped, and the text is truncated after `chars_max`
+/// characters.
 pub fn printable(bytes: impl AsRef<[u8]>, chars_max: usize) -> String {
     let chunks = bytes.as_ref().utf8_chunks();
     let mut pieces = chunks.flat_map(|chunk| {
@@ -19,7 +20,7 @@ pub fn printable(bytes: impl AsRef<[u8]>, chars_max: usize) -> String {
     text
 }
 
-/// A time, such as `0.4 ms` or `26 h`.
+/// Formats a duration, such as `0.4 ms` or `26 h`.
 pub fn time(seconds: f64) -> String {
     match seconds {
         ..1.0 => format!("{} ms", rounded(seconds * 1e3)),
@@ -30,7 +31,7 @@ pub fn time(seconds: f64) -> String {
     }
 }
 
-/// A size, such as `420 MB`.
+/// Formats a size, such as `420 MB`.
 pub fn size(bytes: f64) -> String {
     match bytes {
         ..1e3 => format!("{bytes:.0} B"),
@@ -40,12 +41,12 @@ pub fn size(bytes: f64) -> String {
     }
 }
 
-/// A share, such as `26 %`.
+/// Formats a fraction as a percentage, such as `26 %`.
 pub fn percent(share: f64) -> String {
     format!("{:.0} %", share * 100.0)
 }
 
-/// Names, such as `n1, n2 and n3`.
+/// Formats a list of names, such as `n1, n2 and n3`.
 pub fn list<S: AsRef<str>>(names: impl IntoIterator<Item = S>) -> String {
     let names: Vec<S> = names.into_iter().collect();
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
@@ -55,7 +56,7 @@ pub fn list<S: AsRef<str>>(names: impl IntoIterator<Item = S>) -> String {
     }
 }
 
-/// With one decimal below 10.
+/// Rounds to one decimal place below 10, and to an integer otherwise.
 fn rounded(number: f64) -> f64 {
     match number {
         ..10.0 => (number * 10.0).round() / 10.0,

@@ -1,4 +1,4 @@
-// Asks the member for its data while the page is visible, and shows it.
+// Polls the member for data while the page is visible, and renders it.
 
 /** @import { Data, Details, Finding } from "./types" */
 
@@ -10,24 +10,24 @@ import { MARKS, linkDetails, links, members } from "./tables.js";
 import { clock } from "./units.js";
 
 const PAUSE_MS = 5000;
-/** The member waits up to 4 s for the others. */
+/** Request timeout. The member itself waits up to 4 s for the other members. */
 const TIMEOUT_MS = 15000;
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
 const namesDialog = /** @type {HTMLDialogElement} */ (byId("names-dialog"));
-/** The data as the member has sent them. @type {Data | undefined} */
+/** The data as received from the member. @type {Data | undefined} */
 let received;
-/** The same with the names that the viewer has pasted. @type {Data | undefined} */
+/** The same data, with the member names that the viewer pasted. @type {Data | undefined} */
 let shown;
 /** @type {PointerEvent | undefined} */
 let pointer;
-/** What the dialog shows: the key of the button that has opened it. */
+/** The key of the button that opened the dialog, which determines its content. */
 let opened = "";
 let isPaused = false;
 let isAsking = false;
 let timer = 0;
 
-/** A text in which backticks enclose commands. @param {string} text */
+/** Renders the backtick-quoted parts of a text as code. @param {string} text */
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part));
 
 /** @param {keyof typeof MARKS} level @param {string} says @param {Element[]} more */
@@ -45,19 +45,19 @@ const findingCard = (finding) =>
 /** @param {Data} data */
 function findings({ report, members }) {
   const open = report.not_possible;
-  const counts = `${report.fine} of ${report.checks} checks are fine${open.length ? `, ${open.length} not possible` : ""}`;
+  const counts = `${report.fine} of ${report.checks} checks passed${open.length ? `, ${open.length} incomplete` : ""}`;
   const checks = html("details", { class: "checks" }, html("summary", {}, counts),
     html("ul", {}, ...open.map(({ id, why }) => html("li", {}, html("code", {}, id), ` ${why}`)),
-      html("li", {}, ...withCode("`etcdctl doctor` also checks certificates, open ports and split clusters."))));
+      html("li", {}, ...withCode("`etcdctl doctor` also checks certificates, unauthenticated access and split clusters."))));
   if (report.findings.length) return [...report.findings.map(findingCard), checks];
   const isComplete = members.every(({ numbers }) => numbers?.age === null);
-  return [isComplete ? card("fine", "No check finds anything wrong", checks) : card("hint", "Not all members send numbers", checks)];
+  return [isComplete ? card("fine", "No problems found", checks) : card("hint", "Some members are not reporting metrics", checks)];
 }
 
 /** @param {Data} data */
 function events(data) {
   const items = data.events.map(({ at, says }) => html("li", {}, html("span", {}, clock(at)), html("bdi", {}, says)));
-  return [items.length ? html("ol", {}, ...items) : html("p", { class: "quiet" }, "Nothing has happened in the last hour.")];
+  return [items.length ? html("ol", {}, ...items) : html("p", { class: "quiet" }, "No events in the last hour.")];
 }
 
 /** @param {Data} data @returns {Details} */
@@ -68,9 +68,9 @@ function details(data) {
   if (kind === "plot") return plotDetails(data, first);
   if (from && to && link) return linkDetails(from, to, link);
   if (kind === "restart" && from) {
-    return { title: `May ${from.name} stop now: ${from.restart.answer}`, body: [html("p", {}, from.restart.why)] };
+    return { title: `Safe to stop ${from.name} now: ${from.restart.answer}`, body: [html("p", {}, from.restart.why)] };
   }
-  return { title: "No data", body: [html("p", {}, "The member has left, or sends no numbers.")] };
+  return { title: "No data", body: [html("p", {}, "The member has left the cluster or is not reporting metrics.")] };
 }
 
 /** @param {Data} data */
@@ -85,7 +85,7 @@ function show(sent) {
   received = sent;
   const data = withNames(sent);
   const all = data.report.findings;
-  // A screen reader hears each finding once, and no numbers.
+  // Announce each finding to screen readers once, without its changing measurements.
   const isNew = (/** @type {Finding} */ { id, member }) =>
     !shown?.report.findings.some((old) => old.id === id && old.member === member);
   byId("news").textContent = all.filter(isNew).map(({ level, says }) => `${level}: ${says}.`).join(" ");
@@ -113,8 +113,8 @@ async function refresh() {
     const data = await response.json();
     if (!isPaused) show(data);
   } catch (error) {
-    const since = shown ? ` The numbers below are from ${clock(shown.at)}.` : "";
-    trouble = `This member sends no data (${error instanceof Error ? error.message : error}).${since} Try the page of another one.`;
+    const since = shown ? ` The data below is from ${clock(shown.at)}.` : "";
+    trouble = `Cannot load data from this member (${error instanceof Error ? error.message : error}).${since} Try another member's console.`;
   }
   update(byId("trouble"), trouble ? [new Text(trouble)] : []);
   isAsking = false;
@@ -135,7 +135,7 @@ function point(event) {
 }
 document.addEventListener("pointermove", point);
 document.addEventListener("pointerdown", point);
-// A finger leaves when it is lifted, and its values should stay.
+// Lifting a finger fires pointerleave, but the tooltip should stay visible.
 document.body.addEventListener("pointerleave", ({ pointerType }) => pointerType === "touch" || point(undefined));
 document.addEventListener("scroll", () => point(undefined));
 byId("close").addEventListener("click", () => dialog.close());
@@ -143,7 +143,7 @@ byId("names").addEventListener("click", () => namesDialog.showModal());
 byId("names-close").addEventListener("click", () => namesDialog.close());
 byId("list").addEventListener("input", ({ target }) => {
   const count = learnNames(/** @type {HTMLTextAreaElement} */ (target).value);
-  byId("learnt").textContent = `Names in this list: ${count}.`;
+  byId("learnt").textContent = `Names found: ${count}.`;
   if (received) show(received);
 });
 byId("pause").addEventListener("click", () => {

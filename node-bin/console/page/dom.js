@@ -1,4 +1,4 @@
-// Builds and updates elements. A string always becomes a text node.
+// Helpers for building and updating DOM elements. Strings always become text nodes, never markup.
 
 /** @typedef {Node | string | null | undefined | false} Child */
 /** @typedef {Record<string, string | number>} Attributes */
@@ -10,10 +10,10 @@ function filled(element, attributes, children) {
   return element;
 }
 
-/** An element of HTML. @param {string} tag @param {Attributes} attributes @param {Child[]} children */
+/** Creates an HTML element. @param {string} tag @param {Attributes} attributes @param {Child[]} children */
 export const html = (tag, attributes = {}, ...children) => filled(document.createElement(tag), attributes, children);
 
-/** An element of SVG. @param {string} tag @param {Attributes} attributes @param {Child[]} children */
+/** Creates an SVG element. @param {string} tag @param {Attributes} attributes @param {Child[]} children */
 export const svg = (tag, attributes = {}, ...children) =>
   filled(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
@@ -25,22 +25,22 @@ export const opener = (key, style, ...children) =>
   html("button", { type: "button", class: style, "data-opens": key, "aria-haspopup": "dialog" }, ...children);
 
 /**
- * The letter that stands for a member where its name has no room, above a sample of its line. Lines differ in their dashes
- * too, not only in colour.
+ * A member's legend key: a letter that stands in for its name where space is short, above a sample of its chart line.
+ * Lines differ in dash pattern as well as colour.
  * @param {number} position
  */
 export const key = (position) =>
   html("span", { class: "key", "aria-hidden": "true" }, String.fromCharCode(65 + (position % 26)),
     svg("svg", { viewBox: "0 0 18 4" }, svg("path", { class: line(position), d: "M0 2H18" })));
 
-/** A member's key with its name. @param {number} position @param {Child} name */
+/** A member's legend key followed by its name. @param {number} position @param {Child} name */
 export const label = (position, name) => html("span", { class: "label" }, key(position), html("bdi", {}, name));
 
 /** @param {number} position */
 export const line = (position) => `line m${position % 7}`;
 
 /**
- * Gives `parent` these children. It keeps the nodes that it has, so focus, selection and open details stay.
+ * Updates `parent` to have these children. Existing nodes are reused, which preserves focus, selection and open details.
  * @param {Element} parent @param {Node[]} children
  */
 export function update(parent, children) {

@@ -1,33 +1,33 @@
-// Names for a viewer who gets only ids. The viewer pastes the list of members, and it stays in the browser.
+// Member names for viewers who only receive IDs. The viewer pastes the member list, which never leaves the browser.
 
 /** @import { Data } from "./types" */
 
 const STORED = "etcd console names";
-/** Most names that are kept. Beyond it, further ones are ignored. */
+/** Maximum number of stored names. Additional names are ignored. */
 const NAMES_MAX = 64;
-/** A line of `etcdctl member list`, also as a table. The name ends before anything that is not printable. */
+/** Matches a line of `etcdctl member list`, in simple or table format. The name stops at any unprintable character. */
 const LINE = /^[| ]*([0-9a-f]{1,16}) *[,|] *started *[,|] *([^\p{C}\s,|`]{1,48})/gmu;
 
-/** By id. @type {Map<string, string>} */
+/** Names by member ID. @type {Map<string, string>} */
 let names = new Map();
 try {
   names = new Map(JSON.parse(localStorage.getItem(STORED) ?? "[]"));
 } catch {
-  // The browser allows no storage.
+  // Local storage is unavailable.
 }
 
-/** Replaces the names by those in a list of members. Returns their number. @param {string} list */
+/** Replaces the stored names with those in a member list, and returns their count. @param {string} list */
 export function learnNames(list) {
   names = new Map([...list.matchAll(LINE)].slice(0, NAMES_MAX).map(([, id, name]) => [id, name]));
   try {
     localStorage.setItem(STORED, JSON.stringify([...names]));
   } catch {
-    // Then they last as long as the page.
+    // Without local storage, the names last until the page is closed.
   }
   return names.size;
 }
 
-/** The data with those names in its texts. Commands keep their ids. @param {Data} data @returns {Data} */
+/** Substitutes names for member IDs in the data, except in commands. @param {Data} data @returns {Data} */
 export function withNames(data) {
   if (data.has_names) return data;
   const known = new Map(data.members.map(({ id }) => [id, names.get(id)]));

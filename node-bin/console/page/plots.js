@@ -1,4 +1,4 @@
-// The plots of the last hour. They share one axis of time, and each has a line for each member.
+// Charts of the last hour. They share a time axis, and each has one line per member.
 
 /** @import { Data, Details, Member, Value } from "./types" */
 
@@ -9,35 +9,35 @@ import { clock, count, flow, percent, size, time } from "./units.js";
 /** @typedef {{ title: string, unit: (value: Value | undefined) => string }} Plot */
 /** @typedef {{ at: number, value: number }} Point */
 
-/** By the names in `history.rs`, in rows of three. @type {Record<string, Plot>} */
+/** Keyed by the names in `history.rs`, and laid out in rows of three. @type {Record<string, Plot>} */
 const PLOTS = {
-  requests: { title: "Requests a second", unit: count },
-  request_time: { title: "Request time, mean", unit: time },
-  request_time_p99: { title: "Request time, 99th percentile", unit: time },
-  entries: { title: "Entries applied a second", unit: count },
-  fsync: { title: "Log sync, mean", unit: time },
-  fsync_p99: { title: "Log sync, 99th percentile", unit: time },
-  size: { title: "Database file", unit: size },
+  requests: { title: "Requests per second", unit: count },
+  request_time: { title: "Request latency, mean", unit: time },
+  request_time_p99: { title: "Request latency, 99th percentile", unit: time },
+  entries: { title: "Entries applied per second", unit: count },
+  fsync: { title: "WAL fsync, mean", unit: time },
+  fsync_p99: { title: "WAL fsync, 99th percentile", unit: time },
+  size: { title: "Database size", unit: size },
   commit: { title: "Database commit, mean", unit: time },
   commit_p99: { title: "Database commit, 99th percentile", unit: time },
   round_trip: { title: "Round trip to the slowest peer", unit: time },
   sent: { title: "Sent to peers", unit: flow },
-  watch_events: { title: "Watch events a second", unit: count },
+  watch_events: { title: "Watch events per second", unit: count },
   keys: { title: "Keys", unit: count },
-  cpu: { title: "CPU, of one core", unit: percent },
+  cpu: { title: "CPU usage (% of one core)", unit: percent },
   memory: { title: "Memory", unit: size },
 };
 const [WIDTH, HEIGHT] = [300, 80];
-/** Seconds between two points of a line, and those after which it breaks. */
+/** Seconds between two points, and the gap in seconds at which a line is broken. */
 const [STEP, GAP] = [10, 25];
-/** The lengths of the axis. A young cluster fills the plots, too. */
+/** Possible spans of the time axis, so that a recently started cluster also fills the charts. */
 const SPANS = [120, 300, 900, 1800, 3600];
-/** The tops of the other axis, times a power of ten. Their halves are round, too. */
+/** Possible maxima of the value axis, times a power of ten. Half of each is also a round number. */
 const TOPS = [1, 2, 3, 4, 6, 8, 10];
-/** Pixels between the pointer and its values. */
+/** Distance between the pointer and the tooltip, in pixels. */
 const TIP_DISTANCE = 12;
 
-/** The known points of the last hour. @param {Data} data @param {Member} member @param {string} name @returns {Point[]} */
+/** A member's data points in the last hour. @param {Data} data @param {Member} member @param {string} name @returns {Point[]} */
 function points(data, { numbers }, name) {
   return (numbers?.times ?? []).flatMap((at, index) => {
     const value = numbers?.plots[name]?.[index];
@@ -45,13 +45,13 @@ function points(data, { numbers }, name) {
   });
 }
 
-/** The seconds that the plots show. @param {Data} data */
+/** The time span of the charts, in seconds. @param {Data} data */
 function spanOf(data) {
   const oldest = Math.min(...data.members.map(({ numbers }) => numbers?.times[0] ?? data.at));
   return SPANS.find((span) => data.at - oldest <= span) ?? 3600;
 }
 
-/** The first round number that is not below a value. @param {number} value */
+/** Rounds a value up to the next axis maximum. @param {number} value */
 function roundUp(value) {
   const power = 10 ** Math.floor(Math.log10(value));
   return power * (TOPS.find((top) => top * power >= value) ?? 10);
@@ -67,17 +67,17 @@ function plot(data, name) {
   const x = (/** @type {number} */ at) => (WIDTH * (1 - (data.at - at) / span)).toFixed(1);
   const y = (/** @type {number} */ value) => (HEIGHT * (1 - value / (top || 1))).toFixed(1);
   const path = (/** @type {Point[]} */ all) => all.map(({ at, value }, index) =>
-    // A point without a neighbour gets a length, so that it shows.
+    // Give an isolated point a small length so that it is visible.
     index > 0 && at - all[index - 1].at < GAP ? `L${x(at)} ${y(value)}` : `M${x(at)} ${y(value)}h.5`).join("");
   const marks = data.events.filter(({ at }) => data.at - at < span).map(({ at }) => `M${x(at)} 0V${HEIGHT}`);
   const latest = (/** @type {Point[]} */ all) => all.findLast(({ at }) => data.at - at < GAP)?.value;
   const hasPoints = data.members.some(({ numbers }) => numbers?.times.length);
-  const peak = values.length ? `highest ${unit(highest)}` : hasPoints ? "nothing measured" : "no data yet";
+  const peak = values.length ? `peak ${unit(highest)}` : hasPoints ? "no samples" : "no data yet";
   const ticks = (/** @type {string} */ axis, /** @type {string[]} */ texts) =>
     html("p", { class: `axis ${axis}`, "aria-hidden": "true" }, ...texts.map((text) => html("span", {}, text)));
   return html("div", { class: "plot" },
     html("div", { class: "head" }, html("h3", {}, title),
-      opener(`plot ${name}`, "plain", html("span", { class: "unseen" }, `${title}: `), "numbers")),
+      opener(`plot ${name}`, "plain", html("span", { class: "unseen" }, `${title}: `), "values")),
     html("p", { class: "now" }, ...lines.map((all, position) => html("span", {}, key(position),
       html("span", { class: "unseen" }, `${data.members[position].name} now `), unit(latest(all))))),
     ticks("y", top ? [unit(top), unit(top / 2), "0"] : ["", "0"]),
@@ -95,7 +95,7 @@ export const plots = (data) => [
   html("div", { class: "plots" }, ...Object.keys(PLOTS).map((name) => plot(data, name))),
 ];
 
-/** Shows the values of the plot under the pointer, or hides them. @param {Data} data @param {PointerEvent | undefined} pointer */
+/** Shows or hides the tooltip for the chart under the pointer. @param {Data} data @param {PointerEvent | undefined} pointer */
 export function showValues(data, pointer) {
   const [tip, cursor] = [byId("tip"), byId("cursor")];
   const area = pointer && document.elementFromPoint(pointer.clientX, pointer.clientY)?.closest("[data-plot]");
@@ -117,20 +117,20 @@ export function showValues(data, pointer) {
   Object.assign(cursor.style, { left: `${x}px`, top: `${box.top}px`, height: `${box.height}px` });
   const { clientWidth, clientHeight } = document.documentElement;
   const left = Math.max(0, Math.min(x + TIP_DISTANCE, clientWidth - tip.offsetWidth));
-  // Below or above the plot, so that it hides no line.
+  // Place the tooltip below or above the chart, so that it does not cover any line.
   const below = box.bottom + TIP_DISTANCE;
   const top = below + tip.offsetHeight < clientHeight ? below : Math.max(0, box.top - TIP_DISTANCE - tip.offsetHeight);
   Object.assign(tip.style, { left: `${left}px`, top: `${top}px` });
 }
 
-/** A plot as a table, the newest row first. @param {Data} data @param {string} name @returns {Details} */
+/** Renders a chart as a table, newest row first. @param {Data} data @param {string} name @returns {Details} */
 export function plotDetails(data, name) {
   const { title, unit } = PLOTS[name];
-  // Members take their readings at different moments.
+  // Members take their readings at different times, so align them to the step.
   const columns = data.members.map((member) =>
     new Map(points(data, member, name).map(({ at, value }) => [STEP * Math.floor(at / STEP), value])));
   const times = [...new Set(columns.flatMap((column) => [...column.keys()]))].sort((a, b) => b - a);
-  if (times.length === 0) return { title, body: [html("p", { class: "quiet" }, "Nothing was measured.")] };
+  if (times.length === 0) return { title, body: [html("p", { class: "quiet" }, "No samples.")] };
   const rows = times.map((at) => html("tr", {}, html("th", { scope: "row" }, clock(at)),
     ...columns.map((column) => html("td", {}, unit(column.get(at))))));
   const head = html("tr", {}, html("th", { scope: "col" }, "Time"), ...columnHeads(data));

@@ -1,4 +1,4 @@
-// The first row of the page: the whole cluster in six tiles.
+// The top row of the page: six tiles that summarize the cluster.
 
 /** @import { Data, Numbers, Value } from "./types" */
 
@@ -6,7 +6,7 @@ import { html } from "./dom.js";
 import { MARKS, linkLevel } from "./tables.js";
 import { count, percent, size, time } from "./units.js";
 
-/** Longest value in large type, in characters. Beyond it, the tile is wider and its type smaller. */
+/** Maximum length of a value in large type, in characters. Longer values get a wider tile and smaller type. */
 const VALUE_CHARS_MAX = 13;
 
 /** @param {string} title @param {string} value @param {string} detail @param {keyof typeof MARKS | false} level */
@@ -14,11 +14,11 @@ const tile = (title, value, detail, level = false) =>
   html("div", { class: `tile ${level || ""} ${value.length > VALUE_CHARS_MAX ? "long" : ""}` }, html("dt", {}, title),
     html("dd", {}, html("strong", {}, level && `${MARKS[level]} `, html("bdi", {}, value)), html("small", {}, detail)));
 
-/** The worst level of the findings with these ids. @param {Data} data @param {string[]} ids */
+/** The most severe level among the findings with these IDs. @param {Data} data @param {string[]} ids */
 const levelOf = ({ report }, ...ids) =>
   report.findings.find(({ id, level }) => ids.includes(id) && level !== "hint")?.level ?? false;
 
-/** The known values of the members that send numbers now. @param {Data} data @param {(numbers: Numbers) => Value} pick */
+/** One value from each member that is currently reporting it. @param {Data} data @param {(numbers: Numbers) => Value} pick */
 const values = ({ members }, pick) => members.flatMap(({ numbers }) => (numbers?.age === null ? pick(numbers) ?? [] : []));
 
 /** @param {number[]} all */
@@ -30,7 +30,7 @@ function members(data) {
   const answering = all.filter(({ role }) => role !== "no answer" && role !== "not started");
   const voters = all.filter(({ is_learner }) => !is_learner).length;
   const level = levelOf(data, "reach", "cut-off", "unstarted");
-  return tile("Members", `${answering.length} of ${all.length} up`, `a majority is ${Math.floor(voters / 2) + 1}`, level);
+  return tile("Members", `${answering.length} of ${all.length} up`, `quorum is ${Math.floor(voters / 2) + 1}`, level);
 }
 
 /** @param {Data} data */
@@ -54,14 +54,14 @@ function links(data) {
 /** @param {Data} data */
 function requests(data) {
   const rates = values(data, (numbers) => numbers.requests);
-  return tile("Requests a second", count(rates.length ? rates.reduce((a, b) => a + b) : null), "of all members");
+  return tile("Requests per second", count(rates.length ? rates.reduce((a, b) => a + b) : null), "across all members");
 }
 
 /** @param {Data} data */
 function sync(data) {
   const slowest = highest(values(data, (numbers) => numbers.fsync_p99));
-  const detail = slowest === null ? "no syncs just now" : "at the slowest member";
-  return tile("Log sync, p99", time(slowest), detail, levelOf(data, "disk-log"));
+  const detail = slowest === null ? "no recent fsyncs" : "on the slowest member";
+  return tile("WAL fsync, p99", time(slowest), detail, levelOf(data, "disk-log"));
 }
 
 /** @param {Data} data */

@@ -1,4 +1,4 @@
-// The table of the members, and the matrix of their links.
+// The members table and the link matrix.
 
 /** @import { Data, Details, Link, Member, Value } from "./types" */
 /** @import { Child } from "./dom.js" */
@@ -7,13 +7,13 @@ import { html, label, opener } from "./dom.js";
 import { count, flow, size, time } from "./units.js";
 
 export const MARKS = { problem: "✕", warning: "▲", hint: "i", fine: "✓" };
-/** Most characters of all names together that fit above columns. Beyond it, columns have only the keys. */
+/** Maximum combined length of all names in column headers. If it is exceeded, headers show only the legend keys. */
 const HEAD_CHARS_MAX = 48;
 
 /** @param {Link} link */
 export const linkLevel = ({ state }) => (state === "up" ? "fine" : state === "down" ? "problem" : "warning");
 
-/** The heads of one column for each member. @param {Data} data */
+/** One column header per member. @param {Data} data */
 export function columnHeads({ members }) {
   const style = members.map(({ name }) => name).join("").length > HEAD_CHARS_MAX ? "brief" : "";
   return members.map(({ name }, position) => html("th", { scope: "col", class: style, title: name }, label(position, name)));
@@ -35,15 +35,15 @@ const duration = (mean, p99) => [time(mean), small(typeof p99 === "number" && `p
 
 /** @type {[string, (member: Member) => Child[]][]} */
 const COLUMNS = [
-  ["Behind", ({ lag }) => [count(lag)]],
-  ["Log sync", ({ numbers }) => duration(numbers?.fsync, numbers?.fsync_p99)],
+  ["Lag", ({ lag }) => [count(lag)]],
+  ["WAL fsync", ({ numbers }) => duration(numbers?.fsync, numbers?.fsync_p99)],
   ["Commit", ({ numbers }) => duration(numbers?.commit, numbers?.commit_p99)],
   ["Requests/s", ({ numbers }) => [count(numbers?.requests)]],
   ["Database and quota", database],
   ["Watchers", ({ numbers }) => [count(numbers?.watchers)]],
   ["Leases", ({ numbers }) => [count(numbers?.leases)]],
-  ["Up", ({ numbers }) => [time(numbers?.uptime)]],
-  ["May stop", ({ id, name, restart }) => [
+  ["Uptime", ({ numbers }) => [time(numbers?.uptime)]],
+  ["Can stop", ({ id, name, restart }) => [
     opener(`restart ${id}`, "plain", restart.answer, html("span", { class: "unseen" }, ` for ${name}: why?`)),
   ]],
 ];
@@ -53,7 +53,7 @@ function memberRow(data, member, position) {
   const { name, numbers, url, role } = member;
   const worst = data.report.findings.find((finding) => finding.member === name);
   const page = url && numbers?.kind === "ours" ? html("a", { href: `${url}/console` }, name) : name;
-  const server = numbers?.version && `${numbers.kind === "go" ? "Go " : ""}${numbers.version}`;
+  const server = numbers?.version && `${numbers.kind === "go" ? "etcd " : ""}${numbers.version}`;
   const isOld = typeof numbers?.age === "number";
   return html("tr", { class: isOld ? "old" : "" },
     html("th", { scope: "row" }, label(position, page)),
@@ -61,7 +61,7 @@ function memberRow(data, member, position) {
       html("span", { class: role === "leader" ? "tag leader" : "tag" }, role),
       worst && html("span", { class: `tag ${worst.level}` }, `${MARKS[worst.level]} ${worst.level}`),
       small(server),
-      small(isOld && `numbers are ${time(numbers.age)} old`)),
+      small(isOld && `data is ${time(numbers.age)} old`)),
     ...COLUMNS.map(([title, cell]) => html("td", { "data-label": title }, ...cell(member))));
 }
 
@@ -70,7 +70,7 @@ export function members(data) {
   const heads = COLUMNS.map(([title]) => html("th", { scope: "col" }, title));
   const notes = data.members.filter(({ note }) => note).map(({ name, note, numbers }) =>
     html("p", { class: "note" }, html("bdi", {}, name),
-      ` ${numbers?.age === null ? "is read at its client URL, because its peer port fails" : "sends no numbers"}: ${note}`));
+      ` ${numbers?.age === null ? "is queried at its client URL because the request to its peer port failed" : "is not reporting metrics"}: ${note}`));
   return [
     html("table", { class: "members" },
       html("thead", {}, html("tr", {},
@@ -91,8 +91,8 @@ function linkCell(from, to) {
     html("span", { class: "unseen" }, `${from.name} to ${to.name}: `),
     level !== "fine" && html("strong", { class: "state" }, `${MARKS[level]} ${link.state}`),
     !isDown && html("strong", {}, time(link.round_trip)),
-    !isDown && small(link.is_since_start && "since the start"),
-    !isDown && small(link.is_settling ? "after a start" : flow(link.sent)),
+    !isDown && small(link.is_since_start && "since startup"),
+    !isDown && small(link.is_settling ? "just started" : flow(link.sent)),
     small(!!link.queue && `${size(link.queue)} queued`),
     small(!!link.failures && `${count(link.failures)} lost/s`)));
 }
@@ -116,16 +116,16 @@ export function linkDetails(from, to, link) {
   const isOurs = from.numbers?.kind === "ours";
   const rows = [
     ["State", link.state],
-    [link.is_since_start ? "Round trip since the start" : "Round trip", time(link.round_trip)],
+    [link.is_since_start ? "Round trip since startup" : "Round trip", time(link.round_trip)],
     ["Sent", flow(link.sent)],
-    ["Failed sends a second", count(link.failures)],
-    ["Left to send, with a snapshot", size(link.queue)],
+    ["Failed sends per second", count(link.failures)],
+    ["Queued, including snapshots", size(link.queue)],
     ["Snapshots sent", count(link.snapshots)],
     ["Dropped messages", isOurs ? causes(link.drops) : "–"],
-    ["Lost streams back", isOurs ? causes(link.reconnects) : "–"],
+    ["Inbound stream disconnects", isOurs ? causes(link.reconnects) : "–"],
     ["Failed dials", isOurs ? causes(link.dial_failures) : "–"],
   ];
-  const note = isOurs ? "Counts are since the sender's start." : "A Go member does not show queues and causes.";
+  const note = isOurs ? "Counts are totals since the sender started." : "Upstream etcd does not report queue sizes or failure causes.";
   return {
     title: `From ${from.name} to ${to.name}`,
     body: [

@@ -1,6 +1,6 @@
-// The JSON of /console/data, as `view.rs` writes it. Times are seconds, and sizes are bytes.
+// The JSON returned by /console/data, as written by `view.rs`. Times are in seconds, and sizes are in bytes.
 
-/** `null` if it is unknown. */
+/** `null` if the value is unknown. */
 export type Value = number | null;
 export type Level = "hint" | "warning" | "problem";
 
@@ -8,11 +8,11 @@ export interface Data {
   at: number;
   cluster: string;
   observer: string;
-  /** Otherwise each name is the id. */
+  /** If false, each name is the member's ID. */
   has_names: boolean;
   report: { checks: number; fine: number; findings: Finding[]; not_possible: { id: string; why: string }[] };
   members: Member[];
-  /** The newest first. */
+  /** Newest first. */
   events: { at: number; says: string }[];
 }
 
@@ -34,13 +34,13 @@ export interface Member {
   url: string | null;
   lag: Value;
   restart: { answer: "yes" | "no" | "unknown"; why: string };
-  /** By the id of the receiver. */
+  /** Keyed by the receiver's ID. */
   links: Record<string, Link | undefined>;
   numbers?: Numbers;
 }
 
 export interface Numbers {
-  /** Set if these are the last numbers of a member that sends none now. */
+  /** Age of these values in seconds. Only set if the member has stopped reporting. */
   age: Value;
   kind: "ours" | "go" | null;
   version: string | null;
@@ -61,7 +61,7 @@ export interface Numbers {
 
 export interface Link {
   state: "up" | "slow" | "drops" | "no stream" | "down";
-  /** It is slow, but its receiver has just started, which raises the smoothed round trip. */
+  /** The link is slow, but its receiver has just started, which inflates the smoothed round-trip time. */
   is_settling: boolean;
   round_trip: Value;
   is_since_start: boolean;

@@ -1,13 +1,13 @@
-// Numbers as people read them. An unknown value is a dash.
+// Human-readable number formatting. Unknown values are shown as a dash.
 
 /** @import { Value } from "./types" */
 
-/** With decimals only below 10. A sum of nothing is -0. @param {number} number */
+/** Shows decimals only below 10, and turns -0 (an empty sum) into 0. @param {number} number */
 const rounded = (number) =>
   (number || 0).toLocaleString("en", number < 10 ? { maximumSignificantDigits: 2 } : { maximumFractionDigits: 0 });
 
 /**
- * @param {[number, number, string][]} steps from which value on, in which unit, and its name; the smallest first
+ * @param {[number, number, string][]} steps the lower bound, size and name of each unit, smallest first
  * @returns {(value: Value | undefined) => string}
  */
 const unit = (...steps) => (value) => {
@@ -22,5 +22,5 @@ export const size = unit([0, 1, " B"], [1e3, 1e3, " kB"], [1e6, 1e6, " MB"], [1e
 export const flow = unit([0, 1, " B/s"], [1e3, 1e3, " kB/s"], [1e6, 1e6, " MB/s"]);
 export const percent = unit([0, 0.01, " %"]);
 
-/** The local time of day. @param {number} at Unix time */
+/** Formats the local time of day. @param {number} at Unix time */
 export const clock = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");

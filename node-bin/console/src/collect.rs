@@ -1,7 +1,7 @@
-//! Asks all members for their numbers: ours at the peer port, and Go's at `/metrics`.
+//! Collects metrics from all members: from node-bin members at their peer port, and from etcd members at `/metrics`.
 //!
-//! Invariant: members are asked at the same time, and each answer has a limit of time and of size. So a bad answer costs
-//! the cells of one member.
+//! Invariant: members are queried concurrently, and each response has a time and size limit. A bad response therefore
+//! only affects the data shown for that member.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,49 +33,49 @@ use crate::{
     view::{Observation, Survey},
 };
 
-/// The path of a member's report at its peer port.
+/// The path at which a member serves its report on the peer port.
 pub(crate) const READING: &str = "/console/reading";
-/// Time for one answer, as in `doctor`.
+/// Timeout for one response, as in `doctor`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which all browsers get the same data.
+/// How long collected data is cached and shared between browsers.
 const SHARED_FOR: Duration = Duration::from_secs(2);
-/// Longest text of metrics; real ones have some hundred kB. Beyond it, they count as unreadable.
+/// Maximum size of a `/metrics` response, which is typically a few hundred kB. Larger responses count as unreadable.
 const METRICS_BYTES_MAX: usize = 4 << 20;
-/// Most members that are asked. Beyond it, the page has only the names of further ones.
+/// Maximum number of members to query. Additional members are only listed by name.
 const MEMBERS_MAX: usize = 16;
-/// Most URLs of one kind that are tried for a member. Beyond it, further ones are ignored.
+/// Maximum number of peer URLs, and of client URLs, to try per member. Additional URLs are ignored.
 const URLS_MAX: usize = 3;
-/// Longest reason for missing numbers, in characters. Beyond it, the text is cut.
+/// Maximum length of a failure reason, in characters. Longer reasons are truncated.
 const REASON_CHARS_MAX: usize = 200;
 
 pub(crate) struct Collector {
     member: Arc<RunningMember>,
     own: Arc<LocalMetrics>,
     client_tls: Option<TlsSettings>,
-    /// For the client URLs of others. Most clusters never need it.
+    /// HTTP client for other members' client URLs. Created lazily, since most clusters never need it.
     client: OnceCell<Client>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The last data for the page, with the time at which it was complete: without names, and with them.
+    /// The cached page data and the time it was collected, once without member names and once with them.
     data: [Option<(Instant, Bytes)>; 2],
     known: BTreeMap<MemberId, MemberCache>,
 }
 
-/// The console keeps this about a member between two surveys.
+/// Per-member state that is kept between surveys.
 #[derive(Default)]
 struct MemberCache {
-    /// Only while the member sends no report itself.
+    /// History built from scrapes, kept only while the member does not serve its own report.
     history: Option<History>,
-    /// Its last report, and our Unix time at which that came.
+    /// The member's last report, and the local Unix time at which it was received.
     last: Option<(Arc<Report>, f64)>,
 }
 
-/// Why a member has sent no numbers.
+/// Why a member's metrics could not be fetched.
 struct Failure {
-    /// The status, if it has answered.
+    /// The HTTP status, if the member responded.
     status: Option<StatusCode>,
     why: String,
 }
@@ -102,7 +102,7 @@ impl Collector {
         }
     }
 
-    /// Whether the sender of a request has shown all that `MemberList` asks of a client.
+    /// Whether the request carries the credentials that `MemberList` would require.
     async fn authorize_list(&self, request: &Parts) -> bool {
         let secure = request.extensions.get::<SecureClient>();
         let mut tls = self.client_tls.iter();
@@ -113,12 +113,12 @@ impl Collector {
         let token = request.headers.get(AUTHORIZATION);
         let token = token.map(|token| bare_token(token.as_bytes()));
         let common_name = secure.and_then(|client| client.common_name.as_deref());
-        // An unknown token waits for the leader, and the page must work without one.
+        // Checking an unknown token waits for the leader, but the page must also work without a leader.
         let user = timeout(ANSWER_TIMEOUT, identify(&*self.member, token, common_name)).await;
         matches!(user, Ok(Ok(user)) if self.member.reader.auth().check_user(&user).is_ok())
     }
 
-    /// The data of the page for this request, as JSON.
+    /// Returns the page data for this request as JSON.
     pub(crate) async fn data(&self, request: &Parts) -> Result<Bytes, String> {
         let has_names = self.authorize_list(request).await;
         let mut state = self.state.lock().await;
@@ -167,7 +167,7 @@ impl Collector {
         };
         match report {
             Ok(report) => {
-                // The reading is from some moment of the request.
+                // The reading was taken at some point during the request, so this is a lower bound on the clock skew.
                 let (at, answered) = (report.now.at, unix_time());
                 let ahead = (at - answered).max(0.0) + (at - asked).min(0.0);
                 seen.clock_ahead = (!seen.is_scraped).then_some(ahead);
@@ -182,8 +182,8 @@ impl Collector {
         }
     }
 
-    /// Asks another member, and notes how that went. If its peer port has no report, its metrics still tell whether it
-    /// is cut off, or a Go member.
+    /// Fetches another member's report and records the outcome in `seen`. If the peer port returns no report, falls
+    /// back to `/metrics`, which still works for an etcd member or one that is cut off from its peers.
     async fn report_of(
         &self,
         listed: &Member,
@@ -255,7 +255,7 @@ impl Collector {
     }
 }
 
-/// Tries all URLs at the same time. Returns the first success, or the last failure.
+/// Tries all URLs concurrently. Returns the first success, or the last failure.
 async fn first_of<'a, T, F>(urls: &'a [String], ask: impl Fn(&'a str) -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
@@ -271,7 +271,7 @@ where
     select_ok(attempts).await.map(|(answer, _)| answer)
 }
 
-/// Parses an answer on a blocking thread: that takes milliseconds, which would delay the calls of clients.
+/// Parses a response on a blocking thread. Parsing takes milliseconds, which would delay client requests.
 async fn parsed<T: Send + 'static>(
     url: &str,
     status: StatusCode,
@@ -287,7 +287,8 @@ async fn parsed<T: Send + 'static>(
     outcome.map_err(|why| Failure::new(Some(status), why))
 }
 
-/// A URL such as `http://localhost:2379` leads to another member than the one that has published it.
+/// Checks that the expected member responded. A URL such as `http://localhost:2379` can lead to a different member than
+/// the one that advertised it.
 fn check_id(url: &str, reading: &Reading, id: &str) -> Result<(), Failure> {
     match reading.id.as_deref() == Some(id) {
         true => Ok(()),
@@ -302,7 +303,7 @@ async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {
     let Some(mut settings) = tls else {
         return Ok(Client::plain(ANSWER_TIMEOUT));
     };
-    // The client port also offers HTTP/2, which this client does not speak.
+    // The client port also offers HTTP/2, which this client does not support.
     settings.protocols.clear();
     let tls = spawn_blocking(move || Tls::load(settings, &SharedRecorder::default())).await;
     let tls = tls

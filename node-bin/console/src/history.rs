@@ -1,8 +1,8 @@
-//! The last hour of one member, and the report in which it goes to other members.
+//! One member's history of the last hour, and the report that carries it to other members.
 //!
-//! Plots and events are differences between two readings, so no other code has to report them.
+//! Charts and events are derived from the difference between consecutive readings, so no other code has to record them.
 //!
-//! Invariant: a history, and a report that was [parsed](Report::parse), take less than 200 kB beside their readings.
+//! Invariant: a history or a [parsed](Report::parse) report takes less than 200 kB, not counting its readings.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,21 +11,21 @@ use serde::{Deserialize, Serialize};
 
 /// Seconds between two points of a plot.
 pub(crate) const STEP: f64 = 10.0;
-/// Most points of a plot: one hour. Beyond it, the oldest one is dropped.
+/// Maximum number of points per plot, which covers one hour. The oldest points are dropped first.
 const POINTS_MAX: usize = 360;
-/// Most events. Beyond it, the oldest one is dropped.
+/// Maximum number of events. The oldest events are dropped first.
 const EVENTS_MAX: usize = 128;
-/// Longest text of an event, in characters. Beyond it, the text is cut.
+/// Maximum length of an event's text, in characters. Longer texts are truncated.
 const EVENT_CHARS_MAX: usize = 64;
-/// The ages in seconds at which a reading can begin a window. A shorter window has too few events, and a longer one
-/// does not show the present.
+/// The allowed length of a window, in seconds. A shorter window has too few observations, and a longer one does not
+/// reflect the current state.
 const WINDOW: std::ops::Range<f64> = 4.0..3.0 * STEP;
-/// The version of a report. It changes only if a field changes its meaning.
+/// The report format version. It only changes when the meaning of a field changes.
 const FORMAT: u32 = 1;
 
 type Measure = fn(Window) -> Option<f64>;
 
-/// The plots, by the names that the page knows.
+/// The plots, under the names that the page uses.
 const PLOTS: [(&str, Measure); 15] = [
     ("requests", |window| window.rate(|at| at.requests)),
     ("request_time", |window| {
@@ -62,12 +62,12 @@ const PLOTS: [(&str, Measure); 15] = [
     ("memory", |window| window.now.memory),
 ];
 
-/// The 99th percentile of the events in a window. As in Prometheus, it is interpolated within its bucket, and never
-/// exceeds the highest bound.
+/// The 99th percentile of the observations in a window. As in Prometheus, it is interpolated within its bucket and
+/// never exceeds the highest bound.
 pub(crate) fn p99(window: Window, histogram: fn(&Reading) -> &Histogram) -> Option<f64> {
     let events = window.events(|at| Some(histogram(at)))?;
     let rank = Some(0.99 * events.count).filter(|rank| *rank > 0.0)?;
-    // A histogram shows its buckets only in the form that members exchange.
+    // `Histogram` only exposes its buckets through its serialized form.
     let buckets = serde_json::to_value(events).ok()?["buckets"].take();
     let mut below = None;
     for (bound, count) in Vec::<(f64, f64)>::deserialize(buckets).ok()? {
@@ -80,19 +80,19 @@ pub(crate) fn p99(window: Window, histogram: fn(&Reading) -> &Histogram) -> Opti
     below.map(|(bound, _)| bound)
 }
 
-/// Something that has happened to a member.
+/// A change in a member's state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Event {
-    /// Unix time of the first reading that shows it.
+    /// Unix time of the first reading that shows the change.
     pub at: f64,
-    /// A sentence without its subject, the member.
+    /// The description, which is displayed after the member's name.
     pub what: String,
-    /// The id of the member whose name ends the sentence.
+    /// The ID of the peer whose name is appended to the description.
     pub peer: Option<String>,
 }
 
-/// Plots and events, the oldest first.
+/// Plots and events, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Hour {
@@ -102,19 +102,19 @@ pub(crate) struct Hour {
     pub events: VecDeque<Event>,
 }
 
-/// All that a member tells about itself. Fields that a member does not know are ignored, and missing ones are empty.
+/// Everything a member reports about itself. Unknown fields are ignored, and missing fields default to empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
     format: u32,
     pub before: Option<Reading>,
     pub now: Reading,
-    /// Of the same moments as `before` and `now`.
+    /// Additional metrics taken together with `before` and `now`.
     pub extras: [Extras; 2],
     pub hour: Hour,
 }
 
-/// The hour of one member, with the readings of its last two points.
+/// One member's last hour, along with the readings behind its two latest points.
 #[derive(Default)]
 pub(crate) struct History {
     readings: VecDeque<(Reading, Extras)>,
@@ -122,7 +122,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// A history that goes on after the hour of a report. `at` is the time of that report by this history's clock.
+    /// Creates a history that continues from `report`. `at` is the time of that report on the local clock.
     pub(crate) fn after(report: &Report, at: f64) -> History {
         let (mut hour, shift) = (report.hour.clone(), (at - report.now.at).round());
         hour.times.iter_mut().for_each(|time| *time += shift);
@@ -137,10 +137,10 @@ impl History {
         self.readings.is_empty()
     }
 
-    /// Takes a new reading. It becomes a point, unless the last one is younger than a step.
+    /// Adds a point for a new reading, unless the previous one is less than a step old.
     pub(crate) fn add(&mut self, now: &Reading, extras: &Extras) {
         if let Some((last, _)) = self.readings.back() {
-            // A timer can be a little early, and a clock can be set back.
+            // Allow for a timer that fires slightly early, and for a clock that was set back.
             if (0.0..0.9 * STEP).contains(&(now.at - last.at)) {
                 return;
             }
@@ -154,7 +154,7 @@ impl History {
         keep_last(&mut self.readings, 2);
     }
 
-    /// The report with this reading as its latest.
+    /// Builds a report with `now` as its latest reading.
     pub(crate) fn report(&self, now: Reading, extras: Extras) -> Report {
         let before = self
             .readings
@@ -174,7 +174,7 @@ impl History {
 impl Hour {
     fn add(&mut self, window: Window) {
         let at = window.now.at.round();
-        // The system's clock was set back.
+        // The system clock was set back.
         if self.times.back() > Some(&at) {
             *self = Hour::default();
         }
@@ -205,7 +205,7 @@ fn keep_last<T>(queue: &mut VecDeque<T>, count: usize) {
     queue.shrink_to(2 * count);
 }
 
-/// The events between two readings, each with the peer that it is about.
+/// Derives the events between two readings, each with the peer it concerns, if any.
 fn changes(window: Window) -> Vec<(String, Option<String>)> {
     let Window { before, now } = window;
     let turned = |state: fn(&Reading) -> Option<bool>, to: bool| {
@@ -228,10 +228,10 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
             window.growth(|at| at.leader_changes) > Some(1.0),
             "saw several elections",
         ),
-        (turned(is_well, false), "became unwell"),
-        (turned(is_well, true), "is well again"),
-        (turned(has_alarm, true), "got an alarm"),
-        (turned(has_alarm, false), "has no alarm any more"),
+        (turned(is_well, false), "became unhealthy"),
+        (turned(is_well, true), "is healthy again"),
+        (turned(has_alarm, true), "raised an alarm"),
+        (turned(has_alarm, false), "no longer has an alarm"),
         (window.growth(|at| at.backups) > Some(0.0), "sent a backup"),
     ] {
         events.extend(has_happened.then(|| (what.into(), None)));
@@ -242,7 +242,10 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
         };
         for (has_happened, what) in [
             (earlier.is_active && !link.is_active, "lost its link to"),
-            (!earlier.is_active && link.is_active, "got a link to"),
+            (
+                !earlier.is_active && link.is_active,
+                "established a link to",
+            ),
             (link.snapshots > earlier.snapshots, "sent a snapshot to"),
         ] {
             events.extend(has_happened.then(|| (what.into(), Some(id.clone()))));
@@ -252,7 +255,7 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
 }
 
 impl Report {
-    /// Reads the report of another member, and limits its size. Its texts become [printable].
+    /// Parses another member's report, bounds its size, and makes its strings [printable].
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
         let malformed = |error| format!("its reading is malformed: {error}");
         let mut report: Report = serde_json::from_slice(json).map_err(malformed)?;
@@ -380,7 +383,7 @@ mod tests {
             events,
             [
                 (10.0, "became the leader", None),
-                (10.0, "got a link to", Some("b"))
+                (10.0, "established a link to", Some("b"))
             ]
         );
     }

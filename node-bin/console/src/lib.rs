@@ -1,10 +1,11 @@
-//! A part of the server `node-bin`: the page `/console`, with findings, members, the links between them, and the last hour.
+//! Part of the `node-bin` server: the `/console` page, which shows findings, members, the links between them, and
+//! charts of the last hour.
 //!
-//! Each member keeps its own hour. While a browser looks, the member behind the page asks the others for theirs, and
-//! `node-checks` judges. The folder `page/` is served as it is.
+//! Each member records its own history. While the page is open, the member serving it fetches the other members'
+//! histories and evaluates them with `node-checks`. The files in `page/` are served unmodified.
 //!
-//! Invariant: no request changes anything, no answer has a key or a user, and the page works without a quorum. Only a
-//! viewer who may list the members gets their names.
+//! Invariant: requests never change any state, responses never contain keys or user names, and the page works without a
+//! quorum. Member names are only sent to viewers who are allowed to list members.
 
 #![forbid(unsafe_code)]
 
@@ -31,7 +32,8 @@ pub struct Console {
 }
 
 impl Console {
-    /// `client_tls` is that of the member's client URLs. With it, the console reads the metrics of Go's members.
+    /// Creates the console. `client_tls` is the TLS configuration of this member's client URLs, which the console uses
+    /// to scrape etcd members.
     pub fn new(
         member: Arc<RunningMember>,
         metrics: Metrics,
@@ -42,7 +44,7 @@ impl Console {
         Console { own, collector }
     }
 
-    /// Records the last hour, until it is dropped.
+    /// Records the member's history until the future is dropped.
     pub async fn record(self) {
         self.own.record().await;
     }
@@ -52,7 +54,7 @@ impl Console {
         routes::for_browsers(self.collector.clone())
     }
 
-    /// The route for other members.
+    /// The peer endpoint from which other members fetch this member's report.
     pub fn peer_endpoints(&self) -> MoreEndpoints {
         routes::for_members(self.own.clone())
     }

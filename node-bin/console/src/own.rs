@@ -1,6 +1,6 @@
-//! The numbers of this member. They come from the text of its `/metrics`, through the code that also reads Go's members.
+//! The local member's readings. They are parsed from its `/metrics` output by the same code that parses etcd's.
 //!
-//! Invariant: one reading is taken at a time, on a thread of its own, also if its caller has left.
+//! Invariant: only one reading is taken at a time, on a dedicated thread, even if the request for it is cancelled.
 
 use std::{
     sync::Arc,
@@ -37,21 +37,21 @@ impl LocalMetrics {
         }
     }
 
-    /// Adds a reading to the history at each step. It never returns.
+    /// Adds a reading to the history once per step. Never returns.
     pub(crate) async fn record(&self) {
         loop {
             sleep(Duration::from_secs_f64(STEP)).await;
-            // A failure leaves a gap in the plots, and the page shows its cause.
+            // A failure leaves a gap in the plots, and the page shows the cause.
             let _ = self
                 .read(|history, now, extras| history.add(&now, &extras))
                 .await;
         }
     }
 
-    /// The history, and a reading of this moment.
+    /// Returns the history together with a fresh reading.
     pub(crate) async fn report(&self) -> Result<Report, String> {
         self.read(|history, now, extras| {
-            // In the first seconds of a member, this gives the next report a window.
+            // Right after startup, this gives the next report an earlier reading to compare with.
             if history.is_empty() {
                 history.add(&now, &extras);
             }
@@ -73,8 +73,9 @@ impl LocalMetrics {
             (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
             Ok(then(&mut history, now, Extras::from_metrics(&text)))
         };
-        // The allocator keeps freed memory for each thread. The pool's threads take turns, and the checks of the disk keep
-        // them alive, so each would keep the memory of a reading.
+        // Use a short-lived thread, because the allocator caches freed memory per thread. The blocking pool rotates
+        // through its threads and the disk checks keep them alive, so each one would retain a reading's worth of
+        // memory.
         let on_new_thread = spawn_blocking(|| {
             let thread = thread::Builder::new().name("console".into()).spawn(read);
             let thread = thread.map_err(|error| format!("it cannot start a thread: {error}"))?;

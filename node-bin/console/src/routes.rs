@@ -1,7 +1,7 @@
-//! The requests of browsers and of other members.
+//! HTTP routes for browsers and for other members.
 //!
-//! Invariant: a page of another site can link to the console, but gets none of its data. The console's own page can load
-//! nothing from another host, and cannot turn a text into markup.
+//! Invariant: other sites can link to the console but cannot read its data. The console page cannot load anything from
+//! another host, and cannot interpret text as markup.
 
 use std::sync::Arc;
 
@@ -24,16 +24,16 @@ use crate::{
     own::LocalMetrics,
 };
 
-/// The path of the page. Its files and its data are below it.
+/// The path of the page. Its assets and data are served under this prefix.
 const PATH: &str = "/console";
-/// Most requests of browsers for data at a time. Beyond it, the answer is 503. They can wait for seconds, and the metrics
-/// URLs have ten connections, which probes need too.
+/// Maximum number of concurrent data requests from browsers; additional ones get a 503. These requests can take
+/// seconds, and the metrics URLs allow only ten connections, which health probes also need.
 const BROWSERS_MAX: usize = 4;
-/// Most requests of other members at a time. Beyond it, the answer is 503.
+/// Maximum number of concurrent requests from other members; additional ones get a 503.
 const MEMBERS_MAX: usize = 16;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-/// The path below [`PATH`], the type and the text of each file.
+/// The path relative to [`PATH`], the content type and the content of each file.
 const FILES: [(&str, &str, &str); 9] = [
     (
         "",
@@ -79,7 +79,7 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
             .await
             .map(axum::body::Body::from)
     };
-    // All links are relative, so the page also works below a prefix of a proxy.
+    // All links are relative, so the page also works behind a proxy that adds a path prefix.
     let mut router = Router::new()
         .route(&format!("{PATH}/data"), get(data))
         .route(
@@ -117,7 +117,7 @@ pub(crate) fn for_members(own: Arc<LocalMetrics>) -> MoreEndpoints {
     })
 }
 
-/// Answers with JSON, if a place is free.
+/// Responds with `json` if a permit is available, and with a 503 otherwise.
 async fn limited(
     places: &Semaphore,
     json: impl Future<Output = Result<Bytes, String>>,
@@ -144,7 +144,8 @@ fn is_from_other_site(request: &Request) -> bool {
 }
 
 async fn add_headers(request: Request, next: Next) -> Response {
-    // A browser keeps six connections, and the metrics URLs have ten for all their probes.
+    // Close HTTP/1 connections: a browser would keep six open, and the metrics URLs allow only ten, including those of
+    // health probes.
     let close = (request.version() < Version::HTTP_2).then_some((header::CONNECTION, "close"));
     let mut response = next.run(request).await;
     for (name, value) in HEADERS.into_iter().chain(close) {

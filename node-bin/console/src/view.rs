@@ -1,7 +1,7 @@
-//! Turns the answers of all members into the data of the page. `page/types.d.ts` describes that JSON.
+//! Builds the page's JSON from the responses of all members. `page/types.d.ts` describes the format.
 //!
-//! Invariant: each text of a member is printable, and ids are texts, because JavaScript rounds large numbers. A viewer
-//! who may not list the members gets no names and no URLs: `/metrics` has none either.
+//! Invariant: all strings from members are escaped, and IDs are sent as strings because JavaScript rounds large
+//! integers. Viewers who are not allowed to list members get no names or URLs, which `/metrics` does not expose either.
 
 use std::sync::Arc;
 
@@ -15,40 +15,40 @@ use transport_http::net::PeerUrl;
 
 use crate::history::{Report, p99};
 
-/// The checks that need the view of a client. `doctor` has them.
+/// Checks that need a client's view of the cluster. Only `doctor` runs them.
 const LEFT_OUT: [&str; 3] = ["split", "certificate", "open"];
-/// Events are shown for as many seconds as the plots.
+/// How long events are shown, in seconds. This matches the span of the plots.
 const HOUR: f64 = 3600.0;
-/// Most events of all members. Beyond it, the oldest ones are left out.
+/// Maximum number of events across all members. The oldest events are omitted.
 const EVENTS_MAX: usize = 100;
-/// Most links that a finding names. The matrix has all.
+/// Maximum number of links named in a finding. The matrix shows all of them.
 const NAMED_LINKS_MAX: usize = 2;
 
-/// One look at all members.
+/// The result of querying all members once.
 pub(crate) struct Survey {
     pub members: Vec<Observation>,
     pub cluster: String,
-    /// The id of the member that has asked.
+    /// The ID of the member that ran the survey.
     pub observer: String,
-    /// Its Unix time.
+    /// The observer's Unix time.
     pub at: f64,
     /// Whether the viewer may list the members.
     pub has_names: bool,
 }
 
-/// One look at one member.
+/// The result of querying one member.
 #[derive(Default)]
 pub(crate) struct Observation {
     pub listed: kvstore::membership::Member,
-    /// Its last report, with the observer's Unix time of that.
+    /// The member's last report, and its time on the observer's clock.
     pub last: Option<(Arc<Report>, f64)>,
-    /// Whether that report is from this look.
+    /// Whether that report was received in this survey.
     pub is_fresh: bool,
-    /// Whether it was made from the member's `/metrics`.
+    /// Whether the report was built from the member's `/metrics`.
     pub is_scraped: bool,
     /// Whether the member shows no sign of life.
     pub is_silent: bool,
-    /// What went wrong with the request.
+    /// Why the request failed.
     pub note: Option<String>,
     pub clock_ahead: Option<f64>,
 }
@@ -109,7 +109,7 @@ impl Survey {
     }
 
     fn note(&self, seen: &Observation) -> Option<String> {
-        let hidden = "only a viewer with a certificate or a token sees the reason";
+        let hidden = "the reason is only shown to viewers with a client certificate or token";
         seen.note
             .as_deref()
             .map(|note| if self.has_names { note } else { hidden }.into())
@@ -122,7 +122,7 @@ impl Survey {
             .as_ref()
             .filter(|_| seen.is_fresh)
             .map(|(report, _)| report);
-        // A name can have a megabyte. One more character is enough to show that it was cut.
+        // A name can be a megabyte long. One character over the limit is enough to mark it as truncated.
         let name = listed.name.chars().take(NAME_CHARS_MAX + 1);
         Member {
             id: listed.id.to_string(),
@@ -166,7 +166,7 @@ impl Survey {
             "links": links(cluster, member),
         });
         if let Some((report, at)) = &seen.last {
-            // Also of a member that is down: its last numbers may tell why.
+            // Include these even if the member is down, since its last metrics may explain why.
             let last = Member {
                 before: report.before.clone(),
                 now: Some(report.now.clone()),
@@ -196,7 +196,7 @@ impl Survey {
     }
 }
 
-/// The events of a member, with the observer's times.
+/// Returns a member's events, with times converted to the observer's clock.
 fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, String)> {
     let Some((report, at)) = &seen.last else {
         return Vec::new();
@@ -219,8 +219,8 @@ fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, S
     started.into_iter().chain(events).collect()
 }
 
-/// A finding about the links that are not up. The checks wait for more proof than the matrix, and meanwhile the page must
-/// not call the cluster fine.
+/// Returns a finding for the links that are not up. The checks require more evidence than the link matrix does, and the
+/// page must not report the cluster as healthy in the meantime.
 fn poor_links(cluster: &Cluster) -> Option<Finding> {
     let (mut poor, mut is_start) = (Vec::new(), true);
     for from in &cluster.members {
@@ -245,13 +245,13 @@ fn poor_links(cluster: &Cluster) -> Option<Finding> {
         true => (
             Level::Hint,
             format!(
-                "A start raises round trips for up to {}.",
+                "Round-trip times are elevated for up to {} after a member starts.",
                 time(limits::ROUND_TRIP_AGE)
             ),
         ),
         false => (
             Level::Warning,
-            "The checks have too few probes to name a cause.".into(),
+            "There are not enough probes yet to determine the cause.".into(),
         ),
     };
     Some(Finding {
@@ -259,13 +259,13 @@ fn poor_links(cluster: &Cluster) -> Option<Finding> {
         level,
         member: None,
         says,
-        because: format!("See the matrix: {}. {doubt}", list(poor)),
+        because: format!("See the link matrix: {}. {doubt}", list(poor)),
         evidence: Vec::new(),
-        steps: vec!["If it stays, run `etcdctl doctor --sample=1m`.".into()],
+        steps: vec!["If this persists, run `etcdctl doctor --sample=1m`.".into()],
     })
 }
 
-/// A member's half of each link, by the id of the receiver. It is empty if the member's numbers are missing.
+/// Returns a member's view of each of its links, keyed by receiver ID. Empty if the member's metrics are missing.
 fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
     let Some(now) = &from.now else {
         return Map::new();
@@ -277,7 +277,7 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
         let rate = |counter: fn(&Link) -> f64| window?.link_rate(&to.id, counter);
         let round_trip = from.mean(|at| Some(&at.links.get(&to.id)?.round_trip));
         let failures = rate(|link| link.send_failures);
-        // Go's members take minutes to notice a silent link.
+        // etcd takes minutes to detect a dead link.
         let is_cut = [from, to]
             .iter()
             .any(|end| cluster.is_cut_off(end) == Some(true));

@@ -65,13 +65,16 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
         json["verdict"] == "warning"
     });
     expect(ports, "--restart=n1", 4, |json| {
-        json["why"].as_str().unwrap().contains("n2 does not answer")
+        json["why"]
+            .as_str()
+            .unwrap()
+            .contains("n2 does not respond")
     });
     patiently("told in sentences", || {
         let (status, text) = run(ports, "etcdctl doctor --only=reach --fail-on=never");
         status == 0
             && text.starts_with("3 members, 2 reachable")
-            && text.contains("PROBLEM  n2 does not answer")
+            && text.contains("PROBLEM  n2 does not respond")
     });
     patiently("refused", || run(ports, "doctor --restart=n9").0 == 2);
     let (status, text) = run(cluster.ports[2], "doctor");
@@ -123,7 +126,7 @@ fn it_reads_alarms_and_history_without_a_write() {
             && json["keys"][2]["key"] == "/b/\\u{1b}"
     });
     expect(ports, "--hash", 4, |json| {
-        json["findings"][0]["says"] == "a member with the id abc has reached its quota"
+        json["findings"][0]["says"] == "the member with ID abc has reached its quota"
     });
     // The member writes some entries of its own after its start.
     let written = || member.metric("etcd_server_proposals_committed_total");

@@ -144,7 +144,7 @@ async function check() {
   // The page says that it has lost its member. Then it recovers, and keeps the focus.
   await page.setOfflineMode(true);
   await page.click("#pause");
-  await until("#trouble", "sends no data");
+  await until("#trouble", "Cannot load data");
   await page.focus(".plot button");
   await page.setOfflineMode(false);
   await page.waitForSelector("#trouble:empty", { timeout: DEADLINE_MS });

@@ -1,5 +1,7 @@
-//! Certificates that expire soon. They are judged by the share of their life that is left: one of a day is renewed
-//! hours before its end, and a CA needs months.
+//! Certificate expiry checks.
+//!
+//! Thresholds are a fraction of the certificate's lifetime: a one-day certificate is renewed hours before it expires,
+//! whereas replacing a CA takes months.
 
 use crate::{
     cluster::{Cluster, Member},
@@ -10,11 +12,11 @@ use crate::{
 };
 
 const METRIC: &str = "seconds until the certificate ends";
-/// A released [`Member::certificate_left`] has no begin.
+/// The assumed lifetime for [`Member::certificate_left`], which does not include the start of the validity period.
 const YEAR: f64 = 365.0 * 86_400.0;
 
 /// Checks the validity period at the time `at`. Returns `None` if the certificate is valid and does not expire soon.
-/// Otherwise returns the level, a text such as "ends in 3 days", and `[seconds left, warning threshold]`.
+/// Otherwise returns the level, a text such as "expires in 3 days", and `[seconds left, warning threshold]`.
 fn judge(lifetime: Lifetime, at: f64) -> Option<(Level, String, [f64; 2])> {
     let (left, life) = (lifetime.end - at, lifetime.end - lifetime.begin);
     let limit = (life * limits::LIFE_SHARE).min(YEAR);
@@ -22,35 +24,35 @@ fn judge(lifetime: Lifetime, at: f64) -> Option<(Level, String, [f64; 2])> {
     let (is_problem, state) = match left {
         _ if at < lifetime.begin => (
             true,
-            format!("begins only in {}", time(lifetime.begin - at)),
+            format!("is not valid for another {}", time(lifetime.begin - at)),
         ),
-        ..0.0 => (true, format!("ended {} ago", time(-left))),
-        _ if left < limit => (left < urgent, format!("ends in {}", time(left))),
+        ..0.0 => (true, format!("expired {} ago", time(-left))),
+        _ if left < limit => (left < urgent, format!("expires in {}", time(left))),
         _ => return None,
     };
     Some((Level::problem_if(is_problem), state, [left, limit]))
 }
 
-/// What fails without the certificate of this flag, and how it is renewed.
+/// Returns what fails when the certificate given by `flag` is invalid, and how to renew it.
 fn explain(flag: &str, member: &Member) -> (&'static str, String) {
     let effect = match flag.starts_with("peer-") {
         true => {
-            "The other members need it for each new connection, so after a restart it is cut off."
+            "Every new peer connection needs it, so the member would be cut off after a restart."
         }
-        false => "Clients need it for each new connection.",
+        false => "Every new client connection needs it.",
     };
     let step = match flag.strip_suffix("cert-file") {
         Some(begin) => format!(
-            "Renew the files of `--{flag}` and `--{begin}key-file`; no restart is needed. With kubeadm: `kubeadm certs \
-             renew all`."
+            "Renew the files given by `--{flag}` and `--{begin}key-file`; no restart is needed. With kubeadm, run \
+             `kubeadm certs renew all`."
         ),
         None => {
             let restart = match member.is_ours() {
                 true => "",
-                false => " Go's members read it only at a start.",
+                false => " Upstream etcd only reads this file at startup.",
             };
             format!(
-                "Add a new CA to the file of `--{flag}` everywhere, and then issue all certificates from it.{restart}"
+                "Add a new CA to the `--{flag}` file on every member, then reissue all certificates from it.{restart}"
             )
         }
     };
@@ -73,8 +75,8 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
                 continue;
             };
             let what = match &**flag {
-                "trusted-ca-file" => "a CA for clients",
-                "peer-trusted-ca-file" => "a CA for peers",
+                "trusted-ca-file" => "a client CA certificate",
+                "peer-trusted-ca-file" => "a peer CA certificate",
                 _ if flag.starts_with("peer-") => "a peer certificate",
                 _ => "a certificate",
             };
@@ -82,21 +84,22 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
             notes
                 .blame(level, member, &format!("has {what} that {state}"))
                 .because(format!(
-                    "It is that of `--{flag}`, or one of its issuers. {effect}"
+                    "This is the certificate in `--{flag}` or one of its issuers. {effect}"
                 ))
                 .measured(METRIC, left, limit)
                 .step(step);
         }
-        // The observer sets it when it has seen all that it can.
+        // The observer sets this field once it has collected all the certificates it can.
         member.certificate_left.map(drop)
     });
     for (option, lifetime) in &context.certificates {
         if let Some((level, state, [left, limit])) = judge(*lifetime, context.at) {
             notes
-                .found(level, format!("the certificate of `--{option}` {state}"))
-                .because("This command uses it. Other clients with the same file, or one of the same age, fail with it.")
+                .found(level, format!("the certificate given by `--{option}` {state}"))
+                .because("This command uses the certificate. Other clients that use the same file, or a certificate \
+                 of the same age, are affected too.")
                 .measured(METRIC, left, limit)
-                .step("Renew it, and check the certificates of the other clients.");
+                .step("Renew it, and check the other clients' certificates.");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What our members do by themselves, and the advice that depends on it.
+//! Checks and advice that depend on node-bin's own features: self-healing, automatic defragmentation and prefix quotas.
 
 use crate::{
     cluster::{Cluster, Member},
@@ -12,22 +12,23 @@ use crate::{
     text::{size, time},
 };
 
-/// Whether a member shrinks its file and clears its space alarm by itself.
+/// Whether the member defragments its database and clears its NOSPACE alarm automatically.
 pub(super) fn frees_space(context: &Context, member: &Member) -> bool {
     context.of(member).now.auto_defrag == Some(true)
 }
 
-/// Adds the steps that give a member the data of the others. Its own are kept, because they may be the only copy of
-/// something.
+/// Adds the steps for replacing a member's data with a copy from the cluster. The old data is kept, because it may
+/// contain writes that exist nowhere else.
 pub(super) fn replace(finding: &mut Finding, context: &Context, member: &Member) {
     if context.of(member).now.can_heal {
-        finding.step("Stop it, move its data directory and its `--wal-dir` away, and start it. It then replaces itself.");
+        finding.step("Stop the member, move its data directory and `--wal-dir` aside, and start it again. It then \
+         replaces itself automatically.");
         return;
     }
     finding
-        .step(format!("Take it out of the cluster, at another member: `etcdctl member remove {}`.", member.id))
-        .step("Stop it, and move its data directory and its `--wal-dir` away.")
-        .step("Add it again with `etcdctl member add`, and start it with the variables that this prints.");
+        .step(format!("Remove it from the cluster by running this against another member: `etcdctl member remove {}`.", member.id))
+        .step("Stop the member, and move its data directory and `--wal-dir` aside.")
+        .step("Add it back with `etcdctl member add`, and start it with the environment variables that the command prints.");
 }
 
 pub(super) fn healing(cluster: &Cluster, notes: &mut Notes) {
@@ -36,14 +37,17 @@ pub(super) fn healing(cluster: &Cluster, notes: &mut Notes) {
         let uptime = member.value(|now| now.uptime());
         if let Some(step) = &now.heal_step {
             notes
-                .blame(Warning, member, "heals itself")
-                .because(format!("Its data was lost or damaged. It is at the step `{step}`, and takes its vote back by itself."))
-                .step("Wait, and restart no member meanwhile. If it takes minutes, its `/readyz` and its log say why.");
+                .blame(Warning, member, "is self-healing")
+                .because(format!("Its data was lost or corrupted. It is at step `{step}` and will become a voting \
+                 member again automatically."))
+                .step("Wait, and do not restart any member in the meantime. If this takes several minutes, check its \
+                 `/readyz` endpoint and its log for the reason.");
         } else if let Some(uptime) = uptime.filter(|_| now.heals > 0.0) {
             notes
                 .blame(Hint, member, "has healed itself")
-                .because(format!("Its data was lost or damaged in the last {}, and it has that of the others now.", time(uptime)))
-                .step("Check its disk. Its log has the cause.");
+                .because(format!("Its data was lost or corrupted within the last {}, and has been replaced with a \
+                 copy from the other members.", time(uptime)))
+                .step("Check its disk. The cause is recorded in its log.");
         }
     }
 }
@@ -62,7 +66,7 @@ pub(super) fn prefix(cluster: &Cluster, notes: &mut Notes) {
                 share if share > limits::QUOTA => (Warning, "is nearly full"),
                 _ => continue,
             };
-            // Members usually have the same flags.
+            // Members usually have the same flags, so report each prefix only once.
             if told.contains(&(name, level)) {
                 continue;
             }
@@ -71,13 +75,14 @@ pub(super) fn prefix(cluster: &Cluster, notes: &mut Notes) {
             notes
                 .found(level, format!("the prefix {name} {state}"))
                 .because(format!(
-                    "It has {}{}. At that limit {} refuses new keys below it with `database space exceeded`.",
+                    "It uses {}{}. At the limit, {} rejects new keys under this prefix with `database space exceeded`.",
                     size(prefix.bytes),
                     of.unwrap_or_default(),
                     member.name
                 ))
                 .measured("node_bin_prefix_bytes", prefix.bytes, limit.min(prefix.bytes / limits::QUOTA) * limits::QUOTA)
-                .step("Find the writer with `doctor --writers`, and delete its keys that nobody needs. Compaction does not help.")
+                .step("Find the writer with `doctor --writers`, and delete the keys that are no longer needed. \
+                 Compaction does not help.")
                 .step("If the data is needed, raise `--quota-prefix` on all members.");
         }
         Some(())

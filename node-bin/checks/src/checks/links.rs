@@ -1,4 +1,4 @@
-//! The links between the members.
+//! Checks of the network links between members.
 
 use crate::{
     cluster::{Cluster, Member, SILENCE},
@@ -12,13 +12,13 @@ use crate::{
     text::{list, time},
 };
 
-/// The members that send to this one, as far as their links are worth a look.
+/// The members that send to `to`, excluding links on which either end is disconnected from the cluster.
 fn senders<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a Member> {
     let others = cluster.others(to);
     others.filter(|from| cluster.is_connected(to) && cluster.is_connected(from))
 }
 
-/// The senders whose round trips to this member mean something.
+/// The senders whose round-trip times to `to` are meaningful. There are none shortly after `to` has started.
 fn probers<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a Member> {
     let is_young = to
         .value(Reading::uptime)
@@ -27,34 +27,35 @@ fn probers<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a
 }
 
 pub(super) fn cut_off(cluster: &Cluster, notes: &mut Notes) {
-    // Only the messages of a whole sample show whom a leader of Go hears.
+    // With an etcd leader, only the traffic over a complete sample shows which followers it hears from.
     let leader = cluster.leader().filter(|leader| !leader.is_ours());
     if leader
         .and_then(Member::window)
         .is_some_and(|window| window.before.is_leader == Some(false))
     {
-        notes.cannot("the leader has changed between the looks");
+        notes.cannot("the leader changed during the sample");
     }
     notes.each(cluster, |notes, member| {
         if cluster.is_cut_off(member)? && !member.is_alone(cluster) {
             let others = list(cluster.others(member).map(|other| &other.name));
             notes
                 .blame(Problem, member, "is cut off from the other members")
-                .because(format!("It runs, but hears nothing from {others}."))
+                .because(format!("It is running but receives nothing from {others}."))
                 .step(
-                    "Check the network, the firewall and the certificates between the peer URLs.",
+                    "Check the network, firewall rules and certificates for the peer URLs.",
                 );
         } else if notes.context.is_heard(cluster, member) == Some(false) && member.window().is_some() && !member.is_alone(cluster) {
             notes
-                .blame(Problem, member, "is not heard by the leader")
-                .because("It runs, but the leader has got no raft message from it between the looks. So it counts for no majority.")
-                .step("Check the network and the firewall in both directions. If those work, its disk may hang.");
+                .blame(Problem, member, "is not getting through to the leader")
+                .because("It is running, but the leader received no Raft messages from it during the sample, so it \
+                 does not count toward the quorum.")
+                .step("Check the network and firewall rules in both directions. If they are fine, its disk may be hung.");
         }
         Some(())
     });
 }
 
-/// The round trips of the links to a member, if they are slow.
+/// Returns the slow links to `to`, each with its sender and tail round-trip time.
 pub(super) fn slow_links<'a>(cluster: &'a Cluster, to: &'a Member) -> Vec<(&'a Member, Tail)> {
     let slow = probers(cluster, to).filter_map(|from| {
         let tail = from.tail(|at| Some(&at.links.get(&to.id)?.round_trip))?;
@@ -63,14 +64,14 @@ pub(super) fn slow_links<'a>(cluster: &'a Cluster, to: &'a Member) -> Vec<(&'a M
     slow.collect()
 }
 
-/// The mean round trip on the fastest link to a member. Its other links may be slow because of their senders.
+/// The mean round-trip time on the fastest link to `to`. The other links may be slow because of their senders.
 pub(super) fn round_trip(cluster: &Cluster, to: &Member) -> Option<f64> {
     let means = probers(cluster, to)
         .filter_map(|from| from.mean(|at| Some(&at.links.get(&to.id)?.round_trip)));
     means.reduce(f64::min)
 }
 
-/// The time that the slow round trips exceed on the fastest link to a member.
+/// The tail round-trip time on the fastest link to `to`.
 pub(super) fn round_trip_tail(cluster: &Cluster, to: &Member) -> Option<f64> {
     let tails = probers(cluster, to)
         .filter_map(|from| from.tail(|at| Some(&at.links.get(&to.id)?.round_trip)));
@@ -78,14 +79,14 @@ pub(super) fn round_trip_tail(cluster: &Cluster, to: &Member) -> Option<f64> {
 }
 
 pub(super) fn network(cluster: &Cluster, notes: &mut Notes) {
-    // A member whose links are all slow explains those of the others to it.
+    // If all of a member's links are slow, blame that member and not the peers at the other end.
     let is_far =
         |member: &Member| slow_links(cluster, member).len() == senders(cluster, member).count();
     notes.each(cluster, |notes, to| {
         if cluster.members.len() > 1 && round_trip_tail(cluster, to).is_none() {
             let past = probers(cluster, to).filter_map(|from| from.value(|now| now.links.get(&to.id)?.round_trip.tail()));
             let fastest = past.min_by(|a, b| a.above.total_cmp(&b.above));
-            notes.recall(to, "answered slowly", "round trips to it", fastest, limits::ROUND_TRIP);
+            notes.recall(to, "responded slowly", "round trips to it", fastest, limits::ROUND_TRIP);
             return None;
         }
         let mut slow = slow_links(cluster, to);
@@ -94,17 +95,19 @@ pub(super) fn network(cluster: &Cluster, notes: &mut Notes) {
         if let Some((from, Tail { slow: count, count: all, above })) = worst {
             let names = list(slow.iter().map(|(from, ..)| &from.name));
             notes
-                .blame(Level::problem_if(*above >= limits::HEARTBEAT), to, &format!("has a slow network to {names}"))
+                .blame(Level::problem_if(*above >= limits::HEARTBEAT), to, &format!("has high network latency to {names}"))
                 .because(format!("{count} of {all} round trips from {} took more than {}.", from.name, time(*above)))
                 .measured("etcd_network_peer_round_trip_time_seconds", *above, limits::ROUND_TRIP)
-                .step("Measure the way with `ping`. If that is fast, one of the two members lacks CPU time.")
-                .step("For distant members, set `--heartbeat-interval` to one round trip and `--election-timeout` to ten.");
+                .step("Measure the latency with `ping`. If it is low, one of the two members is short of CPU.")
+                .step("If the members are far apart, set `--heartbeat-interval` to the round-trip time and \
+                 `--election-timeout` to ten times that.");
         }
         Some(())
     });
 }
 
-/// Whether a member's half of its link is in this state at both looks. One that has just started had no links at the first.
+/// Whether the link from `from` to `to` satisfies `state` in both readings. Requires both members to have run for the
+/// whole sample, since a member that has just started has no links in the first reading.
 fn stays(from: &Member, to: &Member, state: fn(&Link) -> bool) -> bool {
     let holds =
         |at: &Reading| at.kind.is_some() && state(at.links.get(&to.id).unwrap_or(&Link::default()));
@@ -112,7 +115,7 @@ fn stays(from: &Member, to: &Member, state: fn(&Link) -> bool) -> bool {
     window.is_some_and(|window| holds(window.before) && holds(window.now))
 }
 
-/// Whether it is known that `dialer` cannot dial `member`. Only ours tell the two directions apart.
+/// Whether `dialer` is known to be unable to dial `member`. Only node-bin reports the two directions separately.
 fn cannot_dial(dialer: &Member, member: &Member) -> bool {
     let is_read_only_there = |link: &Link| !link.is_active && link.is_attached == Some(true);
     stays(member, dialer, |link| link.is_attached == Some(false))
@@ -121,7 +124,8 @@ fn cannot_dial(dialer: &Member, member: &Member) -> bool {
 
 pub(super) fn one_way(cluster: &Cluster, notes: &mut Notes) {
     let context = notes.context;
-    // Two followers of Go keep a silent link for minutes. A shorter sample has too few link heartbeats to be sure.
+    // Two etcd followers report a dead link as active for minutes, so count link heartbeats instead. A short sample
+    // contains too few of them to be conclusive.
     let misses = |member: &Member| {
         let is_long = member
             .window()
@@ -143,16 +147,19 @@ pub(super) fn one_way(cluster: &Cluster, notes: &mut Notes) {
         let dialers = list(dialers.iter().map(|other| &other.name));
         if !dialers.is_empty() {
             notes
-                .blame(Warning, member, &format!("cannot be dialled by {dialers}"))
-                .because(format!("Both sides run, but {dialers} read no stream of {} at either look.", member.name))
+                .blame(Warning, member, &format!("does not receive connections from {dialers}"))
+                .because(format!("Both sides are running, but {dialers} had no Raft stream open from {} at both the \
+                 start and the end of the sample.", member.name))
                 .measured("rafthttp_stream_attached", 0.0, 1.0)
-                .step("Try its peer URL from the other machine: a firewall, a name or a certificate may work in one direction only.");
+                .step("Test its peer URL from the other machine. A firewall, DNS or certificate problem can affect \
+                 just one direction.");
         }
         if !lost.is_empty() {
             notes
                 .blame(Warning, member, &format!("has no link to {lost}"))
-                .because("Both sides run, but the link is inactive or silent. They could not elect a leader together.")
-                .step("Try the peer URL of each from the machine of the other.");
+                .because("Both sides are running, but the link is inactive or carries no traffic. They would be \
+                 unable to elect a leader together.")
+                .step("Test each member's peer URL from the other member's machine.");
         }
         Some(())
     });
@@ -172,10 +179,10 @@ pub(super) fn drops(cluster: &Cluster, notes: &mut Notes) {
         let worst = rates.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
         if let Some((from, rate)) = worst.filter(|(_, rate)| *rate > limits::DROP_RATE) {
             notes
-                .blame(Warning, to, "misses messages")
-                .because(format!("{rate:.1} sends a second from {} to it fail. Raft repeats them.", from.name))
+                .blame(Warning, to, "is losing messages")
+                .because(format!("{rate:.1} sends per second from {} to this member fail. Raft retries them.", from.name))
                 .measured("etcd_network_peer_sent_failures_total", rate, limits::DROP_RATE)
-                .step("Check whether it lacks CPU time or bandwidth, and whether its connections break.");
+                .step("Check whether it is short of CPU or bandwidth, and whether its connections are being dropped.");
         }
         Some(())
     });

@@ -1,4 +1,4 @@
-//! Who is there.
+//! Checks of cluster membership and of each member's reachability and health.
 
 use super::chores::replace;
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     text::{list, percent, size},
 };
 
-/// Whether a member is known to have `--self-heal`. One that is down has probably the same flags.
+/// Whether any member is known to run with `--self-heal`. A member that is down probably has the same flags.
 fn any_heals(cluster: &Cluster, notes: &Notes) -> bool {
     let mut members = cluster.members.iter();
     members.any(|member| notes.context.of(member).now.can_heal)
@@ -31,24 +31,29 @@ pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
             notes.lacks(member);
             if !has_witness {
                 notes
-                    .blame(Warning, member, "cannot be asked from here")
-                    .because(format!("The request failed: {why}. Only the metrics of the others could tell whether it runs."))
-                    .step("Name their metrics with `doctor --metrics-urls`, or check its process on its machine.");
+                    .blame(Warning, member, "cannot be reached from here")
+                    .because(format!("The request failed: {why}. The other members' metrics are needed to tell \
+                     whether it is running."))
+                    .step("Pass their metrics URLs with `doctor --metrics-urls`, or check the process on the member's \
+                     machine.");
             }
         }
         if let Some(why) = &member.no_status {
-            notes.cannot(format!("{} shows only its metrics: {why}", member.name));
+            notes.cannot(format!(
+                "only the metrics of {} are available: {why}",
+                member.name
+            ));
         }
         let Some(why) = &member.silent else { continue };
         if let Some(left) = cluster.snapshot_left(member) {
             notes
-                .blame(Problem, member, "does not answer, and is getting a snapshot")
+                .blame(Problem, member, "does not respond and is receiving a snapshot")
                 .because(format!(
-                    "After a start, it serves clients only when it has caught up. The leader has {} left to send.",
+                    "After starting, a member serves clients only once it has caught up. The leader has {} left to send.",
                     size(left)
                 ))
-                .step("Wait for the snapshot, and restart no member meanwhile.")
-                .step("If it begins again or stands still, read the member's log: its disk may lack space.");
+                .step("Wait for the snapshot to finish, and do not restart any member in the meantime.")
+                .step("If the transfer restarts or stalls, check the member's log: it may be out of disk space.");
             continue;
         }
         let has_lost = |other: &&Member| {
@@ -63,17 +68,19 @@ pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
                 .map(|other| &other.name),
         );
         let witnesses = match &*others {
-            "" => "No other member reports it as lost.".into(),
+            "" => "No other member reports it as unreachable.".into(),
             _ => format!("{others} cannot reach it either."),
         };
         let finding = notes
-            .blame(Problem, member, "does not answer")
+            .blame(Problem, member, "does not respond")
             .because(format!("The request failed: {why}. {witnesses}"))
-            .step("Check that its process runs and is not paused, and that the network reaches its ports.")
-            .step("If it runs, look for errors of the disk (`dmesg`): a Go member whose disk hangs answers nothing.")
-            .step("If it ends at each start, read the last line of its log: its disk may be full, or its data lost.");
+            .step("Check that its process is running and is not paused, and that the network can reach its ports.")
+            .step("If it is running, look for disk errors (`dmesg`): an etcd member with a hung disk stops responding \
+             entirely.")
+            .step("If it exits on every start, read the last line of its log: its disk may be full, or its data lost.");
         if any_heals {
-            finding.step("With `--self-heal` it may be replacing itself. Then leave it alone: its log says what it waits for.");
+            finding.step("With `--self-heal`, it may be replacing itself. In that case, leave it alone; its log says \
+             what it is waiting for.");
         }
     }
 }
@@ -84,19 +91,23 @@ pub(super) fn split(cluster: &Cluster, notes: &mut Notes) {
         if member.is_alone(cluster) {
             let context = notes.context;
             let finding = notes
-                .blame(Problem, member, "has founded a cluster of its own")
-                .because("Its list of members has none of the others. That happens after a start with an empty data directory.")
-                .step("Stop it at once: what clients write there is not in the cluster.");
+                .blame(Problem, member, "has bootstrapped a separate cluster")
+                .because("Its member list contains none of the other members. This happens when a member starts with \
+                 an empty data directory.")
+                .step("Stop it immediately: writes sent to it do not reach the real cluster.");
             replace(finding, context, member);
-            finding.step("Keep the moved data: it has the only copy of those writes.");
+            finding.step("Keep the old data directory: it holds the only copy of those writes.");
         }
         Some(())
     });
     for endpoint in &cluster.strangers {
         notes
-            .found(Problem, format!("{endpoint} is no member of this cluster"))
-            .because("The member that answers there is not in the list of the others.")
-            .step("Correct the endpoints of the clients, or stop that member.");
+            .found(
+                Problem,
+                format!("{endpoint} is not a member of this cluster"),
+            )
+            .because("The server at this endpoint is not in the cluster's member list.")
+            .step("Correct the clients' endpoints, or stop that server.");
     }
 }
 
@@ -104,19 +115,20 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         let now = member.now.as_ref()?;
         if now.kind? == Kind::Go {
-            notes.cannot(format!("{} is a Go member", member.name));
+            notes.cannot(format!("{} runs upstream etcd", member.name));
         }
         let (does, step) = match now.trouble.as_deref() {
             None => return Some(()),
             Some("disk_full") => (
                 "has a full disk",
-                "Free space on its disk. If the database has it: `etcdctl compact --physical REVISION`, then `etcdctl defrag`.",
+                "Free space on its disk. If the database takes up the space, run `etcdctl compact --physical \
+                 REVISION`, then `etcdctl defrag`.",
             ),
             Some("disk_stalled") => (
-                "has a disk that hangs",
-                "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
+                "has a hung disk",
+                "Look for disk errors (`dmesg`). Repair the disk or replace the member.",
             ),
-            // The check `behind` tells of it, but only for a voter that was read twice.
+            // The `behind` check reports this case, but only for a voter with two readings.
             Some("stuck")
                 if cluster.snapshot_left(member).is_some()
                     && !member.is_learner
@@ -125,26 +137,28 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
                 return Some(());
             }
             Some("damaged") => (
-                "has a damaged database",
-                "Do not restart it: it still votes. Replace it once the others are a majority; `--self-heal` does that by itself.",
+                "has a corrupt database",
+                "Do not restart it, because it still votes. Replace it once the other members form a quorum without \
+                 it; `--self-heal` does this automatically.",
             ),
             Some("no_commits") => (
-                "has a leader that commits nothing",
-                "No majority stores entries. Start the members that are down, and look for a disk that hangs or is full.",
+                "has a leader that cannot commit entries",
+                "Entries are not being persisted by a quorum. Start any members that are down, and look for a hung or \
+                 full disk.",
             ),
             Some(_) => (
-                "does not apply committed entries",
-                "Read its log. A received snapshot may lack space on the disk.",
+                "is not applying committed entries",
+                "Check its log. There may not be enough disk space for a snapshot it has received.",
             ),
         };
         let effect = match now.is_behind {
-            true => "It is behind the others, so its clients wait or are sent away.",
-            false if now.trouble.as_deref() == Some("damaged") => "Reads and copies that meet the damage fail.",
-            false => "It still has all data, and answers reads.",
+            true => "It has fallen behind the other members, so client requests are delayed or rejected.",
+            false if now.trouble.as_deref() == Some("damaged") => "Reads and copies that reach the corrupt data fail.",
+            false => "It still has all data and serves reads.",
         };
         notes
             .blame(Problem, member, does)
-            .because(format!("It reports that itself. {effect}"))
+            .because(format!("The member reports this itself. {effect}"))
             .measured("raft_node_trouble", 1.0, 0.0)
             .step(step);
         Some(())
@@ -156,36 +170,37 @@ pub(super) fn unstarted(cluster: &Cluster, notes: &mut Notes) {
     let has_leader = cluster.has_leader();
     for member in cluster.members.iter().filter(|member| member.is_unstarted) {
         let effect = match member.is_learner {
-            true => "It takes the place of a learner.",
-            false => "It counts for the majority.",
+            true => "It counts toward the learner limit.",
+            false => "It counts toward the quorum size.",
         };
         let finding = notes
-            .blame(Warning, member, "was added, but has never started")
-            .because(format!("It has no name in the list of members. {effect}"));
+            .blame(Warning, member, "was added but has never started")
+            .because(format!("It has no name in the member list. {effect}"));
         if any_heals && member.is_learner {
-            finding.step("A member that heals itself looks like this until it has the data. Read the log at its peer URL first.");
+            finding.step("A self-healing member looks like this until it has received the data. First check the log \
+             of the member at that peer URL.");
         }
         finding.step(match has_leader {
             true => format!(
                 "Start it, or remove it: `etcdctl member remove {}`.",
                 member.id
             ),
-            false => "Start it. Without a majority it cannot be removed.".into(),
+            false => "Start it. It cannot be removed while the cluster has no quorum.".into(),
         });
     }
 }
 
 pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
-        // One that heals itself also compares its data first, and then takes its vote.
+        // A self-healing learner verifies its data first and then promotes itself.
         if !member.is_learner || notes.context.of(member).now.heal_step.is_some() {
             return Some(());
         }
-        // Only its metrics tell that it does not.
+        // Without its metrics, we cannot rule out that it is self-healing.
         member.value(|now| now.kind)?;
         let share =
             member.value(|now| now.applied)? / cluster.highest(|any| any.now.as_ref())?.max(1.0);
-        let has = format!("It has {} of the log.", percent(share));
+        let has = format!("It has applied {} of the Raft log.", percent(share));
         if share >= limits::LEARNER_READY {
             let all_work = cluster
                 .members
@@ -198,23 +213,24 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
                 || !cluster.has_leader()
                 || member.now.as_ref()?.trouble.is_some()
             {
-                // A vote raises the majority, which could stop all writes now. Other checks tell why.
+                // Promotion can increase the quorum size, which could stop all writes right now. Other checks report
+                // the cause.
                 return Some(());
             }
             notes
-                .blame(Hint, member, "is a learner that is ready for its vote")
+                .blame(Hint, member, "is a learner that is ready for promotion")
                 .because(has)
                 .step(format!("`etcdctl member promote {}`", member.id));
         } else if member.window()?.growth(|at| at.applied)? == 0.0 {
             notes
-                .blame(Warning, member, "is a learner that does not catch up")
+                .blame(Warning, member, "is a learner that is not catching up")
                 .because(has)
                 .measured(
                     "etcd_server_proposals_applied_total",
                     share,
                     limits::LEARNER_READY,
                 )
-                .step("If it is not receiving a snapshot, read its log and that of the leader.");
+                .step("Unless it is receiving a snapshot, check its log and the leader's log.");
         }
         Some(())
     });
@@ -222,14 +238,17 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
 
 pub(super) fn even(cluster: &Cluster, notes: &mut Notes) {
     let voters = cluster.voters().count();
-    // A learner is about to change the number.
+    // Skip this while there is a learner, whose promotion will change the count.
     if voters > 0 && voters.is_multiple_of(2) && voters == cluster.members.len() {
         notes
             .found(
                 Hint,
-                format!("{voters} voters stand no more failures than {}", voters - 1),
+                format!(
+                    "{voters} voting members tolerate no more failures than {}",
+                    voters - 1
+                ),
             )
-            .because(format!("A write needs {} of them.", cluster.majority()))
+            .because(format!("The quorum size is {}.", cluster.majority()))
             .step("Add or remove a member.");
     }
 }

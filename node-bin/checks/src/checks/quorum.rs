@@ -1,4 +1,4 @@
-//! Whether a majority works and has a leader, and what to do if not.
+//! Checks of quorum and leadership, including the advice for recovering from quorum loss.
 
 use crate::{
     cluster::{Cluster, Member},
@@ -12,10 +12,10 @@ use crate::{
     text::{list, time},
 };
 
-/// The time for which [`limits::ELECTIONS`] holds.
+/// The period that [`limits::ELECTIONS`] refers to: 15 minutes.
 const QUARTER: f64 = 900.0;
 
-/// Adds the steps for a majority that may be lost. They begin with the data that still exists.
+/// Adds the recovery steps for a quorum that may be permanently lost. They prefer surviving data to a backup.
 fn rescue(finding: &mut Finding, cluster: &Cluster) {
     let applied = |member: &&Member| member.value(|now| now.applied).unwrap_or(0.0);
     let is_sound = |member: &&Member| {
@@ -24,23 +24,26 @@ fn rescue(finding: &mut Finding, cluster: &Cluster) {
     let survivors = cluster.members.iter().filter(is_sound);
     let rank = |member: &&Member| (applied(member) as u64, !member.is_learner);
     let Some(best) = survivors.max_by_key(rank) else {
-        finding.step("If they are lost for good, keep their data directories, and restore the newest backup.");
+        finding.step("If they are permanently lost, keep their data directories and restore the latest backup.");
         return;
     };
     let name = &best.name;
     finding.step(format!(
-        "Only if they are lost for good: {name} has the newest data that can be seen, up to index {}. Save it there \
-         first: `etcdctl snapshot save FILE`. An older backup would lose the writes since.",
+        "Only if they are permanently lost: {name} has the most recent reachable data, up to index {}. First save a \
+         snapshot from that member: `etcdctl snapshot save FILE`. Restoring an older backup would lose all later \
+         writes.",
         applied(&best)
     ));
     finding.step(match best.is_learner {
-        true => "Then stop all members, move their data away, and restore that file on each, with a new token.".into(),
+        true => "Then stop all members, move their data directories aside, and restore that file on each member with \
+         a new cluster token.".into(),
         false => format!(
-            "Then stop all members, and start {name} once with `--force-new-cluster`. Add the others to it, with their \
-             old data moved away."
+            "Then stop all members, and start {name} once with `--force-new-cluster`. Move the other members' old \
+             data aside and add them back."
         ),
     });
-    finding.step("A survivor may lack the last writes. So keep the disks of the others: `etcdutl repair` can read them.");
+    finding.step("A surviving member may be missing the latest writes, so keep the other members' disks: `etcdutl \
+     repair` can read them.");
 }
 
 pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
@@ -55,10 +58,11 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
     {
         notes.lacks(voter);
     }
-    let counts = format!("{working} of {voters} voters work, and a write needs {majority}.");
+    let counts =
+        format!("{working} of {voters} voting members are working, and a quorum needs {majority}.");
     if working < majority && cluster.has_leader() {
-        // A leader steps down without a majority, so the observer's own way to the others may be closed.
-        notes.cannot("too few members answer, but there is a leader");
+        // A leader steps down when it loses its quorum, so the observer may simply be unable to reach the others.
+        notes.cannot("too few members respond, but there is a leader");
     } else if working < majority {
         let (running, missing): (Vec<&Member>, _) = cluster
             .voters()
@@ -71,33 +75,36 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
             list(missing.iter().map(|member| &member.name)),
         );
         let says = match may_live {
-            true => "no majority can be seen from here, and the members that answer take no writes",
-            false => "the cluster has no majority, and takes no writes",
+            true => {
+                "no quorum is reachable from here, and the members that respond cannot accept writes"
+            }
+            false => "the cluster has no quorum and cannot accept writes",
         };
         let finding = notes.found(Problem, says).because(counts);
         if running.len() >= majority {
-            finding.step("A majority runs, and no data is lost. Repair its network or its disks, as the other findings say.");
+            finding.step("A majority of the members is running, and no data is lost. Fix the network or disk problems \
+             in the other findings.");
             return;
         } else if may_live {
             finding.step(format!(
-                "Run `doctor` on the machines of {missing} first. They may go on behind a broken network; then repair \
-                 only that, because a recovery here would cause a split brain."
+                "First run `doctor` on the machines of {missing}. They may still be running on the other side of a \
+                 network partition. If so, only fix the network, because a recovery here would cause a split brain."
             ));
         }
         finding.step(format!(
-            "If they are down, start {missing} with the old data. Then nothing is lost."
+            "If they are down, start {missing} with the existing data. No data is lost in that case."
         ));
         rescue(finding, cluster);
     } else if working == majority && working < voters {
         notes
-            .found(Warning, "one more failure stops all writes")
+            .found(Warning, "one more failure will stop all writes")
             .because(counts)
             .step("Bring the missing member back before you restart another one.");
     }
 }
 
 pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
-    // An election takes 1 to 2 s, so only a state that both readings show counts.
+    // An election takes 1 to 2 s, so only report a state that appears in both readings.
     let always = |member: &Member, state: fn(&Reading) -> Option<bool>, wanted: bool| {
         let window = member.window()?;
         Some(state(window.before)? == wanted && state(window.now)? == wanted)
@@ -108,21 +115,21 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
         let has_none = always(member, |at| at.has_leader, false)?;
         let claims = always(member, |at| at.is_leader, true)?;
         match leader.filter(|leader| leader.id != member.id) {
-            // The check `split` tells of it.
+            // The `split` check reports this case.
             _ if member.is_alone(cluster) => {}
             Some(leader) if has_none || claims => {
                 let does = if claims {
-                    "takes itself for the leader"
+                    "believes it is the leader"
                 } else {
                     "has no leader"
                 };
                 notes
                     .blame(Problem, member, does)
                     .because(format!(
-                        "{} leads the others. Writes at {} fail.",
+                        "The other members follow {}. Writes sent to {} fail.",
                         leader.name, member.name
                     ))
-                    .step("Send clients to the other members, and check its network and its disk.");
+                    .step("Point clients at the other members, and check this member's network and disk.");
             }
             None if has_none => leaderless.push(member.name.clone()),
             _ => {}
@@ -132,22 +139,22 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
     if !leaderless.is_empty() {
         let finding = notes
             .found(Problem, "there is no leader")
-            .because(format!("At both looks, {} knew none.", list(leaderless)))
+            .because(format!("{} had no leader at both the start and the end of the sample.", list(leaderless)))
             .measured("etcd_server_has_leader", 0.0, 1.0)
-            .step("Make sure that a majority of the members runs, and that they reach each other's peer URLs.");
-        // Without a list, the check `quorum` cannot give this advice.
+            .step("Make sure that a majority of the members is running and that they can reach each other's peer URLs.");
+        // Without a member list, the `quorum` check cannot give this advice.
         if cluster.unlisted.is_some() {
             finding.step(
-                "Only if a majority is lost for good: stop all members, and copy their data directories. Start the one \
-                 with the highest `etcd_server_proposals_applied_total` once with `--force-new-cluster`. An older backup \
-                 would lose the writes since.",
+                "Only if the quorum is permanently lost: stop all members and copy their data directories. Start the \
+                 member with the highest `etcd_server_proposals_applied_total` once with `--force-new-cluster`. \
+                 Restoring an older backup would lose all later writes.",
             );
         }
     }
 }
 
 pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
-    // The first leader is no change.
+    // The first election does not count as a leader change.
     let changes = |at: &Reading| Some(at.leader_changes?.max(1.0) - 1.0);
     let sampled = cluster.members.iter().filter_map(|member| {
         let window = member.window()?;
@@ -159,9 +166,9 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
         Some((member, now.uptime()?, changes(now)?))
     });
     let Some(since_start) = since_start.max_by(|a, b| a.1.total_cmp(&b.1)) else {
-        return notes.cannot("no member shows its metrics");
+        return notes.cannot("no member's metrics are available");
     };
-    // A restart causes one, and so does a restart of each member in turn.
+    // Allow for one leader change per member, which a rolling restart can cause.
     let restarts = cluster.members.len() as f64;
     let spans = [
         sampled.filter(|(_, seconds, changes)| *changes > (seconds / 3600.0).max(1.0)),
@@ -181,14 +188,15 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
     };
     let says = match level {
         Hint => {
-            notes.cannot("the metrics do not tell when the leader has changed");
-            "the leader changed often at some time"
+            notes.cannot("the metrics do not show when the leader changed");
+            "the leader changed frequently at some point"
         }
-        _ => "the leader changes often",
+        _ => "the leader is changing frequently",
     };
     notes
         .found(level, says)
-        .because(format!("{} has seen {changes} changes in {}.", witness.name, time(seconds)))
+        .because(format!("{} has seen {changes} leader changes in {}.", witness.name, time(seconds)))
         .measured("etcd_server_leader_changes_seen_total", in_quarter(seconds, changes), limits::ELECTIONS)
-        .step("Look for a slow disk, a slow network or a limit on CPU time. Raise `--election-timeout` only after that.");
+        .step("Look for a slow disk, a slow network or CPU throttling. Raise `--election-timeout` only after ruling \
+         these out.");
 }

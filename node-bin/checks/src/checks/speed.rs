@@ -1,4 +1,4 @@
-//! Which member is slow, and whether that is its disk, its network or its load.
+//! Latency checks: which member is slow, and whether its disk, network or load is the cause.
 
 use super::links::{round_trip, round_trip_tail, slow_links};
 use crate::{
@@ -15,15 +15,15 @@ use crate::{
 
 const FSYNC: &str = "etcd_disk_wal_fsync_duration_seconds";
 const APPLIED: &str = "etcd_server_proposals_applied_total";
-const BUSY_DISK: &str = "Look for other programs on its disk (`iostat -x 1`).";
-/// A member has a hiccup now and then. It takes more events than this to count.
+const BUSY_DISK: &str = "Look for other processes using its disk (`iostat -x 1`).";
+/// Occasional latency spikes are normal. A finding requires more than this many slow events.
 const HICCUP: f64 = 2.0;
 
 fn fsync(member: &Member) -> Option<f64> {
     member.mean(|at| Some(&at.fsync))
 }
 
-/// The median of a measure over the other members.
+/// The median of `measure` across the other members.
 fn elsewhere(
     cluster: &Cluster,
     member: &Member,
@@ -38,25 +38,19 @@ pub(super) fn disk_log(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         let Some(Tail { slow, count, above }) = member.tail(|at| Some(&at.fsync)) else {
             let past = member.value(|now| now.fsync.tail());
-            notes.recall(
-                member,
-                "had a slow disk",
-                "syncs of its log",
-                past,
-                limits::FSYNC,
-            );
+            notes.recall(member, "had a slow disk", "WAL fsyncs", past, limits::FSYNC);
             return None;
         };
         if above < limits::FSYNC {
             return Some(());
         }
         let mut because = format!(
-            "{slow} of {count} syncs of its log took more than {}.",
+            "{slow} of {count} WAL fsyncs took more than {}.",
             time(above)
         );
         if let Some((own, others)) = fsync(member).zip(elsewhere(cluster, member, fsync)) {
             because += &format!(
-                " The mean is {}, and {} on the other members.",
+                " The mean is {}, compared with {} on the other members.",
                 time(own),
                 time(others)
             );
@@ -73,9 +67,10 @@ pub(super) fn disk_log(cluster: &Cluster, notes: &mut Notes) {
             .because(because)
             .measured(FSYNC, above, limits::FSYNC)
             .step(BUSY_DISK)
-            .step("Give the log a disk of its own with `--wal-dir`.");
+            .step("Put the WAL on a dedicated disk with `--wal-dir`.");
         if member.leads() && cluster.voters().count() > 1 {
-            finding.step("Until then, let another member lead: `etcdctl move-leader`.");
+            finding
+                .step("Until then, transfer leadership to another member: `etcdctl move-leader`.");
         }
         Some(())
     });
@@ -87,7 +82,7 @@ pub(super) fn disk_store(cluster: &Cluster, notes: &mut Notes) {
             Kind::Ours => {
                 let share = member.window()?.rate(|at| at.store_wait)?;
                 let because = format!(
-                    "Writes wait for its commits {} of the time.",
+                    "Writes are blocked on database commits {} of the time.",
                     percent(share)
                 );
                 (
@@ -120,17 +115,21 @@ pub(super) fn disk_store(cluster: &Cluster, notes: &mut Notes) {
         };
         if value > limit {
             notes
-                .blame(Warning, member, "has a database that does not keep up")
+                .blame(
+                    Warning,
+                    member,
+                    "has a database that cannot keep up with writes",
+                )
                 .because(because)
                 .measured(metric, value, limit)
                 .step(BUSY_DISK)
-                .step("`doctor --writers` shows which keys are written.");
+                .step("Run `doctor --writers` to see which keys are being written.");
         }
         Some(())
     });
 }
 
-/// Finds a member that stands out, although it is within the limits of the other checks.
+/// Finds a member that is much slower than the others, even though it is within the other checks' thresholds.
 pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         member.value(|now| now.kind)?;
@@ -140,7 +139,7 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         if has_slow_disk || !slow_links(cluster, member).is_empty() {
             return Some(());
         }
-        // One hiccup moves a mean, so the buckets must agree.
+        // A single spike can skew a mean, so the histogram buckets must confirm it.
         let outlier = |measure: &dyn Fn(&Member) -> Option<f64>, tail: Option<f64>, floor: f64| {
             let (own, others) = (measure(member)?, elsewhere(cluster, member, measure)?);
             let limit = floor.max(limits::OUTLIER * others);
@@ -148,16 +147,18 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         };
         let tail =
             |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.above);
-        // Without new events of any kind, there is nothing to compare.
+        // Without any new observations, there is nothing to compare.
         tail(|at| Some(&at.fsync))
             .or(tail(|at| Some(&at.work)))
             .or(round_trip_tail(cluster, member))?;
         let cores = member.window().and_then(|window| window.rate(|at| at.cpu));
-        let uses = cores.map_or(String::new(), |cores| format!(" It uses {cores:.1} cores."));
+        let uses = cores.map_or(String::new(), |cores| {
+            format!(" It is using {cores:.1} CPU cores.")
+        });
         let causes = [
             (
                 "disk",
-                "A sync of its log",
+                "A WAL fsync",
                 FSYNC,
                 BUSY_DISK,
                 outlier(&fsync, tail(|at| Some(&at.fsync)), limits::FSYNC / 2.0),
@@ -166,7 +167,7 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
                 "network",
                 "A round trip to it",
                 "etcd_network_peer_round_trip_time_seconds",
-                "Measure the way to it with `ping`.",
+                "Measure the latency to it with `ping`.",
                 outlier(
                     &|any| round_trip(cluster, any),
                     round_trip_tail(cluster, member),
@@ -177,7 +178,7 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
                 "load",
                 "Reading or applying a request",
                 "etcd_server_range_duration_seconds",
-                "Spread the clients over all members, and look for large reads in its log.",
+                "Spread clients across all members, and check its log for large reads.",
                 outlier(
                     &|any| any.mean(|at| Some(&at.work)),
                     tail(|at| Some(&at.work)),
@@ -193,10 +194,10 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
                 .blame(
                     Warning,
                     member,
-                    &format!("is slower than the others, because of its {cause}"),
+                    &format!("is slower than the other members because of its {cause}"),
                 )
                 .because(format!(
-                    "{what} takes {}, and {} on the other members.{uses}",
+                    "{what} takes {}, compared with {} on the other members.{uses}",
                     time(own),
                     time(others)
                 ))
@@ -212,14 +213,14 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
         let window = member.window()?;
         let (lag, progress) = (cluster.lag(member)?, window.growth(|at| at.applied)?);
         let earlier_lag = cluster.highest(|any| any.before.as_ref())? - window.before.applied?;
-        // Without a leader it cannot go on, and the check `leader` tells of that.
+        // A member cannot make progress without a leader, which the `leader` check reports.
         if member.is_learner
             || !cluster.is_connected(member)
             || window.now.has_leader == Some(false)
         {
             return Some(());
         }
-        // Members are not read at the same instant, so a busy cluster shows some lag anyway.
+        // Members are not sampled at the same instant, so a busy cluster always shows some lag.
         let of_a_second = progress / window.seconds();
         if progress == 0.0 && earlier_lag > 0.0 {
             let has_synced = window
@@ -231,29 +232,29 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
                 .is_some_and(|count| count > 0.0)
             {
                 true => (
-                    "It is getting a snapshot.",
-                    "Wait for the snapshot, and restart no member meanwhile.",
+                    "It is receiving a snapshot.",
+                    "Wait for the snapshot to finish, and do not restart any member in the meantime.",
                 ),
                 false if window.now.kind.is_none() => (
-                    "Its metrics would tell whether that is its network or its disk.",
-                    "Name them with `doctor --metrics-urls`, or read its log.",
+                    "Its metrics are needed to tell whether the network or the disk is the cause.",
+                    "Pass its metrics URL with `doctor --metrics-urls`, or check its log.",
                 ),
                 false if has_synced => (
-                    "Its log is still written.",
-                    "Read its log for a request that takes very long.",
+                    "It is still writing to its WAL.",
+                    "Check its log for a long-running request.",
                 ),
                 false => (
-                    "It has not completed a sync of its log either, so its disk probably hangs.",
-                    "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
+                    "It has not completed a WAL fsync either, so its disk is probably hung.",
+                    "Look for disk errors (`dmesg`). Repair the disk or replace the member.",
                 ),
             };
             let left = cluster.snapshot_left(member);
             let left = left.map(|bytes| format!(" The leader has {} left to send.", size(bytes)));
             let left = left.unwrap_or_default();
             notes
-                .blame(Problem, member, "stands still")
+                .blame(Problem, member, "is not making progress")
                 .because(format!(
-                    "It has applied nothing for {}, and is {lag} entries behind. {cause}{left}",
+                    "It has applied nothing for {} and is {lag} entries behind. {cause}{left}",
                     time(window.seconds())
                 ))
                 .measured(APPLIED, lag, 0.0)
@@ -263,14 +264,14 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
                 .blame(
                     Level::problem_if(lag > limits::LAG_PROBLEM),
                     member,
-                    "is behind and does not catch up",
+                    "is behind and not catching up",
                 )
                 .because(format!(
                     "Its lag went from {earlier_lag} to {lag} entries in {}.",
                     time(window.seconds())
                 ))
                 .measured(APPLIED, lag, limits::LAG)
-                .step("Give it a disk and cores as fast as those of the others, or write less.");
+                .step("Give it a disk and CPU as fast as the other members', or reduce the write load.");
         }
         Some(())
     });
@@ -282,7 +283,7 @@ pub(super) fn apply(cluster: &Cluster, notes: &mut Notes) {
         let slow = window.growth(|at| at.slow_applies)?;
         let all = window.events(|at| Some(&at.work))?.count;
         let pending = window.now.pending?.min(window.before.pending?);
-        // Many clients have many proposals under way. They wait only if few are applied.
+        // With many clients, many proposals are pending at any time. That is only a backlog if the apply rate is low.
         let pending_max = limits::PENDING.max(window.rate(|at| at.applied)?);
         let (because, metric, value, limit) = if slow > HICCUP.max(all / 100.0) {
             let because = format!(
@@ -296,7 +297,7 @@ pub(super) fn apply(cluster: &Cluster, notes: &mut Notes) {
                 HICCUP.max(all / 100.0),
             )
         } else if pending > pending_max {
-            let because = format!("At least {pending} writes waited at both looks.");
+            let because = format!("At least {pending} writes were pending at both the start and the end of the sample.");
             (
                 because,
                 "etcd_server_proposals_pending",
@@ -307,10 +308,10 @@ pub(super) fn apply(cluster: &Cluster, notes: &mut Notes) {
             return Some(());
         };
         notes
-            .blame(Warning, member, "lets requests wait")
+            .blame(Warning, member, "is slow to serve requests")
             .because(because)
             .measured(metric, value, limit)
-            .step("Its log names the slow requests: look for `apply request took too long`.");
+            .step("To identify the slow requests, search its log for `apply request took too long`.");
         Some(())
     });
 }
@@ -320,12 +321,12 @@ pub(super) fn late(cluster: &Cluster, notes: &mut Notes) {
         let window = member.window()?;
         let late = window.growth(|at| at.late_heartbeats)?;
         let rate = late / window.seconds();
-        // One hiccup makes a heartbeat late for each follower.
+        // A single stall delays one heartbeat per follower.
         if rate > limits::LATE_RATE && late > HICCUP * (cluster.members.len() - 1) as f64 {
             notes
-                .blame(Warning, member, "sends heartbeats too late")
+                .blame(Warning, member, "is sending heartbeats late")
                 .because(format!(
-                    "{late} were late in {}. The next step is an election.",
+                    "{late} heartbeats were late in {}. Longer delays will trigger an election.",
                     time(window.seconds())
                 ))
                 .measured(
@@ -333,7 +334,7 @@ pub(super) fn late(cluster: &Cluster, notes: &mut Notes) {
                     rate,
                     limits::LATE_RATE,
                 )
-                .step("Check its disk, and whether it gets enough CPU time.");
+                .step("Check its disk, and whether it has enough CPU.");
         }
         Some(())
     });

@@ -1,4 +1,4 @@
-//! The database: its size, its history, and its alarms.
+//! Checks of the database: size, fragmentation, compaction, consistency and alarms.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +17,10 @@ use crate::{
 };
 
 const SIZE: &str = "etcd_mvcc_db_total_size_in_bytes";
-const DEFRAGMENT: &str = "Run `etcdctl defrag` for one member after the other, the leader last.";
-const DISARM: &str = "End the alarm: `etcdctl alarm disarm`.";
+const DEFRAGMENT: &str = "Run `etcdctl defrag` on one member at a time, with the leader last.";
+const DISARM: &str = "Clear the alarm: `etcdctl alarm disarm`.";
 
-/// Adds a finding for each alarm of a kind.
+/// Adds a finding for each member that has an alarm of the given kind.
 fn alarms(
     cluster: &Cluster,
     notes: &mut Notes,
@@ -28,33 +28,33 @@ fn alarms(
     explain: impl Fn(&mut Finding),
 ) {
     if cluster.members.iter().all(|member| member.now.is_none()) {
-        notes.cannot("no member shows its alarms");
+        notes.cannot("alarms could not be read from any member");
     }
     let all = cluster.alarms().filter(|alarm| alarm.kind == kind);
     for id in all.map(|alarm| &alarm.member).collect::<BTreeSet<_>>() {
         let member = cluster.members.iter().find(|member| member.id == *id);
         let finding = match member {
             Some(member) => notes.blame(Problem, member, does),
-            None => notes.found(Problem, format!("a member with the id {id} {does}")),
+            None => notes.found(Problem, format!("the member with ID {id} {does}")),
         };
         explain(finding);
     }
 }
 
-/// Adds the steps that make a database smaller. Returns whether the members do the rest by themselves.
+/// Adds the steps for shrinking the database. Returns whether all members defragment automatically.
 fn shrink(finding: &mut Finding, cluster: &Cluster, context: &Context) -> bool {
     finding.step(
-        "Delete keys that nobody needs. Then drop the history, up to the revision in `etcdctl endpoint status -w json`: \
-         `etcdctl compact --physical REVISION`.",
+        "Delete keys that are no longer needed. Then compact the history up to the revision shown by `etcdctl \
+         endpoint status -w json`: `etcdctl compact --physical REVISION`.",
     );
     let by_hand = cluster
         .started()
         .filter(|member| !frees_space(context, member));
     let by_hand = list(by_hand.map(|member| &member.name));
     finding.step(match &*by_hand {
-        "" => "The members then shrink their files by themselves, which can take 5 minutes. `etcdctl defrag` is faster.".into(),
+        "" => "The members then defragment automatically, which can take 5 minutes. Running `etcdctl defrag` is faster.".into(),
         _ if cluster.started().all(|member| !frees_space(context, member)) => DEFRAGMENT.into(),
-        _ => format!("{DEFRAGMENT} It is needed for {by_hand}; others would do it within minutes."),
+        _ => format!("{DEFRAGMENT} This is needed for {by_hand}; the other members defragment automatically within minutes."),
     });
     by_hand.is_empty()
 }
@@ -66,9 +66,10 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Notes) {
         notes,
         ("NOSPACE", "has reached its quota"),
         |finding| {
-            finding.because("The alarm NOSPACE is raised, so the cluster refuses puts.");
+            finding.because("The NOSPACE alarm is active, so the cluster rejects puts.");
             match shrink(finding, cluster, context) {
-            true => finding.step("They also end the alarm. If a person has raised it, it stays until `etcdctl alarm disarm`."),
+            true => finding.step("They also clear the alarm. An alarm that was raised manually stays active until you \
+             run `etcdctl alarm disarm`."),
             false => finding.step(DISARM),
         };
         },
@@ -85,11 +86,12 @@ pub(super) fn corrupt(cluster: &Cluster, notes: &mut Notes) {
     alarms(
         cluster,
         notes,
-        ("CORRUPT", "has the alarm CORRUPT"),
+        ("CORRUPT", "has a CORRUPT alarm"),
         |finding| {
-            finding.because("So the cluster refuses requests. The alarm can name the wrong member: Go's leader blames those that differ from it.");
+            finding.because("The cluster rejects requests while this alarm is active. The alarm may name the wrong \
+             member, because an etcd leader blames the members that differ from itself.");
             if !all_agree {
-                finding.step("Replace only a member that `doctor --hash` names, and end the alarm after that.");
+                finding.step("Replace only a member that `doctor --hash` names, and clear the alarm afterwards.");
             }
             finding.step(DISARM);
         },
@@ -103,7 +105,7 @@ fn different_hashes(cluster: &Cluster, notes: &mut Notes) {
     for member in &cluster.members {
         match &member.hash {
             Some(Ok(hash)) => hashes.push((member, *hash)),
-            Some(Err(why)) => notes.cannot(format!("{} has no hash: {why}", member.name)),
+            Some(Err(why)) => notes.cannot(format!("{} returned no hash: {why}", member.name)),
             None => {}
         }
     }
@@ -125,19 +127,23 @@ fn different_hashes(cluster: &Cluster, notes: &mut Notes) {
     }
     if right.is_empty() {
         notes
-            .found(Problem, "the members have different data")
-            .because("Their hashes of one revision differ, and no majority agrees.")
+            .found(Problem, "the members have inconsistent data")
+            .because("Their hashes at the same revision differ, and no majority agrees on one.")
             .step(
-                "Save a snapshot of each member. Restore the cluster from the one that you trust.",
+                "Save a snapshot from each member, then restore the cluster from the one you trust.",
             );
         return;
     }
     let right = list(right.iter().map(|(member, _)| &member.name));
     for (member, _) in wrong {
         let finding = notes
-            .blame(Problem, member, "has other data than the rest")
+            .blame(
+                Problem,
+                member,
+                "has data that differs from the other members",
+            )
             .because(format!(
-                "Its hash of one revision differs from that of {right}."
+                "Its hash differs from that of {right} at the same revision."
             ));
         replace(finding, context, member);
     }
@@ -157,7 +163,7 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
                     "has a database that is nearly full",
                 )
                 .because(format!(
-                    "It has {} of {}. At the quota, puts and new leases are refused.",
+                    "It uses {} of {}. Once the quota is reached, puts and lease grants are rejected.",
                     size(used),
                     size(quota)
                 ))
@@ -176,10 +182,12 @@ pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
         if free > limits::FREE_BYTES && free / whole > limits::FREE_SHARE {
             let (level, step) = match now.kind {
                 _ if frees_space(notes.context, member) => {
-                    (Hint, "Nothing. It shrinks its file by itself if the space stays free for 40 minutes.".into())
+                    (Hint, "No action is needed. The member defragments automatically if the space stays free for 40 \
+                     minutes.".into())
                 }
-                Some(Kind::Ours) => (Warning, format!("{DEFRAGMENT} This member goes on serving meanwhile.")),
-                _ => (Warning, format!("{DEFRAGMENT} A Go member answers nothing meanwhile.")),
+                Some(Kind::Ours) => (Warning, format!("{DEFRAGMENT} This member keeps serving requests during \
+                 defragmentation.")),
+                _ => (Warning, format!("{DEFRAGMENT} An etcd member blocks all requests during defragmentation.")),
             };
             notes
                 .blame(
@@ -188,7 +196,7 @@ pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
                     "has a database file that is mostly free space",
                 )
                 .because(format!(
-                    "{} of its {} are free, and count for the quota.",
+                    "{} of the {} file is free space, which still counts toward the quota.",
                     percent(free / whole),
                     size(whole)
                 ))
@@ -206,19 +214,19 @@ pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
 pub(super) fn compact(cluster: &Cluster, notes: &mut Notes) {
     let histories = cluster.members.iter().filter_map(|member| {
         let now = member.now.as_ref()?;
-        // A restart forgets the last compaction.
+        // The time of the last compaction is lost on restart.
         let since = now.uptime()?.min(now.at - now.compacted.unwrap_or(0.0));
         Some((now.revision? - now.compact_revision?.max(0.0), since))
     });
     match histories.max_by(|a, b| a.1.total_cmp(&b.1)) {
-        None => notes.cannot("no member shows its metrics"),
+        None => notes.cannot("no member's metrics are available"),
         Some((revisions, since))
             if revisions > limits::HISTORY_REVISIONS && since > limits::HISTORY_TIME =>
         {
             notes
-                .found(Warning, "nobody compacts the history")
+                .found(Warning, "the history is not being compacted")
                 .because(format!(
-                    "It has {revisions} revisions, and there was no compaction for {}.",
+                    "It contains {revisions} revisions and has not been compacted for {}.",
                     time(since)
                 ))
                 .measured(

@@ -1,4 +1,4 @@
-//! What works today, and fails later if nobody cares.
+//! Maintenance checks: conditions that do no harm yet, but cause failures if they are ignored.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
     text::{list, time},
 };
 
-/// The responses that Go's server queues for a stream before a watcher counts as slow (etcd: mvcc, `chanBufLen`).
+/// The number of responses etcd queues per watch stream before it marks a watcher as slow (etcd: mvcc, `chanBufLen`).
 const GO_WATCH_BUFFER: f64 = 128.0;
 
 pub(super) fn clock(cluster: &Cluster, notes: &mut Notes) {
@@ -20,14 +20,14 @@ pub(super) fn clock(cluster: &Cluster, notes: &mut Notes) {
         if ahead.abs() > limits::CLOCK {
             let way = if ahead > 0.0 { "ahead of" } else { "behind" };
             notes
-                .blame(Warning, member, "has another time")
+                .blame(Warning, member, "has clock skew")
                 .because(format!(
-                    "Its clock is {} {way} that of the machine that asks.",
+                    "Its clock is {} {way} the clock of the machine running this check.",
                     time(ahead.abs())
                 ))
                 .measured("seconds between the clocks", ahead.abs(), limits::CLOCK)
                 .step(
-                    "Run NTP on both machines. Logs, tokens and certificates depend on the time.",
+                    "Run NTP on both machines. Logs, tokens and certificates depend on accurate time.",
                 );
         }
         Some(())
@@ -39,8 +39,8 @@ pub(super) fn files(cluster: &Cluster, notes: &mut Notes) {
         let (open, most) = member.value(|now| now.files.zip(now.files_max))?;
         if open > most * limits::FILES {
             notes
-                .blame(Warning, member, "runs out of file descriptors")
-                .because(format!("{open} of {most} are open. The next burst of clients fails."))
+                .blame(Warning, member, "is running out of file descriptors")
+                .because(format!("{open} of {most} are in use. The next burst of client connections will fail."))
                 .measured("process_open_fds", open, most * limits::FILES)
                 .step("Raise `LimitNOFILE`, and look for clients that do not close their connections.");
         }
@@ -53,7 +53,7 @@ pub(super) fn watchers(cluster: &Cluster, notes: &mut Notes) {
         let window = member.window()?;
         let slow = window.now.slow_watchers?.min(window.before.slow_watchers?);
         let Details { before, now, .. } = notes.context.of(member);
-        // The gauge also counts each new watcher until it has caught up from an old revision.
+        // The gauge also counts new watchers that are still catching up from an old revision.
         let is_stuck = match window.now.kind? {
             Kind::Ours => now.watch_requests == before.watch_requests,
             Kind::Go => {
@@ -63,7 +63,7 @@ pub(super) fn watchers(cluster: &Cluster, notes: &mut Notes) {
         };
         if slow > 0.0 && !is_stuck {
             notes.cannot(format!(
-                "watchers at {} are behind, but may only be new",
+                "watchers on {} are behind, but may simply be new",
                 member.name
             ));
         } else if slow > 0.0 {
@@ -71,13 +71,14 @@ pub(super) fn watchers(cluster: &Cluster, notes: &mut Notes) {
                 .blame(
                     Warning,
                     member,
-                    "has clients that read their watches too slowly",
+                    "has clients that consume watch events too slowly",
                 )
                 .because(format!(
-                    "At least {slow} watchers were behind at both looks. Their caches are old."
+                    "At least {slow} watchers were behind at both the start and the end of the sample. Those clients \
+                     have stale caches."
                 ))
                 .measured("etcd_debugging_mvcc_slow_watcher_total", slow, 0.0)
-                .step("Let the clients watch fewer keys, or give them more CPU time.");
+                .step("Have the clients watch fewer keys, or give them more CPU.");
         }
         Some(())
     });
@@ -101,9 +102,9 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Notes) {
             .iter()
             .map(|(release, names)| format!("{release} on {}", list(names)));
         notes
-            .found(Warning, "the members run different releases")
+            .found(Warning, "the members run different minor versions")
             .because(format!(
-                "There is {}. That is fine for a day, not for weeks.",
+                "The cluster runs {}. This is fine for a day, but not for weeks.",
                 groups.collect::<Vec<_>>().join("; ")
             ))
             .step("Finish the upgrade.");
@@ -114,13 +115,13 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Notes) {
         .filter_map(|member| member.now.as_ref());
     if readings.any(|now| now.is_downgrading) {
         notes
-            .found(Warning, "a downgrade is open")
-            .because("It was enabled, and not all members run the older release yet.")
-            .step("Finish it, or end it with `etcdctl downgrade cancel`.");
+            .found(Warning, "a downgrade is in progress")
+            .because("A downgrade was enabled, but not all members run the older version yet.")
+            .step("Finish the downgrade, or cancel it with `etcdctl downgrade cancel`.");
     }
 }
 
-/// Judges the members with `--backup-url`. Returns whether there is one.
+/// Checks the members that run with `--backup-url`. Returns whether there are any.
 fn continuous_backup(cluster: &Cluster, notes: &mut Notes) -> bool {
     let context = notes.context;
     let senders = cluster.members.iter().filter_map(|member| {
@@ -130,17 +131,27 @@ fn continuous_backup(cluster: &Cluster, notes: &mut Notes) -> bool {
     let senders: Vec<_> = senders.collect();
     for (member, now, covered) in &senders {
         let (age, state) = match *covered > 0.0 {
-            true => (now.at - covered, "It covers no write of the last"),
-            false => (now.uptime().unwrap_or(0.0), "It has stored no base in"),
+            true => (
+                now.at - covered,
+                "The backup contains no writes from the last",
+            ),
+            false => (
+                now.uptime().unwrap_or(0.0),
+                "It has not stored a base snapshot in",
+            ),
         };
         if age > limits::BACKUP_COVERED {
             notes
                 .blame(Warning, member, "has a continuous backup that is behind")
                 .because(format!("{state} {}.", time(age)))
                 .measured("node_bin_backup_covered_timestamp_seconds", age, limits::BACKUP_COVERED)
-                .step("Its log names the cause, such as a full bucket or wrong keys. Until that is gone, run `etcdctl snapshot save FILE`.");
+                .step("Check its log for the cause, such as a full bucket or wrong credentials. Until that is fixed, \
+                 take backups with `etcdctl snapshot save FILE`.");
         } else if *covered == 0.0 {
-            notes.cannot(format!("{} has not stored its first base yet", member.name));
+            notes.cannot(format!(
+                "{} has not stored its first base snapshot yet",
+                member.name
+            ));
         }
     }
     !senders.is_empty()
@@ -171,20 +182,20 @@ pub(super) fn backup(cluster: &Cluster, notes: &mut Notes) {
         notes.not_possible.clear();
     } else if !undated.is_empty() {
         notes.cannot(format!(
-            "snapshots were saved ({}), but the metrics do not tell when",
+            "snapshots were saved ({}), but the metrics do not show when",
             list(undated)
         ));
     } else if notes.not_possible.is_empty() && watched <= limits::BACKUP {
         notes.cannot(format!(
-            "a member has run for less than {}",
+            "a member has been running for less than {}",
             time(limits::BACKUP)
         ));
     } else if notes.not_possible.is_empty() && watched.is_finite() {
         notes
-            .found(Warning, format!("nobody has made a backup for {}", time(watched)))
-            .because("No member has sent a snapshot to a client since its start. Copies of disks are not seen.")
+            .found(Warning, format!("no backup has been taken for {}", time(watched)))
+            .because("No member has sent a snapshot to a client since it started. Disk-level backups cannot be detected.")
             .measured("grpc_server_handled_total", watched, limits::BACKUP)
-            .step("Run `etcdctl snapshot save FILE` every day, and check the file with `doctor --backup FILE`.");
+            .step("Run `etcdctl snapshot save FILE` daily, and verify the file with `doctor --backup FILE`.");
     }
 }
 
@@ -194,9 +205,11 @@ pub(super) fn open(cluster: &Cluster, notes: &mut Notes) {
             notes
                 .blame(Warning, member, "lets anyone on the network read and write")
                 .because(
-                    "Its client URL is not on loopback, and serves a caller who has no certificate and no user.",
+                    "Its client URL is not a loopback address, and it serves clients that present neither a \
+                     certificate nor credentials.",
                 )
-                .step("Use https URLs with `--client-cert-auth` and `--trusted-ca-file`. Or add the user root, and run `etcdctl auth enable`.");
+                .step("Use https URLs with `--client-cert-auth` and `--trusted-ca-file`, or add the root user and run \
+                 `etcdctl auth enable`.");
         }
         Some(())
     });

@@ -87,8 +87,8 @@ type Detailed = fn(&mut Cluster, &mut Context);
 #[rustfmt::skip]
 pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|_, x| certificate(x, "peer-cert-file", 365.0, 2.0), &[("certificate", Problem, "nb")], "--peer-key-file"),
-    (|_, x| certificate(x, "cert-file", 365.0, -1.0), &[("certificate", Problem, "nb")], "ended 24 h ago"),
-    (|_, x| certificate(x, "cert-file", 365.0, 366.0), &[("certificate", Problem, "nb")], "begins only in"),
+    (|_, x| certificate(x, "cert-file", 365.0, -1.0), &[("certificate", Problem, "nb")], "expired 24 h ago"),
+    (|_, x| certificate(x, "cert-file", 365.0, 366.0), &[("certificate", Problem, "nb")], "is not valid for another"),
     (|_, x| certificate(x, "cert-file", 1.0, 0.3), &[], ""),
     (|_, x| certificate(x, "trusted-ca-file", 3650.0, 100.0), &[("certificate", Warning, "nb")], "a new CA"),
     (|_, x| certificate(x, "trusted-ca-file", 36_500.0, 400.0), &[], ""),
@@ -110,21 +110,21 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     // Learners.
     (|c, _| { c.members[2].is_learner = true; both(c, 2, |at| at.received_bytes = Some(5.0)) }, &[("cut-off", Problem, "nc")], "!promote"),
     (|c, _| { c.members.truncate(2); c.members[1].is_learner = true; (0..2).for_each(|at| both(c, at, |at| at.received_bytes = Some(5.0))) },
-        &[("cut-off", Problem, "nb")], "!no majority"),
+        &[("cut-off", Problem, "nb")], "!no quorum"),
     (|c, _| { c.members[2].is_learner = true; silence(c, 0); both(c, 1, |at| (at.has_leader, at.applied) = (Some(false), Some(7.0))) },
-        &[("reach", Problem, "na"), ("quorum", Problem, ""), ("leader", Problem, "")], "!disk probably hangs"),
+        &[("reach", Problem, "na"), ("quorum", Problem, ""), ("leader", Problem, "")], "!disk is probably hung"),
     // Links that work in one direction, or are silent.
-    (|_, x| hears(x, "a", "b", 50), &[("cut-off", Problem, "nc"), ("quorum", Warning, "")], "is not heard by the leader"),
-    (|c, _| both(c, 1, |at| link(at, "c").is_active = false), &[("one-way", Warning, "nc")], "cannot be dialled by nb"),
+    (|_, x| hears(x, "a", "b", 50), &[("cut-off", Problem, "nc"), ("quorum", Warning, "")], "is not getting through to the leader"),
+    (|c, _| both(c, 1, |at| link(at, "c").is_active = false), &[("one-way", Warning, "nc")], "does not receive connections from nb"),
     (|c, x| exchange(c, x, 100), &[("one-way", Warning, "nb"), ("one-way", Warning, "nc")], "nb has no link to nc"),
     (|c, x| exchange(c, x, 200), &[], ""),
     (|c, x| { exchange(c, x, 100); (0..3).for_each(|at| now(c, at).leader_changes = Some(2.0)) }, &[], ""),
     (|c, x| { all(c, |at| (at.backups, at.started) = (Some(0.0), Some(START - 1e5))); covered(x, 5.0) }, &[], "!backup"),
-    (|_, x| covered(x, 1000.0), &[("backup", Warning, "nb")], "no write of the last 17 min"),
-    (|_, x| covered(x, x.at), &[("backup", Warning, "nb")], "no base in 2 h"),
+    (|_, x| covered(x, 1000.0), &[("backup", Warning, "nb")], "no writes from the last 17 min"),
+    (|_, x| covered(x, x.at), &[("backup", Warning, "nb")], "not stored a base snapshot in 2 h"),
     // Members that only the observer cannot reach.
-    (|c, x| { silence(c, 2); hear_both(x) }, &[], "nc cannot be asked from here"),
-    (|c, x| { silence(c, 0); silence(c, 2); hears(x, "b", "a", 50) }, &[], "nc cannot be asked from here"),
+    (|c, x| { silence(c, 2); hear_both(x) }, &[], "nc cannot be reached from here"),
+    (|c, x| { silence(c, 0); silence(c, 2); hears(x, "b", "a", 50) }, &[], "nc cannot be reached from here"),
     (|c, x| { silence(c, 2); hears(x, "a", "c", 0) }, &[("reach", Problem, "nc"), ("quorum", Warning, "")], "its process"),
     (|c, _| { silence(c, 2); (0..2).for_each(|at| link(now(c, at), "c").is_active = false) },
         &[("reach", Problem, "nc"), ("quorum", Warning, "")], "cannot reach it either"),
@@ -133,7 +133,7 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|c, _| all(c, |at| (at.received_bytes, at.has_leader, at.is_leader) = (Some(5.0), Some(false), Some(false))),
         &[("cut-off", Problem, "na"), ("cut-off", Problem, "nb"), ("cut-off", Problem, "nc"), ("quorum", Problem, ""), ("leader", Problem, "")],
         "!force-new-cluster"),
-    (|c, _| { of_go(c); both(c, 1, |at| at.slow_watchers = Some(2.0)) }, &[], "may only be new"),
+    (|c, _| { of_go(c); both(c, 1, |at| at.slow_watchers = Some(2.0)) }, &[], "may simply be new"),
     (|c, x| { of_go(c); both(c, 1, |at| at.slow_watchers = Some(2.0)); always(x, "b", PENDING) }, &[("watchers", Warning, "nb")], ""),
 ];
 

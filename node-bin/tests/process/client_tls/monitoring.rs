@@ -201,7 +201,7 @@ fn the_doctor_names_https_that_is_open_and_a_certificate_that_has_ended() {
             eprintln!("{output}");
             ids.join(" ") == expected
                 && report["not_possible"][0].is_null()
-                && output.contains("a peer certificate that ended")
+                && output.contains("a peer certificate that expired")
         });
     }
 }

@@ -67,7 +67,7 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
         let check = |scene: &str, at: usize, expected: &[[&str; 2]]| {
             browser.check(scene, &urls[at], "", expected)
         };
-        let of_go = format!("Go {COMPARED}");
+        let of_go = format!("etcd {COMPARED}");
         let links = [".matrix tr:last-child .cell.fine", "B/s"];
         check(
             "well",
@@ -116,7 +116,7 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
             "stopped",
             0,
             &[
-                ["#findings", "n2 does not answer"],
+                ["#findings", "n2 does not respond"],
                 [".members", "no answer"],
             ],
         )

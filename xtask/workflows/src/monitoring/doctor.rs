@@ -76,8 +76,8 @@ fn expected(fault: Fault, is_ours: bool) -> &'static [&'static str] {
 fn remedies(fault: Fault) -> &'static [&'static str] {
     match fault {
         Fault::Full => &["Free space", "its disk may be full"],
-        Fault::Slow => &["other programs on its disk"],
-        Fault::Hang | Fault::Stall => &["errors of the disk"],
+        Fault::Slow => &["other processes using its disk"],
+        Fault::Hang | Fault::Stall => &["disk errors"],
         Fault::Pause => &["is not paused"],
         Fault::Cut => &["Check the network"],
         Fault::Wipe => &["member remove", "its data lost"],

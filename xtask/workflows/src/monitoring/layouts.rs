@@ -299,7 +299,7 @@ fn ended(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.deployment.cluster.members[FAULTY].kill();
     operator
         .advice(&["reach"], Some(FAULTY))?
-        .says("its process runs")?;
+        .says("its process is running")?;
     operator.deployment.cluster.start(FAULTY)
 }
 
@@ -340,7 +340,7 @@ fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
         LEADER,
         &advice.command("compact")?.replace("REVISION", &revision),
     )?;
-    let by_themselves = advice.says("They also end the alarm").is_ok();
+    let by_themselves = advice.says("They also clear the alarm").is_ok();
     if by_themselves {
         operator.deployment.cluster.wait_healthy()?;
     }
