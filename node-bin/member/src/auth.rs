@@ -1,4 +1,4 @@
-//! Authentication of callers by token, password or client certificate (mTLS).
+//! Client authentication by token, password or client certificate (mTLS).
 //!
 //! Users, roles and permissions (RBAC) are replicated state and live in kvstore. This module holds the tokens that this
 //! member accepts and the threads that hash passwords.
@@ -19,7 +19,7 @@ use node_config::AuthToken;
 
 use self::{jwt::JwtTokens, passwords::Passwords, simple::SimpleTokens};
 
-/// Tokens and passwords of one member.
+/// A member's token provider and password hasher.
 pub struct Authentication {
     /// Issues and checks tokens.
     pub tokens: Arc<Tokens>,
@@ -33,7 +33,7 @@ pub enum Tokens {
     Simple(SimpleTokens),
     /// Signed tokens.
     Jwt(Box<JwtTokens>),
-    /// No tokens; callers are identified by certificate only.
+    /// No tokens; clients are identified by certificate only.
     None,
 }
 
@@ -43,7 +43,7 @@ pub enum Tokens {
 pub struct TokenError(String);
 
 impl Tokens {
-    /// Creates the tokens and reads the key files of JWT. `ttl` applies to simple tokens.
+    /// Creates the token provider and, for JWT, reads the key files. `ttl` applies to simple tokens.
     pub fn new(kind: &AuthToken, ttl: Duration) -> Result<Tokens, TokenError> {
         Ok(match kind {
             AuthToken::Simple => Tokens::Simple(SimpleTokens::new(ttl, Instant::now())),
@@ -55,7 +55,7 @@ impl Tokens {
         })
     }
 
-    /// Adds or revokes tokens after an entry was applied. Ignores duties that are not about tokens.
+    /// Adds or revokes tokens after an entry is applied. A `duty` that does not concern tokens is ignored.
     pub fn apply(&self, duty: &Duty) {
         let Tokens::Simple(tokens) = self else {
             return;
@@ -70,7 +70,8 @@ impl Tokens {
         }
     }
 
-    /// Revokes all tokens. Needed after a snapshot, because the entries that it replaces may have revoked some.
+    /// Revokes all tokens. This is needed after installing a snapshot, because the skipped entries may have revoked
+    /// some.
     pub fn forget_all(&self) {
         self.apply(&Duty::ForgetTokens(None));
     }

@@ -1,9 +1,9 @@
 //! The interface between the gRPC services and the running member.
 //!
-//! The services validate requests and shape responses. [`ServerBackend`] carries out the requests: proposals through
-//! raft, linearizable reads, membership changes.
+//! The services validate requests and build responses. [`ServerBackend`] executes the requests: Raft proposals,
+//! linearizable reads and membership changes.
 //!
-//! Each service checks the permissions of its callers before it comes here.
+//! Each service checks the client's permissions before it calls the backend.
 
 use std::{
     sync::Arc,
@@ -36,15 +36,15 @@ use super::{
     offload::Offload,
 };
 
-/// The running member, as the services use it (etcd: server/etcdserver/v3_server.go).
+/// The running member as seen by the gRPC services (etcd: server/etcdserver/v3_server.go).
 ///
-/// Every wait has a deadline. Lists of members are sorted by id.
+/// Every wait has a deadline. Member lists are sorted by ID.
 pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync + 'static {
-    /// The header of responses, with the ids of member and cluster and the term, but without a revision.
+    /// Returns a response header with the member ID, cluster ID and term, but no revision.
     fn header(&self) -> ResponseHeader;
 
-    /// Completes the header of a response. Keeps a revision that the state machine has set, because it belongs to the
-    /// change in the response.
+    /// Fills in a response header. A revision already set by the state machine is kept, because it identifies the
+    /// change that the response describes.
     fn fill(&self, header: &mut Option<ResponseHeader>) {
         let set = header.map_or(0, |header| header.revision);
         *header = Some(ResponseHeader {
@@ -57,21 +57,22 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         });
     }
 
-    /// The status of raft. Read for every response, so it must be lock-free.
+    /// Returns the Raft status. This is called for every response, so it must be lock-free.
     fn status(&self) -> raft_node::Status;
 
-    /// Returns the trouble of this member, or `None` if the member is well.
+    /// Returns the fault affecting this member, or `None` if it is healthy.
     fn trouble(&self) -> Option<Trouble> {
         None
     }
 
-    /// Whether new proposals wait before raft. Dropping one then withdraws it.
+    /// Whether new proposals are currently held back from Raft. Dropping a held proposal withdraws it.
     #[doc(hidden)]
     fn holds_proposals(&self) -> bool {
         self.status().leader.is_none()
     }
 
-    /// Whether requests that make the store larger are refused. Checked for each of them, so it must be lock-free.
+    /// Whether requests that grow the store are being rejected. This is called for each such request, so it must be
+    /// lock-free.
     fn disk_is_full(&self) -> bool {
         false
     }
@@ -79,40 +80,40 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Whether this member is a learner. Checked for every request, so it must be cheap.
     fn is_learner(&self) -> bool;
 
-    /// The store, for reading.
+    /// Read access to the store.
     fn reader(&self) -> &Reader;
 
-    /// The storage version; `None` while the cluster version is undecided. A running member lowers it later than the
-    /// cluster version, when servers of the lower version can start on its data.
+    /// Returns the storage version, or `None` while the cluster version is undecided. During a downgrade it lags behind
+    /// the cluster version, until servers of the lower version can start on this member's data.
     fn storage_version(&self) -> Option<Version> {
         reported_storage_version(self.reader().cluster_version())
     }
 
-    /// The threads for long computations.
+    /// The thread pool for long computations.
     fn offload(&self) -> &Offload;
 
-    /// The deadlines of calls.
+    /// The tracker for request deadlines.
     fn deadlines(&self) -> &Deadlines;
 
-    /// The watchers of the store.
+    /// The hub that manages the store's watchers.
     fn watch_hub(&self) -> &WatchHub;
 
-    /// Tokens and passwords, to authenticate callers.
+    /// The token provider and password hasher used to authenticate clients.
     fn authentication(&self) -> &Authentication;
 
-    /// Proposes a request for a user and waits until it is applied here. Does not check the user's permissions.
-    /// Requests of the member itself have no user.
+    /// Proposes a request on behalf of `user` and waits until it is applied locally. Does not check the user's
+    /// permissions. The member's internal requests have an empty user.
     ///
     /// # Errors
-    /// `RequestTooLarge` and `TooManyRequests` before anything is proposed; `Apply` when the state machine refused the
-    /// request; `Stopped`. After a timeout, the request may still be applied.
+    /// Returns `RequestTooLarge` or `TooManyRequests` before anything is proposed, `Apply` if the state machine
+    /// rejected the request, and `Stopped` during shutdown. A request that timed out may still be applied.
     fn propose_as(
         &self,
         user: Identity,
         proposal: Request,
     ) -> impl Future<Output = Result<Response>> + Send;
 
-    /// As [`propose_as`](Self::propose_as), with the true type of each cause.
+    /// Like [`propose_as`](Self::propose_as), but returns a fully typed error.
     #[doc(hidden)]
     fn try_propose_as(
         &self,
@@ -122,7 +123,7 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         typed(self.propose_as(user, proposal))
     }
 
-    /// Raises an alarm about a member.
+    /// Raises an alarm for a member.
     fn raise(
         &self,
         alarm: AlarmType,
@@ -136,10 +137,10 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         self.propose_as(Identity::default(), Request::Alarm(request))
     }
 
-    /// Waits until every entry that was committed before this call is applied here.
+    /// Waits until every entry committed before this call has been applied locally.
     fn linearizable(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// As [`linearizable`](Self::linearizable), with the true type of each cause.
+    /// Like [`linearizable`](Self::linearizable), but returns a fully typed error.
     #[doc(hidden)]
     fn try_linearizable(&self) -> impl Future<Output = Result<(), CallError>> + Send {
         typed(self.linearizable())
@@ -148,35 +149,35 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Transfers leadership from this member to another voter and waits for the result.
     ///
     /// # Errors
-    /// `BadLeaderTransferee`, `TimeoutLeaderTransfer`.
+    /// Returns `BadLeaderTransferee` if `to` is not a voter, and `TimeoutLeaderTransfer` if the transfer times out.
     fn move_leader(&self, to: MemberId) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// What the services ask about leases.
+/// The lease operations used by the gRPC services.
 pub trait LeaseBackend {
     /// Renews a lease through the leader. Returns its time to live in seconds.
     ///
     /// # Errors
-    /// `LeaseNotFound`, also for an expired lease; `NoLeader` and `Timeout` when the leader does not respond.
+    /// Returns `LeaseNotFound` if the lease is unknown or expired, and `NoLeader` or `Timeout` if no leader responds.
     fn renew_lease(&self, id: i64) -> impl Future<Output = Result<i64>> + Send;
 
-    /// Returns the remaining time of a lease from the leader, and its keys if asked for. The header is incomplete.
+    /// Asks the leader for a lease's remaining TTL and, if requested, its keys. The response header is not filled in.
     ///
     /// # Errors
-    /// As [`renew_lease`](LeaseBackend::renew_lease).
+    /// The same as for [`renew_lease`](LeaseBackend::renew_lease).
     fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> impl Future<Output = Result<LeaseTimeToLiveResponse>> + Send;
 
-    /// The ids of all leases. On the leader the next to expire comes first; elsewhere the order is undefined.
+    /// Returns the IDs of all leases. The leader orders them by expiry time; on other members the order is unspecified.
     fn lease_ids(&self) -> Vec<i64>;
 
-    /// An id for a new lease.
+    /// Generates an ID for a new lease.
     fn next_lease_id(&self) -> i64;
 }
 
-/// What the services ask about members.
+/// The membership operations used by the gRPC services.
 pub trait MembershipBackend {
     /// Adds a member with these peer URLs, which must be sorted and not empty. Returns the new member and all members.
     fn member_add(
@@ -195,8 +196,8 @@ pub trait MembershipBackend {
         peer_urls: Vec<Url>,
     ) -> impl Future<Output = Result<Vec<Member>>> + Send;
 
-    /// Promotes a learner to a voter. A follower forwards the request and the caller's token to the leader. Returns all
-    /// members.
+    /// Promotes a learner to a voter and returns all members. A follower forwards the request to the leader, along with
+    /// the client's token.
     fn member_promote(
         &self,
         id: MemberId,
@@ -239,29 +240,31 @@ pub trait MembershipBackend {
     }
 }
 
-/// For a backend that implements only the released methods.
+/// Converts the error for backends that only implement the stable methods and not their `try_` variants.
 async fn typed<T>(call: impl Future<Output = Result<T>>) -> Result<T, CallError> {
     call.await.map_err(MemberError::into_typed)
 }
 
-/// Removes the optional prefix of a token.
+/// Strips the optional `Bearer` prefix from a token.
 pub fn bare_token(value: &[u8]) -> &[u8] {
     value.strip_prefix(b"Bearer ").unwrap_or(value)
 }
 
-/// Marks an HTTP request that has come over TLS. If clients need a certificate, its connection has shown a valid one.
+/// Marks an HTTP request that arrived over TLS. If client certificates are required, the client presented a valid one.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct SecureClient {
-    /// The user that the certificate names.
+    /// The user named by the certificate's common name.
     pub common_name: Option<Arc<str>>,
 }
 
-/// The user of this token, or else of the certificate; empty while auth is off. A caller with an invalid token is refused
-/// even if its certificate names a user (etcd: etcdserver/v3_server.go, `AuthInfoFromCtx`).
+/// Identifies the user from the token or, if there is none, from the certificate. The identity is empty while
+/// authentication is disabled. An invalid token is rejected even if the certificate names a user (etcd:
+/// etcdserver/v3_server.go, `AuthInfoFromCtx`).
 ///
 /// # Errors
-/// `InvalidAuthToken`; a timeout if this member must apply more entries first to know the token.
+/// Returns `InvalidAuthToken` for an invalid token, or a timeout if this member cannot catch up to the token's entry in
+/// time.
 pub async fn identify(
     backend: &impl ServerBackend,
     token: Option<&[u8]>,
@@ -270,7 +273,7 @@ pub async fn identify(
     Ok(try_identify(backend, token, common_name).await?)
 }
 
-/// As [`identify`], with the true type of each cause.
+/// Like [`identify`], but returns a fully typed error.
 #[doc(hidden)]
 pub async fn try_identify(
     backend: &impl ServerBackend,
@@ -302,7 +305,7 @@ pub async fn try_identify(
     })
 }
 
-/// The user of a simple token. If another member has just issued it, this member may have to apply more entries first.
+/// Looks up the user of a simple token. If another member has just issued it, this member may have to catch up first.
 async fn user_of(
     backend: &impl ServerBackend,
     tokens: &SimpleTokens,

@@ -1,11 +1,11 @@
-//! What the errors of the store prove about its files, in the terms of [`Damage`].
+//! Classifies store errors by the kind of [`Damage`], if any, that they prove about the store's files.
 //!
-//! Invariant: the matches have no wildcard, so a new error must be sorted in.
+//! Invariant: the matches have no wildcard arm, so every new error variant must be classified explicitly.
 
 use kvstore::{OpenError, ReceivedError, backend::BackendError};
 use raft_node::Damage;
 
-/// The damage that keeps a store from opening or from installing a snapshot.
+/// Classifies an error from opening the store or installing a snapshot.
 pub fn of_store(error: &OpenError) -> Option<Damage> {
     match error {
         OpenError::Backend { source, .. } => of_backend(source),
@@ -15,13 +15,13 @@ pub fn of_store(error: &OpenError) -> Option<Damage> {
     }
 }
 
-/// The damage of a database that was received with a snapshot.
+/// Classifies an error from checking a database that was received with a snapshot.
 pub(crate) fn of_received(error: &ReceivedError) -> Option<Damage> {
     match error {
         ReceivedError::Backend(source) => of_backend(source),
         ReceivedError::Damaged(_) => Some(Damage::Corrupt),
         ReceivedError::IndexMismatch { .. } => Some(Damage::Mismatch),
-        // The document has passed its checksum, so another version may have written it.
+        // The document passed its checksum, so it may have been written by a different version rather than corrupted.
         ReceivedError::Document(_) => None,
     }
 }

@@ -1,10 +1,11 @@
-//! Deadlines of calls, without a timer for each call.
+//! Request deadlines that avoid creating a timer per request.
 //!
-//! tokio keeps all timers under one lock, and each timer takes it twice. Nearly all calls end long before their deadline.
-//! So a call first waits for the next tick, in a per-thread list. It sets a timer only if it still runs at that tick.
-//! An idle member has no ticks: a call that finds none sets a timer, and starts them.
+//! tokio keeps all timers under one lock, which each timer takes twice, yet nearly all requests finish long before
+//! their deadline. A request therefore first waits for a shared periodic tick, in a per-thread list, and only creates a
+//! timer if it is still running at that tick. An idle member does not tick. A request that finds the ticker stopped
+//! creates a timer and restarts the ticker.
 //!
-//! Invariant: a call ends at its deadline exactly as with a timer, even if the ticks have stopped.
+//! Invariant: a request times out exactly as it would with its own timer, even if the ticker has stopped.
 
 use std::{
     future::poll_fn,
@@ -20,12 +21,12 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// Time between two ticks. A call of 5 ms sees one with a chance of 1 %.
+/// The tick interval. A request that takes 5 ms has a 1% chance of seeing a tick.
 const TICK: Duration = Duration::from_millis(500);
-/// Number of ticks that one call starts.
+/// Number of ticks for which the ticker runs after a request has started it.
 const TICKS_IN_A_ROW: usize = 10;
 
-/// The calls that wait for the next tick.
+/// Enforces request deadlines using a shared ticker.
 #[derive(Default)]
 pub struct Deadlines {
     is_ticking: AtomicBool,
@@ -34,7 +35,7 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// Ticks while there are calls, until it is dropped.
+    /// Drives the ticker while there are requests. Runs until the future is dropped.
     pub async fn tick(&self) {
         loop {
             self.wanted.notified().await;
@@ -47,14 +48,14 @@ impl Deadlines {
         }
     }
 
-    /// Returns the result of `call`, or `None` at `deadline`. The caller passes `now` to save a read of the clock.
+    /// Awaits `call`, or returns `None` at `deadline`. The caller passes `now` to avoid another clock read.
     pub async fn wait<F: Future>(
         &self,
         now: Instant,
         deadline: Instant,
         mut call: Pin<&mut F>,
     ) -> Option<F::Output> {
-        // Created before the flag is read, so that it cannot miss the last tick.
+        // Create this before reading the flag, so that it cannot miss the final tick.
         let mut tick = pin!(self.ticks.own().notified());
         if !self.is_ticking.load(SeqCst) {
             self.wanted.notify_one();
@@ -67,12 +68,12 @@ impl Deadlines {
                 return Some(output);
             }
         }
-        // Boxed, because the space for it would be part of every call.
+        // Boxed so that the timer does not enlarge the future of every request.
         Box::pin(timeout_at(deadline, call)).await.ok()
     }
 }
 
-/// Wakes all waiting calls when the ticks stop, so that they set timers.
+/// Wakes all waiting requests when the ticker stops, so that they create their own timers.
 struct TickGuard<'a>(&'a Deadlines);
 
 impl TickGuard<'_> {

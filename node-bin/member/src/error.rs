@@ -1,4 +1,4 @@
-//! Why a member did not do what was asked of it. The texts are etcd's, because clients tell errors apart by them.
+//! Errors returned by the running member. The messages match etcd's, because clients use them to tell errors apart.
 
 use kvstore::{ApplyError, Response};
 use raft_node::Trouble;
@@ -12,10 +12,10 @@ pub type ProposalResult = Result<Response>;
 /// Why a request to the running member failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
-    /// The state machine refused the request, or would refuse it.
+    /// The state machine rejected the request, or would reject it.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// Too few members were ever started for a safe membership change.
+    /// Too few members have started for the membership change to be safe.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStartedMembers,
     /// The learner's log is too far behind the leader's.
@@ -24,10 +24,10 @@ pub enum MemberError {
     /// The request exceeds `--max-request-bytes`.
     #[error("etcdserver: request is too large")]
     RequestTooLarge,
-    /// Too many committed entries are not applied yet.
+    /// Too many committed entries are waiting to be applied.
     #[error("etcdserver: too many requests")]
     TooManyRequests,
-    /// The disk of this member is full. etcd has no such error: its server ends.
+    /// This member's disk is full. etcd has no such error, because it exits instead.
     #[error("etcdserver: {}", Trouble::DiskFull)]
     DiskFull,
     /// There is no leader.
@@ -45,13 +45,13 @@ pub enum MemberError {
     /// The request timed out.
     #[error("etcdserver: request timed out")]
     Timeout,
-    /// The request timed out, and the leader was lost meanwhile.
+    /// The request timed out, and the leader was lost while it was in flight.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     TimeoutDueToLeaderFail,
     /// The request timed out, and members were unreachable.
     #[error("etcdserver: request timed out, possibly due to connection lost")]
     TimeoutDueToConnectionLost,
-    /// The request timed out while this member applied entries.
+    /// The request timed out while waiting for this member to apply entries.
     #[error("etcdserver: request timed out, waiting for the applied index took too long")]
     TimeoutWaitAppliedIndex,
     /// The leadership transfer timed out.
@@ -63,22 +63,23 @@ pub enum MemberError {
     /// The member cannot become leader.
     #[error("etcdserver: bad leader transferee")]
     BadLeaderTransferee,
-    /// Any other error, with its own text.
+    /// Any other error, with its message.
     #[error("{0}")]
     Other(String),
 }
 
-/// Why a request has failed, with the causes that the exhaustive [`MemberError`] has only as texts.
+/// Why a request failed, with typed variants for the causes that the exhaustive [`MemberError`] only carries as text.
 ///
-/// The server decides by this type. A released function converts it, and has a twin `try_…` that does not.
+/// The server makes its decisions based on this type. Functions in the stable API convert it, and each has a `try_…`
+/// variant that returns it unchanged.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// This member has a trouble. Another one may serve the request.
+    /// This member is unhealthy. Another member may be able to serve the request.
     #[error("etcdserver: {0}")]
     Unwell(Trouble),
-    /// A request to another member got no usable answer. Another URL or leader may give one.
+    /// A request to another member got no usable response. Retrying with another URL or leader may succeed.
     #[error("{0}")]
     Unanswered(String),
     /// Any other cause.
@@ -103,12 +104,13 @@ impl From<CallError> for MemberError {
 }
 
 impl MemberError {
-    /// Whether a [`Trouble`] of this member is the cause, so that another member may serve the request.
+    /// Whether the error was caused by a local fault (a [`Trouble`]), in which case another member may be able to serve
+    /// the request.
     pub fn is_trouble(&self) -> bool {
         matches!(self.clone().into_typed(), CallError::Unwell(_))
     }
 
-    /// Restores the type of a trouble, for an error that comes in through the released API.
+    /// Recovers the typed fault from an error that was passed through the stable API.
     #[doc(hidden)]
     pub fn into_typed(self) -> CallError {
         if !matches!(self, MemberError::DiskFull | MemberError::Other(_)) {
@@ -126,7 +128,7 @@ impl From<Trouble> for MemberError {
     fn from(trouble: Trouble) -> Self {
         match trouble {
             Trouble::DiskFull => MemberError::DiskFull,
-            // A new variant would break the `match` of a caller.
+            // Adding a variant would break exhaustive matches in downstream code.
             other => MemberError::Other(format!("etcdserver: {other}")),
         }
     }

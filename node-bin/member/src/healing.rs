@@ -1,13 +1,16 @@
-//! `--self-heal`: a member whose files are missing or damaged replaces itself by a new member.
+//! Self-healing (`--self-heal`): a member whose files are missing or corrupt replaces itself with a new member.
 //!
-//! [`Healer::prepare`] runs when a member has no usable log. Its `inquiry` ends in a founding, a first start, or a `plan`: move
-//! the files aside, remove the old id, add a learner. [`Healer::watch`] promotes that learner. To raft, the old id has crashed.
+//! [`Healer::prepare`] runs when a member has no usable WAL. It queries the other members (`inquiry`), and then either
+//! bootstraps a cluster, joins as a member that has never started, or executes a replacement `plan`: move the files
+//! aside, remove the old member ID, and add a learner. [`Healer::watch`] later promotes that learner. From Raft's point
+//! of view, the old member has simply crashed.
 //!
-//! Invariants, which `cargo xtask simulate --mistakes` checks:
-//! - A member joins only a cluster that its own flags or files name.
-//! - It founds a cluster only if all founders are empty, and takes no id that it knows to have run.
-//! - Only a missing or damaged file puts a directory aside, and nothing that is aside is deleted.
-//! - A learner that will be promoted is not ready.
+//! Invariants, checked by `cargo xtask simulate --mistakes`:
+//! - A member only joins a cluster that its own flags or files identify.
+//! - It only bootstraps a cluster if all initial members are empty, and never assumes an ID that it knows has run
+//!   before.
+//! - A directory is only moved aside because of a missing or corrupt file, and nothing that was moved aside is deleted.
+//! - A learner that is awaiting promotion does not report itself as ready.
 
 mod callers;
 mod error;
@@ -45,60 +48,62 @@ pub use self::{
 };
 use crate::peer_port::PeerSecurity;
 
-/// Pause before the others are asked again.
+/// Delay before querying the other members again.
 const RETRY: Duration = Duration::from_millis(500);
-/// How long files that arrive must stay unchanged. A start would take half a copy for a torn write.
+/// How long newly appeared files must stay unchanged. Starting on a half-finished copy would mistake it for a torn
+/// write.
 const REST: Duration = Duration::from_secs(10);
 
 /// Why a member's data is not usable.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// For the metric.
+    /// The category, used as a metric label.
     pub cause: Cause,
-    /// For the log.
+    /// The description, used in the log.
     pub reason: String,
 }
 
 /// The kind of a [`Finding`].
 #[derive(Clone, Copy, Debug)]
 pub enum Cause {
-    /// There is no log.
+    /// There is no WAL.
     Empty,
-    /// A file is missing, or fails its own checks.
+    /// A file is missing or fails its integrity checks.
     Damaged,
-    /// The cluster counts on entries that are not here. The server starts no healing for it.
+    /// The cluster relies on entries that this member does not have. This does not trigger self-healing.
     Lost,
-    /// The hash differs from that of a majority. The server starts no healing for it.
+    /// The member's hash differs from the majority's. This does not trigger self-healing.
     Differs,
 }
 
-/// What follows from one round of questions.
+/// The action to take after one round of querying the other members.
 enum Next {
-    /// With the step for the metric, and what is missing.
+    /// Wait and retry. Holds the step for the metric and a description of what is missing.
     Wait(&'static str, String),
-    /// With the plan to save first.
+    /// Start the member, after saving the plan if there is one.
     Start(Box<Config>, Option<Plan>),
-    /// With the size of the database.
+    /// Start executing a plan. Also holds the size of the database to be received.
     Begin(Plan, u64),
     Proceed,
     Inquire,
 }
 
-/// Heals one member, over any number of starts in one process.
+/// Drives self-healing for one member, across any number of restarts within one process.
 pub struct Healer {
     config: Arc<Config>,
     settings: HealingConfig,
     files: Files,
     network: Arc<dyn Connector>,
-    /// The ids of the last member that ran in this process. Its files may be gone.
+    /// The IDs of the member that last ran in this process, whose files may since have disappeared.
     ran_as: Mutex<Option<Metadata>>,
-    /// The files at the last call of `note_files`, and its `writes_count`.
+    /// The files recorded by the last call to `note_files`, and its `writes_count` argument.
     seen: Mutex<Option<(Vec<FileIdentity>, bool)>>,
-    /// What log and probes say, and the metrics.
+    /// The status text for logs and probes, and the metrics.
     shown: Mutex<(String, HealMetrics)>,
 }
 
-/// Refuses a start without `--self-heal` in the middle of a healing. It could run under the old id with an empty log.
+/// Refuses to start without `--self-heal` while self-healing is unfinished, because the member could otherwise run
+/// under its old ID with an empty log.
 pub fn check_none_unfinished(config: &Config) -> Result<(), HealError> {
     let files = Files::of(config);
     let unfinished = HealError::Unfinished(files.plan_path());
@@ -111,10 +116,11 @@ pub fn check_none_unfinished(config: &Config) -> Result<(), HealError> {
 }
 
 impl Healer {
-    /// `None` without `--self-heal`, and with `--force-new-cluster`: then the operator has chosen this data.
+    /// Creates a healer. Returns `None` without `--self-heal`, and also with `--force-new-cluster`, since the operator
+    /// has then chosen to keep this data.
     ///
     /// # Errors
-    /// A file of the flags is unusable. That must not show only when it is needed.
+    /// Fails if a file named by the self-heal flags is unusable, so that this is noticed before healing is needed.
     pub fn new(
         config: &Config,
         network: impl FnOnce() -> Arc<dyn Connector>,
@@ -135,12 +141,12 @@ impl Healer {
         }))
     }
 
-    /// Registers the metrics. Each start has a recorder of its own.
+    /// Registers the metrics. Each start of the member has its own recorder.
     pub fn show_on(&self, recorder: &SharedRecorder) {
         self.shown.lock().1 = HealMetrics::register(recorder);
     }
 
-    /// The current step of the healing, as text for probes.
+    /// Returns the current self-healing step as text for probes.
     pub fn step(&self) -> String {
         self.shown.lock().0.clone()
     }
@@ -154,17 +160,18 @@ impl Healer {
         }
     }
 
-    /// Whether the directory has no log, or has a plan.
+    /// Whether the WAL is missing or a plan is in progress.
     pub fn has_work(&self) -> bool {
         !self.files.has_log() || self.is_healing()
     }
 
-    /// Whether a healing has begun and not ended.
+    /// Whether self-healing is in progress.
     pub fn is_healing(&self) -> bool {
         self.files.plan_path().exists()
     }
 
-    /// Returns the settings for a start on the log that is there. Without one, that start fails with `BootError::Unlisted`.
+    /// Returns the configuration for restarting on the existing WAL. If there is no WAL, that start fails with
+    /// `BootError::Unlisted`.
     #[doc(hidden)]
     pub async fn restart(&self) -> Result<Config, HealError> {
         let named = self.settings.cluster_id;
@@ -173,16 +180,17 @@ impl Healer {
         Ok(self.starting(FirstStart::Refused, None, promotes))
     }
 
-    /// Records the files before a member starts or stops. If others arrive, a new start must check them (TOCTOU).
-    /// With `writes_count`, any change counts as an arrival. Without it, only a new inode does.
+    /// Records the identity of the data files before a member starts or stops. If different files appear later, they
+    /// must be checked by a new start (TOCTOU). If `writes_count` is set, any modification counts as a different file;
+    /// otherwise only a new inode does.
     #[doc(hidden)]
     pub async fn note_files(&self, writes_count: bool) -> Result<(), HealError> {
         *self.seen.lock() = Some((self.files.run(Files::identity).await?.0, writes_count));
         Ok(())
     }
 
-    /// Returns the settings for a first start, and waits without end for the proof that it needs. `finding` is why the last
-    /// start or run has failed; `None` if the member is empty.
+    /// Returns the configuration for a first start, waiting indefinitely until that start is proven safe. `finding` is
+    /// why the last start or run failed, or `None` if the member is empty.
     pub async fn prepare(
         &self,
         finding: Option<Finding>,
@@ -213,7 +221,8 @@ impl Healer {
         }
         let mut next = Next::Proceed;
         loop {
-            // A late volume or a person may bring other files at any time. Only a start can judge them.
+            // A late mount or an operator can supply different files at any time, and only a full start can validate
+            // them.
             if self.files.run(Files::identity).await? != judged {
                 self.show("waiting", "files are arriving; waiting until they rest");
                 let mut last = None;
@@ -255,7 +264,7 @@ impl Healer {
         }
     }
 
-    /// Takes the next step of a plan, wherever that was interrupted.
+    /// Executes the next step of a plan, resuming wherever it was interrupted.
     async fn carry_out(&self, plan: &Plan, others: &Others) -> Result<Next, HealError> {
         let (cluster, old) = (ClusterId(plan.cluster_id), MemberId(plan.old_id));
         let listed = others.members(cluster, plan.others.clone()).await;
@@ -274,7 +283,7 @@ impl Healer {
                 ("removing", removed.await.map(log))
             }
             Replacement::Vacant => ("joining", others.add_learner(&view, plan).await),
-            // Its log is gone too.
+            // The replacement member has already started, so its WAL has been lost as well.
             Replacement::New(new) if has_started(new) => return Ok(Next::Inquire),
             Replacement::New(&Member { id, .. }) => {
                 tracing::info!(new_id = %id, cluster_id = %cluster, "healing: joining as a learner");

@@ -1,15 +1,16 @@
-//! Admission control and load shedding: one budget for all that is in flight between clients and this member.
+//! Admission control and load shedding: a single budget for everything in flight between clients and this member.
 //!
-//! Each connection has an [`Account`], and its calls hold permits ([`Share`]) of several [`Kind`]s. Four kinds are memory.
-//! Each has a small reserve, and may also use free memory. The other kinds limit concurrent proposals and reads.
-//! A call that finds no room waits in a fair queue, in which a connection's small calls are a flow of their own.
+//! Each connection has an [`Account`], and its requests hold permits ([`Share`]) for several resources ([`Kind`]). Four
+//! of these resources are memory. Each of them has a small reserve, and may also use any free memory. The others limit
+//! concurrent proposals and reads. A request that cannot get a permit waits in a fair queue, in which each connection's
+//! small requests form a separate flow.
 //!
 //! Invariants:
-//! - While a quarter of the budget holds everything, no call waits for memory or is refused.
-//! - Memory is granted only while the budget has room; then a share may have any size.
-//! - An account holds at most `FREE_FACTOR` times what is still free, so one client cannot take it all.
-//! - A call takes its shares in the order of [`Kind`], so with the reserves, waits form no circle.
-//! - The first [`QUIET_BYTES`] of each kind of an account are not counted. They never wait and take no lock.
+//! - While total usage is below a quarter of the budget, no request waits for memory or is rejected.
+//! - Memory is only granted while the budget has room, but a granted permit may be of any size.
+//! - An account holds at most `FREE_FACTOR` times the remaining free memory, so one client cannot take all of it.
+//! - A request acquires its permits in the order of [`Kind`]. Together with the reserves, this prevents deadlock.
+//! - An account's first [`QUIET_BYTES`] of each kind are not counted. Acquiring them never waits and takes no lock.
 
 mod fair_queue;
 mod metrics;
@@ -41,51 +42,56 @@ pub use self::{
 };
 use crate::error::Result;
 
-/// Bytes of each kind of memory that an account holds without being counted.
+/// Bytes of each kind of memory that an account may hold without being counted against the budget.
 pub const QUIET_BYTES: usize = 64 << 10;
-/// Usual size of a piece of a large answer.
+/// The default chunk size for large responses.
 pub const PIECE_BYTES: usize = 256 << 10;
-/// Largest request or answer of a small call. It does not wait behind large ones.
+/// Maximum size of a request or response that counts as small. Small requests are not queued behind large ones.
 #[doc(hidden)]
 pub const SMALL_BYTES: usize = 16 << 10;
 
-/// Cost of a proposal beside its bytes. A small put takes the cluster as long as 4 KiB of a large one.
+/// The fixed cost of a proposal, in addition to its size. A small put costs the cluster as much time as 4 KiB of a
+/// large one.
 const PROPOSAL_BYTES: usize = 4 << 10;
-/// Cost of the proposals that an account makes without being counted: three small ones, or one of 12 KiB.
+/// Total cost of the proposals that an account may have in flight uncounted: three small ones, or one of 12 KiB.
 #[doc(hidden)]
 pub const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
-/// How much more than the free memory one account may hold. Alone, it gets eight ninths.
+/// The multiple of the free memory that one account may hold. A sole account can therefore use eight ninths of the
+/// total.
 const FREE_FACTOR: usize = 8;
-/// This part of the budget is kept for urgent calls, and again for small answers.
+/// The budget divided by this number is reserved for urgent requests, and the same amount for small responses.
 const HEADROOM_PARTS: usize = 32;
-/// A connection with more unwritten bytes gets small pieces, because its small calls queue behind a piece of each stream.
+/// A connection with more unsent bytes than this gets small chunks, because its small responses queue behind one chunk
+/// from each stream.
 const QUEUED_BYTES: usize = 4 << 20;
-/// A queue for memory or for the store may stand still for this many times `patience`. One slow upload can take minutes.
+/// Queues for memory or for the store time out after this many times `patience` without progress. A single slow upload
+/// can take minutes.
 const LONG_TIMEOUT_FACTOR: u32 = 100;
 
-/// What a share is for, in the order in which a call takes them.
+/// The resource that a permit is for. Requests acquire permits in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Kind {
-    /// Calls that have arrived, and what their clients have sent ahead. These bytes cannot wait: they are here.
+    /// Requests that have arrived, and data that their clients sent ahead. These bytes are already in memory, so they
+    /// cannot be made to wait.
     Arrived,
-    /// Large requests, from their announcement until their call ends.
+    /// Large request messages, from when their length is announced until the RPC completes.
     Request,
-    /// What a call keeps in memory while its answer is sent, such as a sorted range.
+    /// Data that a request keeps in memory while its response is being sent, such as a sorted range.
     Whole,
-    /// Proposals that are on their way through raft.
+    /// Proposals in flight through Raft.
     Proposal,
-    /// The same for proposals that must not wait behind others, such as the revocation of a lease.
+    /// In-flight proposals that must not be queued behind others, such as lease revocations.
     UrgentProposal,
-    /// Answers and their pieces, until the socket has them.
+    /// Responses and response chunks, until they are written to the socket.
     Answer,
-    /// Turns that the server no longer takes.
+    /// No longer used by the server.
     #[deprecated = "long answers no longer wait for each other"]
     HeadStart,
-    /// Turns at long reads. Hold one while a piece is read, never while the client is waited for.
+    /// Permits for long reads. Hold one while reading a chunk, but never while waiting for the client.
     Read,
-    /// Turns at work on a whole range: counting, measuring or sorting many keys. Each counts as one piece. Pieces do not
-    /// wait for these.
+    /// Permits for work on an entire range, such as counting, measuring or sorting many keys. Each counts as one chunk.
+    /// Chunk reads do not wait for these permits.
     Scan,
 }
 
@@ -102,19 +108,19 @@ const KINDS: [Kind; 9] = [
     Kind::Scan,
 ];
 
-/// The kinds that share the budget. A proposal's memory is that of its request.
+/// The kinds that share the memory budget. A proposal's memory is accounted to its request.
 const MEMORY: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answer];
 
-/// Settings of the budget.
+/// Admission control settings.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct InFlightOptions {
     /// `--max-in-flight-bytes`.
     pub bytes: usize,
-    /// Time for which the queue of proposals may stand still before they are refused.
+    /// How long the proposal queue may make no progress before proposals are rejected.
     #[doc(alias = "timeout")]
     pub patience: Duration,
-    /// Time after which a client that takes or sends nothing loses its call, if others wait.
+    /// How long a client may neither read nor send before its request is cancelled, if other clients are waiting.
     pub stall: Duration,
 }
 
@@ -133,7 +139,7 @@ impl InFlightOptions {
         let long = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
         let cores = node_host::threads::cores();
         let (limit, timeout) = match kind {
-            // Calls wait here for the other kinds.
+            // Requests are accounted here while they wait for the other kinds.
             Kind::Arrived => (self.bytes / 4, long),
             Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long),
             Kind::Proposal => (self.window().bytes(), self.patience),
@@ -153,7 +159,8 @@ impl InFlightOptions {
         }
     }
 
-    /// The most of a kind of memory. Requests queue for raft anyway, so more of them would only take the room to wait in.
+    /// The upper limit for one kind of memory. Large requests queue for Raft anyway, so admitting more would only use
+    /// up the memory that waiting requests need.
     fn most(&self, kind: Kind) -> usize {
         self.bytes / if kind == Kind::Request { 3 } else { 1 }
     }
@@ -163,7 +170,7 @@ impl InFlightOptions {
     }
 }
 
-/// The budget of a member; cheap to clone.
+/// A member's admission control budget. Cheap to clone.
 #[derive(Clone)]
 #[doc(alias("admission", "backpressure"))]
 pub struct InFlight(Arc<Budget>);
@@ -182,7 +189,7 @@ impl Budget {
         &self.semaphores[kind as usize]
     }
 
-    /// What all accounts together may hold of a kind now.
+    /// The current limit for `kind`, across all accounts.
     fn limit(&self, kind: Kind) -> usize {
         let own = self.semaphore(kind).limit();
         if !MEMORY.contains(&kind) {
@@ -225,7 +232,7 @@ impl InFlight {
         }))
     }
 
-    /// Opens the account of a connection. The log names it by `remote`.
+    /// Opens an account for a connection. Log messages identify it by `remote`.
     pub fn account(&self, remote: SocketAddr) -> Account {
         Account(Arc::new(AccountState {
             budget: Arc::clone(&self.0),
@@ -237,7 +244,7 @@ impl InFlight {
         }))
     }
 
-    /// Opens an account for calls within the process.
+    /// Opens an account for in-process requests.
     pub fn local_account(&self) -> Account {
         self.account((Ipv4Addr::UNSPECIFIED, 0).into())
     }
@@ -248,7 +255,7 @@ impl InFlight {
     }
 }
 
-/// A budget of the default size that reports to no metrics.
+/// A budget of the default size that records no metrics.
 impl Default for InFlight {
     fn default() -> Self {
         let recorder = SharedRecorder::new(::metrics::NoopRecorder);
@@ -256,7 +263,7 @@ impl Default for InFlight {
     }
 }
 
-/// What one connection has in flight; cheap to clone.
+/// Tracks what one connection has in flight. Cheap to clone.
 #[derive(Clone)]
 pub struct Account(Arc<AccountState>);
 
@@ -264,9 +271,9 @@ struct AccountState {
     budget: Arc<Budget>,
     id: u64,
     remote: SocketAddr,
-    /// Bytes of all shares, by kind.
+    /// Total bytes of all permits held, by kind.
     held: [AtomicUsize; KINDS.len()],
-    /// The start tags with which its small and its large calls join each queue again.
+    /// For each queue, the start tags with which the account's small and large requests rejoin it.
     start_tags: [[AtomicU64; 2]; KINDS.len()],
     transfer: Transfer,
 }
@@ -278,31 +285,32 @@ impl Account {
         self.0.remote
     }
 
-    /// Waits for a share. Dropping the future gives up its place. It fails with `TooManyRequests` if the queue stands still.
+    /// Acquires a permit, waiting if necessary. Dropping the future leaves the queue. Fails with `TooManyRequests` if
+    /// the queue makes no progress for too long.
     #[doc(alias = "acquire")]
     pub fn take(&self, kind: Kind, bytes: usize) -> Taking {
         Taking::new(self, kind, bytes)
     }
 
-    /// A share, if that needs no wait.
+    /// Acquires a permit if one is available immediately.
     #[doc(alias = "try_acquire")]
     pub fn try_take(&self, kind: Kind, bytes: usize) -> Option<Share> {
         self.semaphore(kind).try_take(self, kind, bytes)
     }
 
-    /// Counts bytes that are in memory already, even beyond the limit. Others then wait for longer.
+    /// Accounts for bytes that are already in memory, even if this exceeds the limit. Other requests then wait longer.
     pub fn charge(&self, kind: Kind, bytes: usize) -> Share {
         let mut share = Share::counted(self, kind, 0);
         share.resize(bytes);
         share
     }
 
-    /// Whether the account holds so little of a kind that it is not counted.
+    /// Whether the account's usage of `kind` is small enough not to be counted.
     pub fn is_quiet(&self, kind: Kind) -> bool {
         self.held(kind).load(Relaxed) < self.semaphore(kind).step()
     }
 
-    /// Whether the account would get a share of any size at once.
+    /// Whether the account would immediately be granted a permit of any size.
     #[doc(hidden)]
     pub fn has_room(&self, kind: Kind) -> bool {
         let free = self.0.budget.free(kind);
@@ -312,19 +320,20 @@ impl Account {
         }
     }
 
-    /// Whether the account is counted, and has no room.
+    /// Whether the account has used up its uncounted allowance and cannot acquire more.
     pub fn is_full(&self, kind: Kind) -> bool {
         !self.is_quiet(kind) && !self.has_room(kind)
     }
 
-    /// Whether more than a quarter of the budget is in use. Then buffers shrink.
+    /// Whether more than a quarter of the budget is in use, in which case smaller buffers are used.
     #[doc(hidden)]
     pub fn is_under_pressure(&self) -> bool {
         let used = MEMORY.iter().map(|kind| self.semaphore(*kind).used());
         used.sum::<usize>() > self.0.budget.options.bytes / 4
     }
 
-    /// How much of a long answer to encode now. That is what a stream holds if its client freezes.
+    /// The size of the next chunk of a large response. This is how much memory a stream holds if its client stops
+    /// reading.
     #[doc(hidden)]
     pub fn piece_bytes(&self) -> usize {
         match self.held(Kind::Answer).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
@@ -333,27 +342,29 @@ impl Account {
         }
     }
 
-    /// What the connection has moved.
+    /// The connection's progress counters.
     #[doc(hidden)]
     pub fn transfer(&self) -> &Transfer {
         &self.0.transfer
     }
 
-    /// Whether a call that has arrived may stay. Load shedding begins with the largest accounts, and ends with urgent calls.
+    /// Whether a newly arrived request may be queued rather than shed. The largest accounts are shed first, and urgent
+    /// requests last.
     pub fn may_wait(&self, is_urgent: bool) -> bool {
         !self.is_full(Kind::Arrived) || is_urgent && self.0.budget.has_headroom(Kind::Arrived)
     }
 
-    /// Whether the account may have a small answer, or one to a write, without a share.
+    /// Whether the account may be sent a small response, or a response to a write, without a permit.
     #[doc(hidden)]
     pub fn may_answer(&self) -> bool {
         self.is_quiet(Kind::Answer) || self.0.budget.has_headroom(Kind::Answer)
     }
 
-    /// Waits for room, unless the account [may answer](Self::may_answer). Call it before work whose answer cannot wait.
+    /// Waits until there is room for a response, unless [`may_answer`](Self::may_answer) is true. Call this before
+    /// starting work whose response cannot be delayed.
     ///
     /// # Errors
-    /// `TooManyRequests` if the queue stands still.
+    /// Returns `TooManyRequests` if the queue makes no progress for too long.
     #[doc(alias = "wait_for_room")]
     pub async fn has_read_answers(&self) -> Result<()> {
         match self.may_answer() {
@@ -362,15 +373,16 @@ impl Account {
         }
     }
 
-    /// Counts a call that is refused without a wait, because it has no room to wait in.
+    /// Records a request that was rejected immediately, because there was no room to queue it.
     pub fn refused(&self, kind: Kind) {
         self.semaphore(kind).refused(self, Duration::ZERO);
     }
 
-    /// Waits until a proposal of `bytes` may go to raft. Keep the turn until raft is done with the proposal.
+    /// Waits until a proposal of `bytes` may be submitted to Raft. Hold the returned permit until the proposal
+    /// completes.
     ///
     /// # Errors
-    /// `TooManyRequests` if raft stands still.
+    /// Returns `TooManyRequests` if Raft makes no progress for too long.
     pub async fn proposal_turn(&self, bytes: usize, is_urgent: bool) -> Result<ProposalTurn> {
         let kind = if is_urgent {
             Kind::UrgentProposal
@@ -380,7 +392,8 @@ impl Account {
         loop {
             let is_alone = self.semaphore(kind).used() == 0;
             let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
-            // Checked with the turn, so that only the answers to one window of writes go beyond the budget.
+            // Check this while holding the permit, so that the budget is exceeded by at most one window's worth of
+            // write responses.
             if is_urgent || self.may_answer() {
                 return Ok(ProposalTurn {
                     begun: (!self.is_quiet(kind)).then(Instant::now),
@@ -402,29 +415,29 @@ impl Account {
     }
 }
 
-/// The right to have one proposal on its way through raft.
+/// A permit for one in-flight Raft proposal.
 #[doc(alias = "ProposalPermit")]
 pub struct ProposalTurn {
     share: Share,
     /// `None` for a proposal that is not counted.
     begun: Option<Instant>,
-    /// Whether no counted proposal was ahead.
+    /// Whether no other counted proposal was in flight when this one was admitted.
     is_alone: bool,
 }
 
 impl ProposalTurn {
-    /// Whether the proposal is one of the few of a quiet client, which keep no others waiting.
+    /// Whether the proposal fits within its client's uncounted allowance, and so does not make others wait.
     pub fn is_quiet(&self) -> bool {
         self.begun.is_none()
     }
 
-    /// Ends the turn of a proposal that was applied. Its time decides how many proposals may be on their way.
+    /// Releases the permit once the proposal is applied. The proposal's latency is used to adjust the window size.
     pub fn applied(self) {
         let (Some(begun), Kind::Proposal) = (self.begun, self.share.kind) else {
             return;
         };
         let account = &self.share.account;
-        // If another thread adds its sample, this one is not needed.
+        // Skip this sample if another thread is adding one.
         let Some(mut window) = account.0.budget.window.try_lock() else {
             return;
         };

@@ -16,11 +16,11 @@ use self::sent_changes::SentChanges;
 
 /// The timers of all leases.
 ///
-/// The apply thread reports lease changes in log order. The lock is held only for a few look-ups, except in
+/// The apply thread reports lease changes in log order. The lock is only held for a few lookups, except in
 /// [`promote`](LeaseTimers::promote), which starts every timer.
 pub struct LeaseTimers {
     state: Mutex<State>,
-    /// Also signals the first timer.
+    /// The term in which this member is the leader. Also notifies when the first timer is started.
     term: watch::Sender<Option<u64>>,
     pub(crate) sent: SentChanges,
 }
@@ -32,16 +32,16 @@ struct State {
     clock: QuorumClock,
 }
 
-/// The time of leases. It stands while the leader does not hear from a quorum, or is paused itself, because no client can
-/// renew a lease then.
+/// The clock for lease expiry. It pauses while the leader has no contact with a quorum or is itself suspended, because
+/// clients cannot renew their leases then.
 ///
 /// Invariant: it never runs backwards or faster than real time.
 struct QuorumClock {
-    /// How long it runs on after a sign of the quorum.
+    /// How long the clock keeps running after contact with a quorum.
     grace: Duration,
-    /// The real time at which it stops without a further sign.
+    /// The real time at which it pauses unless there is further contact.
     runs_until: Instant,
-    /// How long it has stood before the last sign.
+    /// The total time it was paused before the last contact.
     stood: Duration,
 }
 
@@ -54,12 +54,12 @@ impl QuorumClock {
         }
     }
 
-    /// The time of leases at the real time `now`.
+    /// Converts the real time `now` to lease time.
     fn at(&self, now: Instant) -> Instant {
         now.min(self.runs_until) - self.stood
     }
 
-    /// There is a quorum at the real time `now`.
+    /// Records contact with a quorum at the real time `now`.
     fn heard(&mut self, now: Instant) {
         self.stood += now.saturating_duration_since(self.runs_until);
         self.runs_until = now + self.grace;
@@ -67,7 +67,7 @@ impl QuorumClock {
 }
 
 impl State {
-    /// The lessor, and its time.
+    /// Returns the lessor and the current lease time.
     fn now(&mut self) -> (&mut Lessor, Instant) {
         (&mut self.lessor, self.clock.at(Instant::now()))
     }
@@ -92,7 +92,7 @@ impl LeaseTimers {
         let mut state = self.state.lock();
         let had_timers = state.lessor.has_timers();
         if !had_timers {
-            // Without leases nothing asks for the quorum, but it has just committed this entry.
+            // Leadership is not confirmed while there are no leases, but a quorum has just committed this entry.
             state.clock.heard(Instant::now());
         }
         let (lessor, now) = state.now();
@@ -106,14 +106,14 @@ impl LeaseTimers {
             }
         }
         let is_first = !had_timers && lessor.has_timers();
-        // `running` takes the two locks in the other order.
+        // Release the lock first, because `running` takes the two locks in the opposite order.
         drop(state);
         if is_first {
             self.term.send_modify(|_| {});
         }
     }
 
-    /// Starts all timers: this member leads in `term` and has applied all earlier entries.
+    /// Starts all timers. Call this once the member is the leader in `term` and has applied all earlier entries.
     pub fn promote(&self, term: u64, leases: impl IntoIterator<Item = (i64, LeaseTimes)>) {
         let mut state = self.state.lock();
         state.confirmed = None;
@@ -124,13 +124,13 @@ impl LeaseTimers {
         self.term.send_replace(Some(term));
     }
 
-    /// Stops all timers: this member no longer leads.
+    /// Stops all timers after this member has lost leadership.
     pub fn demote(&self) {
         self.term.send_replace(None);
         self.state.lock().lessor.demote();
     }
 
-    /// The term in which this member leads and knows every lease; `None` on a follower.
+    /// The term in which this member is the leader and knows about every lease, or `None` on a follower.
     pub fn term(&self) -> Option<u64> {
         *self.term.borrow()
     }
@@ -156,7 +156,7 @@ impl LeaseTimers {
         confirmed.is_some_and(|at| at.elapsed() <= within)
     }
 
-    /// Waits until this member leads and there is a lease.
+    /// Waits until this member is the leader and at least one lease exists.
     pub(super) async fn running(&self) {
         let has_timers =
             |term: &Option<u64>| term.is_some() && self.state.lock().lessor.has_timers();
@@ -164,7 +164,7 @@ impl LeaseTimers {
         let _ = self.term.subscribe().wait_for(has_timers).await;
     }
 
-    /// Calls the lessor with its time.
+    /// Runs `call` with the lessor and the current lease time.
     fn with<T>(&self, call: impl FnOnce(&mut Lessor, Instant) -> T) -> T {
         let mut state = self.state.lock();
         let (lessor, now) = state.now();
@@ -175,12 +175,12 @@ impl LeaseTimers {
         self.with(|lessor, now| lessor.renew(now, id))
     }
 
-    /// Remaining time of a lease; `None` if this member does not lead or the lease is unknown.
+    /// Returns a lease's remaining TTL, or `None` if this member is not the leader or the lease is unknown.
     pub(super) fn remaining(&self, id: i64) -> Option<Duration> {
         self.with(|lessor, now| lessor.remaining(now, id))
     }
 
-    /// Ids of all leases, the next to expire first; `None` if this member does not lead.
+    /// Returns the IDs of all leases in order of expiry, or `None` if this member is not the leader.
     pub fn by_expiry(&self) -> Option<Vec<i64>> {
         let state = self.state.lock();
         state.lessor.term()?;

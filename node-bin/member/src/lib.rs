@@ -1,16 +1,18 @@
-//! A part of the server `node-bin`: the member, which does etcdserver's work between the API and the crates below.
+//! Part of the `node-bin` server: the member logic between the API and the Raft and storage crates, equivalent to
+//! etcd's `etcdserver` package.
 //!
-//! [`backend`] is the way in for clients and [`peer_port`] for other members; both call the running member in [`server`].
-//! [`state_machine`] applies committed entries to the store. Nothing here knows gRPC or the HTTP endpoints of clients.
+//! [`backend`] is the entry point for clients, and [`peer_port`] for other members. Both call into the running member
+//! in [`server`]. [`state_machine`] applies committed entries to the store. This crate does not serve gRPC or the
+//! client HTTP endpoints.
 //!
-//! Invariant: replicated state changes only through the log.
+//! Invariant: replicated state only changes through the Raft log.
 
 #![forbid(unsafe_code)]
 
 pub mod auth;
 pub mod backend;
 
-/// Before a member runs: found or join a cluster, open the log, publish the member's name and URLs.
+/// Startup: bootstraps or joins a cluster, opens the WAL, and publishes the member's name and URLs.
 pub mod bootstrap {
     pub mod boot;
     pub mod cluster_version;
@@ -29,9 +31,9 @@ pub mod error;
 pub mod healing;
 pub mod in_flight;
 
-/// Leases of the running member: renewal and expiry on the leader, and forwarding to the leader.
+/// Lease handling: renewal and expiry on the leader, and forwarding from followers.
 ///
-/// Invariant: what a leader proposes about leases is bound to its term.
+/// Invariant: a leader's own lease proposals are only valid in the term in which it made them.
 pub mod lease {
     pub mod expiry;
     mod forward;
@@ -43,7 +45,7 @@ mod membership;
 pub mod offload;
 pub mod peer_port;
 
-/// Traffic with other members: raft messages, snapshots and HTTP requests.
+/// Communication with other members: Raft messages, snapshots and HTTP requests.
 pub mod peers {
     pub mod endpoints;
     pub mod hash;
@@ -59,7 +61,7 @@ pub mod peers {
 pub mod prefix_limits;
 pub mod raft_thread;
 
-/// Rules for one client request, as pure functions: its id, its limits, its timeout error, its log lines.
+/// Per-request helpers: request IDs, limits, timeout errors and logging.
 pub mod request {
     pub mod id;
     pub mod limits;
@@ -70,7 +72,8 @@ pub mod request {
 pub mod server;
 pub mod state_machine;
 
-/// Tasks that run beside the requests: publishing, versions, compaction, corruption checks, watchers.
+/// Background tasks: publishing member attributes, version monitoring, compaction, corruption checks and watch
+/// delivery.
 pub mod upkeep {
     pub mod auto_compaction;
     pub mod corruption;

@@ -1,6 +1,6 @@
-//! Membership changes: checks, proposes and waits for them (etcd: server/etcdserver/server.go, `configureMember`).
+//! Validates, proposes and awaits membership changes (etcd: server/etcdserver/server.go, `configureMember`).
 //!
-//! `rules` decides whether a change endangers the quorum.
+//! The `rules` module decides whether a change would endanger the quorum.
 
 pub(crate) mod rules;
 
@@ -22,11 +22,11 @@ use super::{
     server::RunningMember,
 };
 
-/// Pause before a configuration change is proposed again because another one was pending.
+/// Delay before retrying a configuration change that was rejected because another one was pending.
 const CONF_CHANGE_RETRY: Duration = Duration::from_millis(100);
 
 impl RunningMember {
-    /// Proposes a configuration change and waits until it is applied here. Returns all members.
+    /// Proposes a configuration change and waits until it is applied locally. Returns all members.
     async fn configure(
         &self,
         kind: ConfChangeType,
@@ -53,7 +53,7 @@ impl RunningMember {
         Ok(self.reader.members())
     }
 
-    /// The voters, and how long this member has been connected to each.
+    /// Returns the voters, and how long this member has been connected to each.
     pub fn voters(&self) -> Vec<Voter> {
         let voters = self
             .reader
@@ -84,10 +84,10 @@ impl RunningMember {
         })
     }
 
-    /// Makes a learner a voter. Only the leader can do this.
+    /// Promotes a learner to a voter. Only the leader can do this.
     ///
     /// # Errors
-    /// `NotLeader` when this member does not lead, or became leader a moment ago; the caller should retry.
+    /// Returns `NotLeader` if this member is not the leader or has only just been elected. The caller should retry.
     pub async fn promote_here(&self, id: MemberId) -> Result<Vec<Member>> {
         Ok(self.try_promote_here(id).await?)
     }
@@ -96,9 +96,9 @@ impl RunningMember {
         let outcome = self.promote_as_leader(id).await;
         match &outcome {
             Ok(_) => self.metrics.learner_promote_successes.increment(1),
-            // The leader counts the request.
+            // The request is counted on the leader instead.
             Err(CallError::Member(MemberError::NotLeader)) => {}
-            // Arbitrary texts as label values would create an unlimited number of time series.
+            // Using arbitrary messages as label values would create an unbounded number of time series.
             Err(CallError::Member(MemberError::Other(_)) | CallError::Unwell(_)) => {
                 self.metrics.learner_promote_failed("other")
             }

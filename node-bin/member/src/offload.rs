@@ -1,10 +1,10 @@
-//! Threads for long computations: large requests, reads of many keys, large responses.
+//! A separate runtime for long computations, such as large requests, reads of many keys and large responses.
 //!
-//! The threads that serve sockets must not compute for long or wait for the disk, so such work has a runtime of its own.
+//! The threads that serve sockets must not run long computations or block on the disk, so that work is offloaded here.
 //!
-//! Invariants: the number of concurrent long reads is limited, and a read stops as soon as its caller is gone. Reads that
-//! hang in the disk leave threads for computations. Permits are waited for in tasks: a stream whose client pauses is not
-//! polled, so it would keep a permit that it was granted.
+//! Invariants: the number of concurrent long reads is bounded, and a read stops as soon as its request is cancelled.
+//! Reads that are blocked on the disk always leave threads for computations. Permits are awaited in spawned tasks,
+//! because a stream is not polled while its client is paused, and would hold on to a permit granted in the meantime.
 
 use std::{
     io,
@@ -27,20 +27,20 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::error::{CallError, MemberError, Result};
 
-/// Blocking threads per core that are left for computations.
+/// Blocking threads per core that are reserved for computations.
 const THREADS_PER_CORE: usize = 2;
-/// Blocking threads per core that may wait for the disk. Long reads and pieces of answers take half of them.
+/// Blocking threads per core that may wait for the disk. Long reads and response chunks use half of them.
 const DISK_THREADS_PER_CORE: usize = 3;
-/// Blocking threads for new and for old events of watchers. They may wait for the disk, too.
+/// Blocking threads for delivering new and historical watch events. These may also wait for the disk.
 const WATCH_THREADS: usize = 2;
-/// Longest wait for a thread that may read the disk.
+/// Timeout for obtaining a thread that may read from the disk.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Bytes that a read may visit before it counts as long; about 1 ms of work.
+/// Bytes that a read may scan before it counts as long; about 1 ms of work.
 const SHORT_READ_BYTES: usize = 1 << 20;
 
 /// A runtime for long computations. Dropping it does not wait for them.
 pub struct Offload {
-    /// `None` if the threads are those of another runtime.
+    /// `None` if the threads belong to another runtime.
     runtime: Option<Runtime>,
     /// Permits for long reads. They also limit the memory of concurrent reads.
     long_reads: Arc<Semaphore>,
@@ -51,7 +51,7 @@ impl Offload {
     /// Starts the threads.
     ///
     /// # Errors
-    /// Those of the system.
+    /// Fails if the operating system cannot create the runtime.
     pub fn start() -> io::Result<Offload> {
         let cores = node_host::threads::cores();
         let runtime = Builder::new_multi_thread()
@@ -65,7 +65,7 @@ impl Offload {
         Ok(Offload::on(runtime.handle().clone(), Some(runtime)))
     }
 
-    /// For tests in simulated time: a paused clock waits only for the threads of its own runtime.
+    /// Uses the current runtime, for tests in simulated time. A paused clock only waits for its own runtime's threads.
     #[doc(hidden)]
     pub fn on_current_runtime() -> Offload {
         Offload::on(Handle::current(), None)
@@ -83,10 +83,10 @@ impl Offload {
         }
     }
 
-    /// Runs a future that computes between its waits.
+    /// Runs a future that does CPU-heavy work between await points.
     ///
     /// # Errors
-    /// `Other` if the future panicked, `Stopped` if the runtime has ended.
+    /// Returns `Other` if the future panicked, and `Stopped` if the runtime has shut down.
     pub async fn serve<T: Send + 'static>(
         &self,
         call: impl Future<Output = T> + Send + 'static,
@@ -97,7 +97,7 @@ impl Offload {
     /// Runs a blocking computation. Use [`disk`](Self::disk) for one that reads the database.
     ///
     /// # Errors
-    /// As [`serve`](Self::serve).
+    /// The same as for [`serve`](Self::serve).
     pub async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -114,7 +114,7 @@ impl Offload {
     /// for long ones.
     ///
     /// # Errors
-    /// Those of `read` and of [`DiskThreads::run`].
+    /// Returns any error from `read` or [`DiskThreads::run`].
     pub async fn read<T: Send + 'static>(
         &self,
         reader: &Reader,
@@ -123,10 +123,11 @@ impl Offload {
         self.read_in_turn(reader, async { Ok(()) }, read).await
     }
 
-    /// As [`read`](Self::read), but a long read first waits for `turn`, and keeps its result until the end.
+    /// Like [`read`](Self::read), but a long read first awaits `turn`, and holds the resulting permit until it
+    /// finishes.
     ///
     /// # Errors
-    /// Those of `turn` and of [`read`](Self::read).
+    /// Returns any error from `turn` or [`read`](Self::read).
     pub async fn read_in_turn<T: Send + 'static, Turn: Send>(
         &self,
         reader: &Reader,
@@ -136,7 +137,7 @@ impl Offload {
         Ok(self.try_read_in_turn(reader, turn, read).await?)
     }
 
-    /// As [`read_in_turn`](Self::read_in_turn), with the true type of each cause.
+    /// Like [`read_in_turn`](Self::read_in_turn), but returns a fully typed error.
     #[doc(hidden)]
     pub async fn try_read_in_turn<T: Send + 'static, Turn: Send>(
         &self,
@@ -163,7 +164,7 @@ impl Offload {
     }
 }
 
-/// The offload threads that may wait for the disk; cheap to clone.
+/// The offload threads that may wait for the disk. Cheap to clone.
 #[derive(Clone)]
 pub struct DiskThreads {
     runtime: Handle,
@@ -171,11 +172,12 @@ pub struct DiskThreads {
 }
 
 impl DiskThreads {
-    /// Runs work that reads the database. While all threads are busy it waits without one, and leaves nothing behind if
-    /// it is cancelled.
+    /// Runs work that reads the database. If all threads are busy, it waits without occupying one, and cancelling it
+    /// leaves nothing queued.
     ///
     /// # Errors
-    /// Those of [`Offload::serve`]; that of a stalled disk if no thread becomes free for a minute.
+    /// Returns any error from [`Offload::serve`], or a stalled-disk error if no thread becomes available within a
+    /// minute.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -183,14 +185,14 @@ impl DiskThreads {
         Ok(self.try_run(work).await?)
     }
 
-    /// As [`run`](Self::run), with the true type of each cause.
+    /// Like [`run`](Self::run), but returns a fully typed error.
     #[doc(hidden)]
     pub async fn try_run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, CallError> {
         let (runtime, permits) = (self.runtime.clone(), Arc::clone(&self.permits));
-        // The thread keeps the permit, because it may hang after its caller is gone.
+        // The thread owns the permit, because it may stay blocked after the request is cancelled.
         let start = move |permit: OwnedSemaphorePermit| {
             joined(runtime.spawn_blocking(move || {
                 let _permit = permit;
@@ -210,7 +212,7 @@ impl DiskThreads {
         joined(waiting).await?
     }
 
-    /// Reads until the read is complete, has visited `bytes_max` bytes, or this future is dropped.
+    /// Runs `read` until it completes, has scanned `bytes_max` bytes, or this future is dropped.
     async fn read_within<T: Send + 'static>(
         &self,
         bytes_max: usize,

@@ -1,6 +1,7 @@
 //! The peer port and its TLS certificates.
 //!
-//! Invariant: a URL is served with TLS exactly if its scheme ends with `s`, and such a URL is never dialled in plain text.
+//! Invariant: a URL is served with TLS if and only if its scheme ends in `s`, and such a URL is never dialled in
+//! plaintext.
 
 use std::sync::Arc;
 
@@ -34,15 +35,16 @@ use super::{
     server::RunningMember,
 };
 
-/// Endpoints that a crate above adds to the peer port. For a method and a path of theirs, it returns the answer.
+/// Additional peer endpoints provided by a higher-level crate. Given a method and path, it returns the response if it
+/// handles that path.
 pub type MoreEndpoints =
     Arc<dyn Fn(&Method, &str) -> Option<BoxFuture<'static, Response<Bytes>>> + Send + Sync>;
 
-/// TLS between members, over their network. Used for accepting, for dialling, and for the requests before the transport
-/// exists.
+/// The TLS configuration and network for peer connections. Used for accepting and dialling, including the requests made
+/// before the transport starts.
 #[derive(Clone)]
 pub struct PeerSecurity {
-    /// `None` if no flag asks for it.
+    /// `None` if peer TLS is not configured.
     pub(crate) tls: Option<Tls>,
     network: Arc<dyn Connector>,
 }
@@ -58,7 +60,7 @@ impl PeerSecurity {
         Ok(PeerSecurity { tls, network })
     }
 
-    /// The certificates, if there are any.
+    /// The TLS configuration, if peer TLS is enabled.
     #[doc(hidden)]
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
@@ -72,8 +74,8 @@ impl PeerSecurity {
         }
     }
 
-    /// Serves other members on each socket, in plain text or TLS according to its URL. The connections run on `runtime`,
-    /// and requests that take time on the caller's.
+    /// Serves peer requests on each listener, in plaintext or TLS according to its URL. Connections run on `runtime`,
+    /// while potentially slow requests run on the current runtime.
     pub(crate) fn serve_on(
         &self,
         runtime: &Handle,

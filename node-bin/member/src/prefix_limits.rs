@@ -1,7 +1,7 @@
-//! `--quota-prefix`: refuses new keys below a prefix that holds too much.
+//! Per-prefix quotas (`--quota-prefix`): rejects new keys under a prefix that has reached its size limit.
 //!
-//! Invariant: a limit is checked before the proposal, never when an entry is applied, because all members must apply
-//! alike. So it is soft: puts through other members count from the next measurement on.
+//! Invariant: limits are checked before proposing and never while applying, because apply must be deterministic across
+//! members. The limits are therefore soft: puts through other members only count from the next measurement on.
 
 use std::{
     sync::{
@@ -23,27 +23,27 @@ use transport_core::metrics::{Counter, Gauge};
 
 use crate::{backend::ServerBackend, error::Result};
 
-/// Shortest pause between two measurements.
+/// Minimum delay between two measurements.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The pause is at least this many times as long as a measurement.
+/// The delay is at least this many times the duration of the last measurement.
 const PAUSE_FACTOR: u32 = 20;
-/// About what the record of a key has beside its key and value.
+/// Approximate size of a key's record in addition to the key and value.
 const RECORD_BYTES: u64 = 16;
 
-/// The limits of one member.
+/// A member's prefix quotas.
 pub struct PrefixLimits(Vec<Limit>);
 
 struct Limit {
     prefix: String,
     bytes_max: u64,
-    /// The last measurement, and all growth that this member has admitted since it began.
+    /// The last measured size, plus all growth that this member has admitted since that measurement started.
     bytes: AtomicU64,
     gauge: Gauge,
     refusals: Counter,
 }
 
 impl PrefixLimits {
-    /// The limits of the flags; `None` if there are none.
+    /// Creates the limits from the flags, or returns `None` if none are configured.
     pub fn new(config: &Config, recorder: &SharedRecorder) -> Option<Arc<PrefixLimits>> {
         let limit = |(prefix, bytes_max): &(String, u64)| {
             tracing::warn!(
@@ -65,10 +65,10 @@ impl PrefixLimits {
         (!limits.is_empty()).then(|| Arc::new(PrefixLimits(limits)))
     }
 
-    /// Checks the puts of a request, in both branches of a transaction, and counts their growth.
+    /// Checks the puts in a request, including both branches of a transaction, and accounts for their growth.
     ///
     /// # Errors
-    /// `NoSpace` if one of them would create a key below a full prefix. Those of a linearizable read.
+    /// Returns `NoSpace` if a put would create a key under a full prefix, or any error from a linearizable read.
     pub async fn admit(
         &self,
         backend: &impl ServerBackend,
@@ -83,7 +83,7 @@ impl PrefixLimits {
         if self.count(backend.reader(), &puts).is_none() {
             return Ok(());
         }
-        // The key may exist, in an entry that this member has not applied yet.
+        // The key may have been created by an entry that this member has not applied yet.
         backend.linearizable().await?;
         self.count(backend.reader(), &puts).map_or(Ok(()), |full| {
             full.refusals.increment(1);
@@ -91,7 +91,7 @@ impl PrefixLimits {
         })
     }
 
-    /// Counts the puts, unless a limit refuses one. Returns that limit.
+    /// Accounts for the puts, or returns the limit that rejects one of them.
     fn count(&self, reader: &Reader, puts: &[&PutRequest]) -> Option<&Limit> {
         let mut growths = Vec::new();
         for limit in &self.0 {
@@ -100,7 +100,7 @@ impl PrefixLimits {
                 .filter(|put| put.key.starts_with(limit.prefix.as_bytes()));
             for put in below {
                 let mut before = None;
-                // Only a cancellation can interrupt it, and this reader has none.
+                // This can only fail through cancellation, and this reader cannot be cancelled.
                 let _ = reader.each_size(KeyInterval::One(&put.key), &mut |_, bytes| {
                     before = Some(bytes);
                 });
@@ -117,7 +117,7 @@ impl PrefixLimits {
         None
     }
 
-    /// Measures the prefixes again and again, until it is dropped.
+    /// Measures the prefixes periodically until the future is dropped.
     pub async fn measure(self: Arc<Self>, backend: Arc<impl ServerBackend>) {
         loop {
             let begun = Instant::now();
@@ -130,9 +130,9 @@ impl PrefixLimits {
                     reader.each_size(keys, &mut |_, bytes| sum += bytes)?;
                     Ok::<u64, _>(sum)
                 });
-                // After a failure the old figure stays, and grows.
+                // On failure, keep the previous estimate, which continues to grow.
                 if let Ok(sum) = sum.await {
-                    // Replaces `counted` in one step. What was admitted meanwhile stays.
+                    // Atomically replace `counted` with `sum`, preserving any growth admitted in the meantime.
                     limit.bytes.fetch_add(sum.wrapping_sub(counted), Relaxed);
                     limit.gauge.set(sum as f64);
                 }

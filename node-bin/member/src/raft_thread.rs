@@ -1,10 +1,10 @@
-//! The thread that runs raft and the sockets to the other members.
+//! The dedicated thread that runs Raft and the peer connections.
 //!
-//! Whatever blocks this thread can cost an election. So [`RaftThread`] takes no task from outside: its methods start the
-//! transport, the raft node and the peer port, and nothing else gets there.
+//! Anything that blocks this thread can cause an election, so [`RaftThread`] does not accept arbitrary tasks. Its
+//! methods only start the transport, the Raft node and the peer port.
 //!
-//! Invariant: the thread serves no client, reads no database, and writes to no disk. Where the transport needs files or
-//! names, it waits for a blocking thread.
+//! Invariant: the thread never serves clients, reads the database or writes to disk. The transport delegates file
+//! access and name resolution to blocking threads.
 
 use std::{io, sync::Arc};
 
@@ -28,7 +28,7 @@ use crate::{
     state_machine::KvStateMachine,
 };
 
-/// The thread. When this is dropped, the thread drops its tasks and ends.
+/// A handle to the Raft thread. Dropping it cancels the thread's tasks and stops the thread.
 pub struct RaftThread {
     runtime: RaftRuntime,
 }
@@ -37,17 +37,17 @@ impl RaftThread {
     /// Starts the thread for a member on this network.
     ///
     /// # Errors
-    /// Those of the system.
+    /// Fails if the operating system cannot create the thread or its runtime.
     pub fn start(network: &PeerNetwork) -> io::Result<RaftThread> {
         let uses_sockets = network.accepted.is_none() || network.connector.uses_sockets();
         let runtime = RaftRuntime::start(uses_sockets)?;
         Ok(RaftThread { runtime })
     }
 
-    /// Binds all sockets of a member. This thread watches those for other members.
+    /// Binds all of a member's listeners, and registers the peer listeners with this thread.
     ///
     /// # Errors
-    /// An address is in use or not allowed.
+    /// Fails if an address is in use or binding it is not permitted.
     pub fn bind(
         &self,
         config: &Config,
@@ -59,7 +59,7 @@ impl RaftThread {
     /// Starts the transport, with its connections on this thread.
     ///
     /// # Errors
-    /// Those of [`Transport::start`].
+    /// Returns any error from [`Transport::start`].
     pub fn start_transport(
         &self,
         config: TransportConfig,
@@ -69,10 +69,10 @@ impl RaftThread {
         Transport::start(config, Arc::new(inbound))
     }
 
-    /// Starts the raft node, with raft on this thread. The log and the state machine get threads of their own.
+    /// Starts the Raft node on this thread. The WAL and the state machine each get their own thread.
     ///
     /// # Errors
-    /// Those of [`Node::start`].
+    /// Returns any error from [`Node::start`].
     pub fn start_node(
         &self,
         config: NodeConfig,
@@ -83,12 +83,13 @@ impl RaftThread {
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
         let _here = self.runtime.handle().enter();
         let transport = Arc::new(LeaseTrackingTransport { transport, leases });
-        // Many clients know only one member. A disk that stalls for seconds must only delay them, as in Go.
+        // Many clients only know one member. As in etcd, a disk that stalls for a few seconds should delay their
+        // requests rather than fail them.
         Node::start(config, log, machine, transport).inspect(Node::let_callers_wait)
     }
 
-    /// Serves the other members until `stop`, and then ends the thread. Stop the node and the transport first. `tasks`
-    /// waits for that end.
+    /// Serves peer requests until `stop` is cancelled, then stops the thread. Stop the node and the transport first.
+    /// The thread's shutdown is tracked in `tasks`.
     pub fn serve(
         self,
         (member, security): (&Arc<RunningMember>, &PeerSecurity),
@@ -106,7 +107,7 @@ impl RaftThread {
             stop,
         );
         let stop = stop.clone();
-        // On the caller's runtime, so that the thread does not outlive it.
+        // Spawn this on the current runtime, so that the thread does not outlive that runtime.
         tasks.spawn(async move {
             stop.cancelled().await;
             port.close();

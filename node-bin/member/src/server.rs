@@ -1,6 +1,7 @@
 //! The running member: proposals, linearizable reads (ReadIndex), leadership transfer.
 //!
-//! Invariant: every wait ends after the request timeout, and its error says whether the request may still be applied.
+//! Invariant: every wait is bounded by the request timeout, and its error indicates whether the request may still be
+//! applied.
 
 use std::{
     pin::{Pin, pin},
@@ -37,17 +38,17 @@ use super::{
 
 /// A running member.
 pub struct RunningMember {
-    /// This member's id and the cluster's.
+    /// The member ID and cluster ID.
     pub ids: Metadata,
-    /// Its configuration.
+    /// The member's configuration.
     pub config: Arc<Config>,
     /// The raft node.
     pub node: Arc<Node<ProposalResult>>,
-    /// The store.
+    /// Read access to the store.
     pub reader: Reader,
     /// Threads for long computations.
     pub offload: Offload,
-    /// The deadlines of calls.
+    /// The tracker for request deadlines.
     pub deadlines: Deadlines,
     /// Distributes events to watchers.
     pub watch_hub: WatchHub,
@@ -57,17 +58,17 @@ pub struct RunningMember {
     pub peers: PeerClient,
     /// Timers of all leases.
     pub leases: Arc<LeaseTimers>,
-    /// Identifies callers by token, password or certificate.
+    /// Identifies clients by token, password or certificate.
     pub authentication: Authentication,
     /// Generates request ids.
     pub request_ids: RequestIds,
-    /// Its own metrics.
+    /// The server metrics.
     pub metrics: Arc<ServerMetrics>,
     /// When the current leader became known.
     pub leader_elected: Mutex<Option<Instant>>,
-    /// Signals an entry that has set the cluster version.
+    /// Notified when an entry sets the cluster version.
     pub cluster_version_changed: Notify,
-    /// The version whose servers can start on the data of this member. It follows the cluster version.
+    /// The server version that can start on this member's data. It trails the cluster version.
     pub data_version: Mutex<Option<Version>>,
 }
 
@@ -77,13 +78,13 @@ impl RunningMember {
         self.ids.node_id
     }
 
-    /// Proposes an entry whose request id is `id` and waits until it is applied. On a full disk it is taken as long as the
-    /// log has space: the services refuse what makes the store larger.
+    /// Proposes an entry with request ID `id` and waits until it is applied. On a full disk, the proposal is accepted
+    /// as long as the WAL has space; it is up to the services to reject requests that grow the store.
     pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
         Ok(self.submit_as(id, data, false).await?)
     }
 
-    /// As [`submit`](RunningMember::submit). An urgent proposal is taken even when others are refused.
+    /// Like [`submit`](RunningMember::submit), but an urgent proposal is accepted even when others are rejected.
     async fn submit_as(
         &self,
         id: u64,
@@ -115,7 +116,7 @@ impl RunningMember {
         check(bytes, bytes_max, self.node.applicable(), status.applied)
     }
 
-    /// Waits for the result of a proposal, at most for the request timeout.
+    /// Waits for the result of a proposal, up to the request timeout.
     pub(super) async fn result_of<F>(
         &self,
         propose: impl FnOnce() -> F,
@@ -131,7 +132,7 @@ impl RunningMember {
         }
     }
 
-    /// Waits for a request that has just begun, at most for the request timeout.
+    /// Awaits a request that has just started, up to the request timeout.
     fn in_time<F: Future>(
         &self,
         begun: Instant,
@@ -190,13 +191,13 @@ impl RunningMember {
         ))
     }
 
-    /// The response of `/version`.
+    /// The response for `/version`.
     pub fn versions(&self) -> Versions {
         let cluster = self.reader.cluster_version();
         Versions::new(self.config.server_version, cluster, self.storage_version())
     }
 
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub fn is_leader(&self) -> bool {
         self.node.status().leader == Some(self.id())
     }
@@ -240,7 +241,7 @@ impl ServerBackend for RunningMember {
     }
 
     fn storage_version(&self) -> Option<Version> {
-        // A higher version is in the database at once; only a lower one waits for a snapshot.
+        // An upgrade takes effect in the database immediately; only a downgrade has to wait for a snapshot.
         reported_storage_version((*self.data_version.lock()).max(self.reader.cluster_version()))
     }
 
@@ -264,7 +265,7 @@ impl ServerBackend for RunningMember {
         Ok(self.try_propose_as(user, proposal).await?)
     }
 
-    // Not `async`, because the proposal would stay in memory as long as its result is awaited.
+    // Not an `async fn`, which would keep the proposal in memory for as long as its result is awaited.
     fn try_propose_as(
         &self,
         user: Identity,

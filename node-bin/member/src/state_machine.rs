@@ -1,7 +1,7 @@
-//! The state machine that raft drives: applies committed entries to the store and starts what follows from them.
+//! The Raft state machine: applies committed entries to the store and triggers their side effects.
 //!
 //! Membership changes reach the transport in log order, so a message for a new member always finds its peer. Invariant:
-//! only the apply thread calls this, and an entry that cannot be applied ends the process; it is never skipped.
+//! only the apply thread calls this code. An entry that cannot be applied terminates the process and is never skipped.
 
 use std::{
     fmt::Display,
@@ -33,14 +33,14 @@ use super::{
     request::log::ApplyLog,
 };
 
-/// Capacity of the queue of [`Followup`]s. If it is full, a new one is dropped; a later entry raises it again. The
-/// removal of this member has a reserved place.
+/// Capacity of the [`Followup`] queue. If it is full, new follow-ups are dropped, and a later entry triggers them
+/// again. One slot is reserved for this member's removal.
 pub const FOLLOWUPS_MAX: usize = 1024;
 
 /// What a member must do after an entry was applied, besides responding to the proposer.
 #[derive(Debug)]
 pub enum Followup {
-    /// A duty from the store.
+    /// A follow-up action requested by the store.
     Duty(Duty),
     /// This member was removed from the cluster.
     SelfRemoved,
@@ -55,17 +55,17 @@ pub struct StateMachineOptions {
     pub version: Version,
     /// Entries that take longer to apply are logged; `--warning-apply-duration`.
     pub warn_after: Duration,
-    /// Whether to install snapshots with data of the v2 API, which is lost; `--v2-deprecation`.
+    /// Whether to install snapshots that contain v2 API data, discarding that data; `--v2-deprecation`.
     pub drop_v2_data: bool,
 }
 
-/// Receives each new entry in log order, for a backup. The apply thread calls it, so it must not wait.
+/// Receives each new entry in log order, for continuous backup. It is called on the apply thread, so it must not block.
 #[doc(hidden)]
 pub trait EntryObserver: Send + Sync {
-    /// The store has applied this entry.
+    /// Called after the store has applied `entry`.
     fn applied(&self, entry: &Entry, outcome: &EntryOutcome);
 
-    /// A snapshot has replaced the state. The next entry follows `index`.
+    /// Called after a snapshot has replaced the state. The next entry follows `index`.
     fn installed(&self, index: u64);
 }
 
@@ -78,12 +78,12 @@ pub struct KvStateMachine {
     tokens: Arc<Tokens>,
     followups: mpsc::Sender<Followup>,
     leases: Arc<LeaseTimers>,
-    /// A removed member that is still connected: raft has not answered yet.
+    /// A removed member that stays connected until Raft has processed the removal.
     leaving: Option<MemberId>,
-    /// Reserved place in the queue for the removal of this member, which no later entry would repeat.
+    /// The queue slot reserved for this member's removal, which no later entry would trigger again.
     removal: Option<mpsc::OwnedPermit<Followup>>,
     log: ApplyLog,
-    /// Why the installation of a snapshot has failed.
+    /// The damage that caused a snapshot installation to fail, if any.
     install_damage: Option<Damage>,
     observer: Option<Box<dyn EntryObserver>>,
 }
@@ -116,12 +116,12 @@ impl KvStateMachine {
         state_machine
     }
 
-    /// Updates `tokens` with the entries that are applied.
+    /// Keeps `tokens` up to date as entries are applied.
     pub fn with_tokens(self, tokens: Arc<Tokens>) -> KvStateMachine {
         KvStateMachine { tokens, ..self }
     }
 
-    /// Shows `observer` the entries that are applied.
+    /// Passes every applied entry to `observer`.
     #[doc(hidden)]
     pub fn with_observer(self, observer: Option<Box<dyn EntryObserver>>) -> KvStateMachine {
         KvStateMachine { observer, ..self }
@@ -133,8 +133,8 @@ impl KvStateMachine {
         }
     }
 
-    /// Makes the members of the store the only peers of the transport. Open streams stay: after a snapshot, the leader's
-    /// next entries are on them already.
+    /// Syncs the transport's peers with the store's member list. Existing streams stay open, because after a snapshot
+    /// they already carry the leader's next entries.
     fn connect_members(&self) {
         let (members, peers) = (self.store.reader().members(), self.transport.peers());
         for gone in peers
@@ -179,7 +179,8 @@ impl KvStateMachine {
         }
     }
 
-    /// Disconnects a removed member. Before raft has completed the removal, it must learn of it, or tell the others.
+    /// Disconnects a removed member. Until Raft has completed the removal, that member still needs its connections to
+    /// learn about the removal or to tell the others.
     fn complete_removal(&mut self) {
         match self.leaving.take() {
             Some(id) if id == self.options.local => self.removed(),
@@ -215,10 +216,10 @@ impl KvStateMachine {
     }
 }
 
-/// Ends the apply thread, and with it the process, because a committed entry cannot be applied.
+/// Terminates the apply thread, and with it the process, because a committed entry cannot be applied.
 fn stop_applying(error: impl Display) -> ! {
-    // The node catches the unwinding and reports the text as the reason for the stop. `panic!` would also log it here,
-    // before the reason is reported.
+    // The node catches the unwind and reports the message as the reason for stopping. `panic!` would also log it here,
+    // ahead of that report.
     resume_unwind(Box::new(error.to_string()))
 }
 
@@ -251,7 +252,7 @@ impl StateMachine for KvStateMachine {
         }
         match applied.duty {
             None => {}
-            // Before the entry counts as applied: the client receives its token then.
+            // Do this before the entry is reported as applied, which is when the client receives its token.
             Some(duty @ (Duty::RememberToken { .. } | Duty::ForgetTokens(_))) => {
                 self.tokens.apply(&duty);
             }
@@ -282,7 +283,7 @@ impl StateMachine for KvStateMachine {
         let verdict = self.store.conf_change(entry.index, change);
         match &verdict {
             Ok(event) => self.membership_changed(event),
-            // The other members may have decided otherwise; Go's server stops here, too.
+            // Other members may have handled this entry differently. etcd also stops here.
             Err(error @ MembershipError::Malformed(_)) => stop_applying(error),
             Err(error) => {
                 tracing::warn!(%error, index = entry.index, "refused a configuration change")

@@ -24,7 +24,7 @@ use self::keys::{Keys, SigningMethod};
 /// Options of `--auth-token=jwt`.
 const OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
-/// Time to live without the option `ttl`.
+/// The token TTL if the `ttl` option is not set.
 const TTL_DEFAULT: Duration = Duration::from_secs(300);
 
 const BASE64: GeneralPurpose =
@@ -40,7 +40,7 @@ pub struct JwtTokens {
 /// The contents of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// The user that it was issued to.
+    /// The user that the token was issued to.
     pub username: String,
     /// The auth revision at login.
     pub revision: u64,
@@ -63,7 +63,7 @@ impl JwtTokens {
     /// Reads the options of `--auth-token jwt,…` and the key files.
     ///
     /// # Errors
-    /// The reason in one line.
+    /// Returns a one-line message if an option or a key file is invalid.
     pub fn from_options(options: &[(String, String)]) -> Result<JwtTokens, String> {
         let option = |name| {
             let given = options.iter().find(|(given, _)| given == name);
@@ -107,7 +107,7 @@ impl JwtTokens {
 
     /// Signs a token; `None` without a private key.
     pub fn sign(&self, claims: &Claims, now: SystemTime) -> Option<String> {
-        // The fields are in Go's order, which is that of the alphabet.
+        // The fields are in alphabetical order, as in etcd's tokens.
         let header = json!({"alg": self.method, "typ": "JWT"});
         let claims = json!({
             "exp": seconds(now + self.ttl) as u64,
@@ -120,7 +120,7 @@ impl JwtTokens {
         Some(format!("{message}.{signature}"))
     }
 
-    /// The claims of a token; `None` if it is invalid or expired.
+    /// Verifies a token and returns its claims, or `None` if it is invalid or expired.
     pub fn verify(&self, token: &[u8], now: SystemTime) -> Option<Claims> {
         let token = std::str::from_utf8(token).ok()?;
         let (message, signature) = token.rsplit_once('.')?;
@@ -141,7 +141,7 @@ impl JwtTokens {
     }
 }
 
-/// Decodes a part of a token. serde alone would also take a list of the fields, which Go refuses.
+/// Decodes one segment of a token. It must be a JSON object: serde would also accept an array, which etcd rejects.
 fn object<T: DeserializeOwned>(part: &str) -> Option<T> {
     let json = BASE64.decode(part).ok()?;
     json.trim_ascii_start().strip_prefix(b"{")?;

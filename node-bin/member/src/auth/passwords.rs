@@ -1,7 +1,8 @@
-//! Password hashing (bcrypt) on the offload threads. One hash takes about 60 ms of a core.
+//! Password hashing with bcrypt, on the offload threads. One hash takes about 60 ms of CPU time.
 //!
-//! At most half of the cores hash at the same time; other callers wait in order. Invariant: the number of waiting
-//! callers and their waiting time are limited. A running hash is finished even if its caller is gone.
+//! At most half of the cores hash concurrently, and further requests wait in FIFO order. Invariant: both the queue
+//! length and the waiting time are bounded. A hash that has started runs to completion even if its request is
+//! cancelled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +15,7 @@ use crate::{
     offload::Offload,
 };
 
-/// Largest number of callers that wait for a hash.
+/// Maximum number of requests waiting to hash a password.
 const WAITING_MAX: usize = 1000;
 
 /// Hashes and verifies passwords.
@@ -26,7 +27,8 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// `cost` is `--bcrypt-cost`. A caller that has waited for `timeout` gets `TooManyRequests`.
+    /// Creates a hasher. `cost` is `--bcrypt-cost`. A request that waits longer than `timeout` fails with
+    /// `TooManyRequests`.
     pub fn new(cost: u32, timeout: Duration) -> Passwords {
         let cores = node_host::threads::cores();
         Passwords {
@@ -37,7 +39,7 @@ impl Passwords {
         }
     }
 
-    /// The hash of a password, in the form used in the log.
+    /// Hashes a password, and returns the hash in the encoding used in Raft entries.
     pub async fn hash(&self, offload: &Offload, password: Bytes) -> Result<Bytes> {
         let cost = self.cost;
         let hashed = self.run(offload, move || {

@@ -1,8 +1,8 @@
-//! Simple tokens: sixteen random letters, a dot, and the log index before the login. Every member stores a token when
-//! it applies the login (etcd: server/auth/simple_token.go).
+//! Simple tokens. A token consists of sixteen random letters, a dot, and the Raft index preceding the login. Every
+//! member stores the token when it applies the login entry (etcd: server/auth/simple_token.go).
 //!
-//! Invariant: a token is invalid once this member has not seen it for its time to live, once its user is deleted or
-//! gets a new password, and once auth is turned off.
+//! Invariant: a token becomes invalid when it has not been used on this member for its TTL, when its user is deleted or
+//! changes password, and when authentication is disabled.
 
 use std::{
     collections::HashMap,
@@ -14,16 +14,17 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use rand::{Rng, distr::Alphabetic};
 
-/// Time to live if `--auth-token-ttl` is 0.
+/// The token TTL if `--auth-token-ttl` is 0.
 const TTL_DEFAULT: Duration = Duration::from_secs(300);
 
-/// Letters before the dot.
+/// Number of random letters before the dot.
 const PREFIX_LETTERS: usize = 16;
 
-/// Largest number of stored tokens; each takes about 200 bytes. At the limit, the eighth that expires first is removed.
+/// Maximum number of stored tokens, at about 200 bytes each. When the limit is reached, the eighth of the tokens
+/// closest to expiry is evicted.
 const TOKENS_MAX: usize = 1 << 20;
 
-/// Number of tokens below which expired ones are not removed.
+/// Minimum number of tokens before expired ones are swept.
 const SWEEP_MIN: usize = 1024;
 
 /// The tokens that this member accepts.
@@ -37,18 +38,18 @@ pub struct SimpleTokens {
 #[derive(Default)]
 struct TokenTable {
     by_text: HashMap<Bytes, Token>,
-    /// Number of tokens after the last removal of expired ones.
+    /// Number of tokens that remained after the last sweep.
     left: usize,
 }
 
 struct Token {
     user: Bytes,
-    /// Milliseconds since `begun`.
+    /// The expiry time, in milliseconds since `begun`.
     ends_ms: AtomicU64,
 }
 
 impl SimpleTokens {
-    /// Starts without tokens; `ttl` is `--auth-token-ttl`.
+    /// Creates an empty token store. `ttl` is `--auth-token-ttl`.
     pub fn new(ttl: Duration, now: Instant) -> SimpleTokens {
         SimpleTokens {
             begun: now,
@@ -58,7 +59,7 @@ impl SimpleTokens {
         }
     }
 
-    /// Random letters for a new token.
+    /// Generates the random prefix of a new token.
     pub fn prefix() -> Bytes {
         let letters = rand::rng().sample_iter(Alphabetic);
         letters.take(PREFIX_LETTERS).collect()
@@ -77,7 +78,7 @@ impl SimpleTokens {
         tokens.by_text.insert(text, Token { user, ends_ms });
     }
 
-    /// The user of a token. Each use restarts its time to live.
+    /// Returns the user that a token belongs to. Each use resets the token's TTL.
     pub fn user_of(&self, text: &[u8], now: Instant) -> Option<Bytes> {
         let tokens = self.tokens.read();
         let token = tokens.by_text.get(text)?;
@@ -128,7 +129,7 @@ impl TokenTable {
     }
 }
 
-/// The log index in a token. A member that has applied a later entry knows the token.
+/// Parses the Raft index in a token. A member that has applied a later entry has stored the token.
 pub fn index_of(text: &[u8]) -> Option<u64> {
     let (_, index) = std::str::from_utf8(text).ok()?.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,6 +1,6 @@
-//! First steps of a start: find out this member's id and cluster, then open or create its WAL.
+//! The first phase of startup: determines the member ID and cluster ID, then opens or creates the WAL.
 //!
-//! Invariant: nothing is written before every possible check has passed, and an existing log is never overwritten.
+//! Invariant: nothing is written until every possible check has passed, and an existing WAL is never overwritten.
 
 use std::io;
 
@@ -25,13 +25,14 @@ use super::{
 };
 use crate::peers::peer_client::PeerClient;
 
-/// Identity and log of a member that starts.
+/// The identity and WAL of a starting member.
 pub struct Boot {
-    /// Its log, which names the member and its cluster.
+    /// The WAL, whose metadata holds the member ID and cluster ID.
     pub log: DurableLog,
     /// Whether the log existed before this start.
     pub restarted: bool,
-    /// For a member that joins: the other members, until the log describes them.
+    /// When joining a cluster, the other members and their peer URLs. They are used until the Raft log provides the
+    /// membership.
     pub remotes: Vec<(MemberId, Vec<String>)>,
 }
 
@@ -41,19 +42,20 @@ pub enum BootError {
     /// `--initial-cluster` is invalid.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The running cluster cannot be reached, or this member does not fit it.
+    /// The running cluster is unreachable, or this member does not match it.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The discovery service does not tell the members.
+    /// Discovery through the discovery service failed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// DNS does not tell the members.
+    /// Discovery through DNS SRV records failed.
     #[error(transparent)]
     Srv(#[from] SrvError),
-    /// The new cluster is running already and knows this member.
+    /// The cluster is already running, and this member has already been part of it.
     #[error("member {0} has already been bootstrapped")]
     Bootstrapped(MemberId),
-    /// The running cluster has no member of this name. With `--self-heal`: the others must be asked first.
+    /// The running cluster has no member with this name. With `--self-heal`, this means that the other members must be
+    /// consulted before starting.
     #[error("couldn't find local name {0:?} among the members of the cluster")]
     Unlisted(String),
     /// The data directory belongs to a member with another name.
@@ -73,10 +75,10 @@ pub enum BootError {
         /// The member that has this name in the cluster.
         own: MemberId,
     },
-    /// The data directory contains data that this server would lose.
+    /// The data directory contains v2 data that this server would lose.
     #[error(transparent)]
     V2Data(#[from] V2DataError),
-    /// An interrupted earlier start created the log for another member id.
+    /// An earlier, interrupted start created the WAL for a different member ID.
     #[error(
         "data directory {path} holds the empty log of member {found}, but the flags describe member {own}; \
          delete it if member {found} is not needed"
@@ -84,9 +86,9 @@ pub enum BootError {
     LogOfOtherMember {
         /// The data directory.
         path: String,
-        /// The member id in the log.
+        /// The member ID in the WAL.
         found: MemberId,
-        /// The member id that follows from the flags.
+        /// The member ID derived from the flags.
         own: MemberId,
     },
     /// A blocking operation panicked.
@@ -100,7 +102,7 @@ pub enum BootError {
     Directory {
         /// The directory.
         path: String,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -128,7 +130,7 @@ pub async fn boot(
 ) -> Result<Boot, BootError> {
     let has_log = DurableLog::exists(options);
     let first = config.healing.as_ref().map(|healing| &healing.first_start);
-    // An empty directory would be in the way of a restore, and of files that are moved back.
+    // Do not create an empty directory: it would get in the way of a restore, or of moving the original files back.
     if let (Ok(false), Some(FirstStart::Refused)) = (has_log, first) {
         return Err(BootError::Unlisted(config.name.clone()));
     }
@@ -177,8 +179,8 @@ pub async fn boot(
     })
 }
 
-/// The first start of a member: bootstraps a cluster or joins one. `interrupted` is the empty log of an earlier
-/// attempt.
+/// Performs a member's first start, which bootstraps or joins a cluster. `interrupted` is the empty WAL left by an
+/// earlier attempt, if any.
 async fn first_start(
     config: &Config,
     peers: &PeerClient,
@@ -197,7 +199,7 @@ async fn first_start(
             let (id, members) = (*id, members.clone());
             let cluster = RemoteCluster { id, members };
             match check_versions(config, peers, &cluster, MemberId(own)).await {
-                // A cluster may need this founder for its first entries.
+                // The cluster may need this initial member before it can commit its first entries and set a version.
                 Err(JoinError::Incompatible(Incompatible::Unknown)) => {}
                 checked => checked?,
             }
@@ -229,8 +231,8 @@ async fn first_start(
     })
 }
 
-/// Makes this member the only one of its cluster, for `--force-new-cluster`. `known` is this member as the store has it
-/// at index `applied`.
+/// Makes this member the only member of its cluster, for `--force-new-cluster`. `known` is this member's record in the
+/// store at index `applied`.
 pub fn force_new_cluster(
     config: &Config,
     log: &mut DurableLog,
@@ -256,7 +258,8 @@ pub fn force_new_cluster(
     Ok(())
 }
 
-/// The members of `--initial-cluster`, or of the SRV records. With a discovery service, it has this member only.
+/// Returns the members in `--initial-cluster` or in the SRV records. With a discovery service, the list only contains
+/// this member.
 async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
     let Some(Discovery::Dns(dns)) = &config.discovery else {
         return Ok(InitialCluster::parse(&config.initial_cluster)?);
@@ -267,7 +270,7 @@ async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
     Ok(blocking(find).await??)
 }
 
-/// The first members of the cluster, by the flags, the SRV records or the discovery service.
+/// Returns the cluster's initial members, from the flags, the SRV records or the discovery service.
 pub(crate) async fn founders(config: &Config) -> Result<InitialCluster, BootError> {
     let mut initial = listed(config).await?;
     if config.initial_cluster_state == ClusterState::New {
@@ -285,7 +288,7 @@ pub(crate) async fn founders(config: &Config) -> Result<InitialCluster, BootErro
     Ok(initial)
 }
 
-/// Bootstraps a new cluster, unless another member has started it already.
+/// Bootstraps a new cluster, unless the other members report that this member has already been bootstrapped.
 async fn bootstrap_new(
     config: &Config,
     peers: &PeerClient,
@@ -307,10 +310,10 @@ async fn bootstrap_new(
     ))
 }
 
-/// This member's ids, and the peer URLs of the other members.
+/// This member's member and cluster IDs, and the peer URLs of the other members.
 type Joined = (Metadata, Vec<(MemberId, Vec<String>)>);
 
-/// Joins the running cluster of the flags.
+/// Joins the running cluster that the flags describe.
 async fn join_existing(config: &Config, peers: &PeerClient) -> Result<Joined, BootError> {
     let initial = listed(config).await?;
     initial.verify_join(&config.name)?;
@@ -374,7 +377,7 @@ fn initial_members(config: &Config) -> Vec<Member> {
 /// processes would run as the same member. Call this with the members of `--initial-cluster`, and again with those of
 /// the store, which include members added later.
 pub fn check_owner(config: &Config, found: MemberId, members: &[Member]) -> Result<(), BootError> {
-    // The flags may be older or newer than the member's URLs, so a missing member is no error.
+    // The URLs in the flags may differ from the member's original ones, so it is not an error if the ID is not listed.
     let Some(member) = members.iter().find(|member| member.id == found) else {
         return Ok(());
     };

@@ -1,7 +1,7 @@
-//! The cluster version: what members report, which versions may join, and the entry that sets it.
+//! The cluster version: the compatibility check for joining members, and the Raft entry that sets the version.
 //!
-//! kvstore's `decide_cluster_version` chooses the version. Invariant: a malformed response counts as unknown, never as
-//! a low version.
+//! The version itself is chosen by kvstore's `decide_cluster_version`. Invariant: a malformed response counts as
+//! unknown, never as a low version.
 
 use bytes::Bytes;
 use kvstore::{
@@ -72,7 +72,7 @@ pub fn may_join(
     }
 }
 
-/// The entry that sets the cluster version.
+/// Encodes the Raft entry that sets the cluster version.
 pub fn entry(form: Form, id: u64, version: Version) -> Bytes {
     let version = version.to_minor().to_string();
     match form {

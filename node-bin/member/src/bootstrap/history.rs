@@ -1,6 +1,7 @@
-//! Checks that WAL and database belong to one history. With `--wal-dir`, either can be replaced without the other.
+//! Checks that the WAL and the database belong to the same history. With `--wal-dir`, either one can be replaced
+//! without the other.
 //!
-//! Invariant: the checks change no file.
+//! Invariant: the checks do not modify any file.
 
 use std::{
     fs, io,
@@ -20,7 +21,7 @@ use transport_core::{
 };
 use transport_http::SnapDir;
 
-/// The error for a log that does not fit the database.
+/// Builds the error for a WAL that does not match the database.
 pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
     DurableLogError::Unrelated {
         dir: config.wal_dir(),
@@ -28,19 +29,19 @@ pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
     }
 }
 
-/// The last entry in the database, if a new log would not reach it. A new log begins with an entry for each member, as
-/// that of a restored database.
+/// Returns the database's applied index if it is beyond the end of a newly bootstrapped log. Such a log has one entry
+/// per member, as does the log of a restored database.
 pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
     let (index, _) = Stored::read(&config.database_path())?.applied();
     let members = match config.starts_by_flags() {
-        // A member with data must not tell the other founders that it is empty.
+        // A member that has data must not tell the other initial members that it is empty.
         false => 0,
         true => config.initial_cluster.split(',').count() as u64,
     };
     Ok(Some(index).filter(|index| *index > members))
 }
 
-/// Checks that the log continues the database, or has a received database that replaces it.
+/// Checks that the WAL continues from the database, or that a received snapshot database is there to replace it.
 pub fn check(config: &Config, log: &DurableLog, stored: &Stored) -> Result<(), DurableLogError> {
     difference(config, log, stored).map_or(Ok(()), |reason| Err(unrelated(config, reason)))
 }
@@ -50,8 +51,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     let (first, last) = (log.snapshot().map_or(0, Snapshot::index), log.last_index());
     if index < first {
         let received = config.snap_dir().join(SnapDir::file_name(first));
-        // The first words are etcd's.
-        // A file that cannot be examined is reported when it is opened.
+        // The message starts with etcd's wording. If the file cannot be examined, the error is reported when it is
+        // opened.
         return (!RealDisk.exists(&received).unwrap_or(true)).then(|| {
             format!(
                 "failed to find database snapshot file (snap: snapshot file doesn't exist): {}, and the database ends \
@@ -65,9 +66,10 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
             "the log ends at index {last}, but the database has applied index {index}"
         ));
     }
-    // A restore writes both: a log that begins with a snapshot in term 1, and a database at that index.
+    // A restore writes both a WAL that starts with a snapshot in term 1 and a database at that snapshot's index.
     let begin_together = index == first && log.term(index) == Some(1);
-    // A lower term is corrected, and so is any after a restore: etcd 3.4 does not update it.
+    // A stale term in the database is corrected later, because etcd 3.4 does not update it. The same goes for any term
+    // right after a restore.
     if let Some(logged) = log
         .term(index)
         .filter(|logged| *logged < term && !begin_together)
@@ -80,7 +82,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         let started = started_path(config);
         let is_known = match record(config) {
             Some(record) => record == Record::Started,
-            // Go's server leaves no record. But a log in the data directory was restored with it.
+            // etcd does not write this record, but a WAL inside the data directory was restored together with the
+            // database.
             None => begin_together && config.wal_dir().starts_with(config.member_dir()),
         };
         return (stored.lacks_requests(log.entries()) && !is_known).then(|| {
@@ -102,7 +105,7 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     })
 }
 
-/// The members that the log names up to `index`.
+/// Returns the members that appear in the WAL up to `index`.
 fn logged_members(log: &DurableLog, index: u64) -> Vec<MemberId> {
     let state = log
         .snapshot()
@@ -116,22 +119,25 @@ fn logged_members(log: &DurableLog, index: u64) -> Vec<MemberId> {
     first.chain(changed).map(MemberId).collect()
 }
 
-/// This file has the [`Record`] of a restored database. The old log of a cluster has the same ids and the same first entries
-/// as the new one. So nothing else tells it from a new log that is ahead after a crash.
+/// The path of the file that stores the [`Record`] of a restored database.
+///
+/// A cluster's old WAL has the same IDs and initial entries as the restored one. This file is therefore the only way to
+/// tell it from a restored WAL that is ahead of the database after a crash.
 fn started_path(config: &Config) -> PathBuf {
     config.snap_dir().join("db.started")
 }
 
-/// What has become of the last restored database in this directory.
+/// The state of the most recently restored database in this directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Record {
-    /// It was started with the log. The file is empty.
+    /// The database was started with this WAL. The record file is empty.
     Started,
-    /// It has stored later entries. So a database that is as a restore has left it is another one.
+    /// The database has since stored later entries, so a freshly restored database here must come from a different
+    /// restore.
     MovedOn,
 }
 
-/// The record of this directory, if a restored database was ever started in it.
+/// Reads this directory's record, if a restored database was ever started in it.
 pub fn record(config: &Config) -> Option<Record> {
     Some(match fs::metadata(started_path(config)).ok()?.len() {
         0 => Record::Started,
@@ -157,18 +163,19 @@ pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
     }
 }
 
-/// This empty file shows that the last start had its log in `wal_dir`, within the member's directory.
+/// The path of an empty marker file. It shows that the last start kept its WAL in `wal_dir`, inside the member
+/// directory.
 fn inside_path(wal_dir: &Path) -> PathBuf {
     wal_dir.with_extension("inside")
 }
 
-/// Records whether the log is within the member's directory. Without the record, a missing log only proves less. So a
-/// full disk does not stop the start.
+/// Records whether the WAL is inside the member directory. A failure, such as a full disk, does not prevent startup:
+/// without the marker, a missing WAL is merely not treated as proof of data loss.
 #[doc(hidden)]
 pub fn note_place_of_log(config: &Config) {
     let usual = config.member_dir().join("wal");
     let path = inside_path(&usual);
-    // A link or a mount point may be another volume, which can be late.
+    // A symlink or mount point may lead to another volume, which could be mounted late.
     let place = |dir: &Path| {
         dir.symlink_metadata()
             .ok()
@@ -181,14 +188,14 @@ pub fn note_place_of_log(config: &Config) {
         (false, true) => RealDisk.remove(&path),
         _ => Ok(()),
     };
-    // The sync also covers a note of lost data that `--force-new-cluster` has removed.
+    // This sync also persists the removal of a lost-data marker by `--force-new-cluster`.
     if let Err(error) = RealDisk.sync_dir(&config.member_dir()).and(changed) {
         tracing::warn!(path = %path.display(), %error, "failed to record where the WAL is");
     }
 }
 
-/// Whether the last start had its log in `wal_dir`, on the volume of the database. If not, a log that is not there may
-/// be whole: `--wal-dir` may be forgotten or wrong, or its volume late.
+/// Whether the last start kept its WAL in `wal_dir`, on the same volume as the database. If not, a missing WAL may
+/// still be intact elsewhere: `--wal-dir` may be omitted or wrong, or its volume may not be mounted yet.
 #[doc(hidden)]
 pub fn had_log_in(wal_dir: &Path) -> bool {
     inside_path(wal_dir).exists()

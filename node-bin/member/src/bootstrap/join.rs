@@ -38,7 +38,7 @@ pub enum JoinError {
         "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the given URLs"
     )]
     NoMembers,
-    /// This member's version does not fit the cluster.
+    /// This member's version is incompatible with the cluster.
     #[error("incompatible with current running cluster: {0}")]
     Incompatible(#[source] Incompatible),
     /// The cluster has more learners than `--max-learners`.
@@ -49,14 +49,14 @@ pub enum JoinError {
 /// A running cluster as described by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteCluster {
-    /// Its id.
+    /// The cluster ID.
     pub id: ClusterId,
-    /// Its members.
+    /// The cluster's members.
     pub members: Vec<Member>,
 }
 
 impl RemoteCluster {
-    /// Id and peer URLs of each member, in the form that `InitialCluster::join` takes.
+    /// Returns each member's ID and peer URLs, in the form that `InitialCluster::join` expects.
     pub fn peers(&self) -> Vec<(MemberId, Vec<String>)> {
         self.members
             .iter()
@@ -100,7 +100,7 @@ pub async fn remote_cluster(
     Err(JoinError::NoAnswer)
 }
 
-/// The cluster as the member at `url` describes it. Logs nothing.
+/// Fetches the cluster as described by the member at `url`, without logging failures.
 pub(crate) async fn described_by(
     peers: &impl HttpGet,
     url: &str,

@@ -1,4 +1,5 @@
-//! Self-fencing: the note `member/ID.lost` keeps a member down once it is known that its data is not the cluster's.
+//! Self-fencing. Once a member's data is known not to match the cluster, the marker file `member/ID.lost` prevents it
+//! from starting.
 
 use std::{fs, path::PathBuf};
 
@@ -7,7 +8,7 @@ use raft_node::{DurableLog, disk::RealDisk};
 use raft_node_replica::join::marker;
 use transport_core::MemberId;
 
-/// What an operator can do.
+/// Recovery advice for the operator.
 const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other members have the right data, run \
     `etcdctl member remove` and `etcdctl member add` against one of them, empty this member's directories, and start it \
     with --initial-cluster-state=existing. If it was restored from a backup and the whole cluster is to go back to that, \
@@ -15,8 +16,8 @@ const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other
     --initial-cluster-token, the same for all. If this member has the right data and the others do not, stop them, move their \
     directories away, start it once with --force-new-cluster, and add them again. If it is to begin a new cluster, stop the old one, and empty this member's directories";
 
-/// Whether the log shows that its member has founded the cluster alone, and has never added another one. A restored log
-/// begins with a snapshot, and so does one that is long.
+/// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. This cannot be
+/// shown for a WAL that starts with a snapshot, such as a restored or long one.
 pub fn has_founded_alone(log: &DurableLog) -> bool {
     log.has_founded_alone()
 }
@@ -34,7 +35,7 @@ fn note_of(config: &Config, id: MemberId) -> PathBuf {
     marker::path(&config.member_dir(), id, marker::LOST)
 }
 
-/// Leaves the note for the next start. Blocks.
+/// Writes the marker file for the next start. This function blocks.
 pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
     let note = note_of(config, id);
     if let Err(error) = marker::write(&RealDisk, &note, &format!("{reason}\n")) {
@@ -43,13 +44,14 @@ pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
     LostData { id, reason, note }
 }
 
-/// Whether there is a note.
+/// Whether the marker file exists.
 #[doc(hidden)]
 pub fn is_noted(config: &Config, id: MemberId) -> bool {
     note_of(config, id).exists()
 }
 
-/// Refuses a start if there is a note. With `--force-new-cluster`, the operator has chosen this data, and the note goes.
+/// Fails if the marker file exists. With `--force-new-cluster`, the operator has chosen to keep this data, so the
+/// marker is removed instead.
 pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     let note = note_of(config, id);
     let files = fs::read_dir(config.member_dir()).into_iter().flatten();
@@ -61,7 +63,7 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     if !is_noted(config, id) {
         return Ok(());
     }
-    // A note counts even if another user has written it, and only that one can read it.
+    // The marker counts even if it is unreadable because another user wrote it.
     let text = marker::read(&RealDisk, &note)
         .ok()
         .flatten()

@@ -1,8 +1,8 @@
-//! Entries that publish a member's name and client URLs to the cluster (etcd: etcdserver/server.go, `publishV3`; before
-//! 3.6, `publish`).
+//! Raft entries that publish a member's name and client URLs to the cluster (etcd: etcdserver/server.go, `publishV3`;
+//! `publish` before 3.6).
 //!
-//! There are two encodings, and some versions of etcd crash on one of them. Invariant: no entry is proposed that would
-//! crash a known member.
+//! There are two encodings, and each one crashes some etcd versions. Invariant: no entry is proposed that would crash a
+//! known member.
 
 use bytes::Bytes;
 use kvstore::{
@@ -18,12 +18,13 @@ use kvstore::{
 use prost::Message;
 use transport_core::MemberId;
 
-/// Encoding of an entry about members or versions.
+/// The encoding of an entry that sets member attributes or the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// A write to the v2 store. Members up to 3.4 understand nothing else; members from 3.7 on crash on it.
+    /// A write to the v2 store. This is the only encoding that etcd 3.4 and earlier understand; 3.7 and later crash on
+    /// it.
     V2,
-    /// A request of its own type. Members up to 3.4 crash on it.
+    /// A dedicated request type. etcd 3.4 and earlier crash on it.
     V3,
 }
 
@@ -33,7 +34,7 @@ const V3_SINCE: Version = Version::new(3, 5, 0);
 /// First version that crashes on [`Form::V2`].
 const V2_GONE: Version = Version::new(3, 7, 0);
 
-/// The encoding that follows from the cluster version alone: once set, it holds for every member.
+/// Chooses the encoding from the cluster version alone. Once that version is set, every member supports it.
 pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
     match cluster_version {
         Some(version) if version >= V3_SINCE => Some(Form::V3),
@@ -43,10 +44,10 @@ pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
     }
 }
 
-/// The encoding that no known member crashes on; `None` while too little is known.
+/// Chooses an encoding that crashes no known member, or returns `None` while too little is known.
 ///
-/// `members` holds the versions of the other members, `None` for those that did not respond. With `has_timed_out`, a
-/// silent member is assumed to be newer than 3.4: a member that is down must not keep the others from serving.
+/// `members` holds the versions of the other members, with `None` for those that did not respond. If `has_timed_out` is
+/// set, those are assumed to be newer than 3.4, so that a member that is down cannot keep the others from serving.
 pub fn form(
     cluster_version: Option<Version>,
     members: &[Option<Version>],
@@ -63,7 +64,7 @@ pub fn form(
         .or_else(|| (has_timed_out || members.iter().all(Option::is_some)).then_some(Form::V3))
 }
 
-/// The entry that publishes a member.
+/// Encodes the entry that publishes a member's name and client URLs.
 pub fn entry(form: Form, id: u64, member: MemberId, name: &str, client_urls: &[String]) -> Bytes {
     match form {
         Form::V2 => {
@@ -86,7 +87,7 @@ pub fn entry(form: Form, id: u64, member: MemberId, name: &str, client_urls: &[S
     }
 }
 
-/// A write to the v2 store, with the zero-valued fields that Go writes.
+/// Encodes a write to the v2 store, including the zero-valued fields that etcd writes.
 pub(super) fn v2_put(id: u64, path: String, value: String) -> Bytes {
     V2Request {
         id: Some(id),

@@ -1,8 +1,8 @@
 //! Finds the members of a new cluster through the v3 discovery service, which is another etcd cluster (etcd:
 //! etcdserver/api/v3discovery/discovery.go).
 //!
-//! Each member puts its name and URLs under a key of its own, and waits until there are enough. Invariant: the members
-//! that registered first form the cluster, so that all of them find the same list.
+//! Each member writes its name and URLs to its own key, then waits until enough members have registered. Invariant: the
+//! members that registered first form the cluster, so they all arrive at the same list.
 
 use std::time::Duration;
 
@@ -16,30 +16,30 @@ use tokio::time::{sleep, timeout};
 use transport_core::MemberId;
 use transport_http::{UrlError, tls::TlsError};
 
-/// First and longest pause after the service could not be used. The pauses double.
+/// Initial and maximum delay of the exponential backoff when the service is unavailable.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(256));
 
-/// Why a member cannot join a cluster through the discovery service. The texts begin as etcd's.
+/// Why a member cannot join a cluster through the discovery service. The messages start with etcd's wording.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// An endpoint is no valid URL.
+    /// An endpoint is not a valid URL.
     #[error("--discovery-endpoints: {0}")]
     Endpoint(#[from] UrlError),
     /// The certificate files for the service are invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The discovery service does not know how many members the cluster has.
+    /// The cluster size is not set in the discovery service.
     #[error(
         "failed to join discovery cluster (discovery: size key not found); put the number of members at {0} in the \
          discovery service"
     )]
     NoSize(String),
-    /// The number of members is invalid.
+    /// The cluster size is invalid.
     #[error(
         "failed to join discovery cluster (discovery: size key is bad); the value of {0} must be the number of members"
     )]
     BadSize(String),
-    /// Enough other members have registered.
+    /// The cluster is full, because enough other members have already registered.
     #[error(
         "failed to join discovery cluster (discovery: cluster is full); add this member to the running cluster, or use \
          another --discovery-token for a new one"
@@ -50,9 +50,9 @@ pub enum RegistryError {
     BadUrl(String),
 }
 
-/// Why an attempt has ended.
+/// Why a discovery attempt failed.
 enum Failure {
-    /// The service cannot be used now.
+    /// The service is temporarily unavailable.
     Retry(Error),
     Final(RegistryError),
 }
@@ -73,8 +73,8 @@ impl From<RegistryError> for Failure {
     }
 }
 
-/// Registers this member and waits for the others. `own` is its part of the list, as in `--initial-cluster`. Tries again
-/// without end while the service cannot be reached.
+/// Registers this member and waits for the others. `own` is its entry in `--initial-cluster` format. Retries
+/// indefinitely while the service is unreachable.
 pub(crate) async fn join(
     service: &DiscoveryService,
     id: MemberId,
@@ -104,7 +104,7 @@ pub(crate) async fn join(
     }
 }
 
-/// A client for the service. It makes one attempt for each call, because [`join`] logs them.
+/// Creates a client for the service. Client-side retries are disabled, because [`join`] retries and logs each failure.
 fn client(service: &DiscoveryService) -> Result<Client, RegistryError> {
     let (name, password) = match service.user.split_once(':') {
         Some((name, password)) if service.password.is_empty() => (name, password),
@@ -126,7 +126,7 @@ fn client(service: &DiscoveryService) -> Result<Client, RegistryError> {
     }
 }
 
-/// This member at the service.
+/// This member's registration with the discovery service.
 struct Registration<'a> {
     client: Client,
     request_timeout: Duration,
@@ -164,7 +164,7 @@ impl Registration<'_> {
         }
     }
 
-    /// The number of members that the new cluster shall have.
+    /// Reads the expected size of the new cluster.
     async fn size(&self) -> Result<usize, Failure> {
         let Some(found) = self.client.get(self.size_key.clone()).await? else {
             return Err(RegistryError::NoSize(self.size_key.clone()).into());
@@ -175,7 +175,7 @@ impl Registration<'_> {
         size.ok_or_else(|| RegistryError::BadSize(self.size_key.clone()).into())
     }
 
-    /// The registered members, the first one first, and the revision at which they were read.
+    /// Returns the registered members in registration order, and the revision at which they were read.
     async fn members(&self) -> Result<(Vec<KeyValue>, i64), Failure> {
         let (key, range_end) = keys::prefix(self.members.as_bytes());
         let request = RangeRequest {
@@ -204,7 +204,8 @@ impl Registration<'_> {
         Ok(())
     }
 
-    /// Waits until a member registers after `revision`, or until the request timeout, which finds a watch that hangs.
+    /// Waits until a member registers after `revision`. Also returns after the request timeout, in case the watch is
+    /// stuck.
     async fn changed(&self, revision: i64) -> Result<(), Error> {
         let (key, range_end) = keys::prefix(self.members.as_bytes());
         let request = WatchCreateRequest {
@@ -219,7 +220,7 @@ impl Registration<'_> {
         )
         .await
         {
-            // So that a watch that is refused is not repeated at once.
+            // Back off, so that a rejected watch is not retried in a tight loop.
             Ok(Ok(response)) if response.canceled => sleep(PAUSES.0).await,
             Ok(response) => drop(response?),
             Err(_) => {}
@@ -228,7 +229,7 @@ impl Registration<'_> {
     }
 }
 
-/// The list of the registered members.
+/// Builds the initial cluster from the registered members.
 fn cluster(members: &[KeyValue]) -> Result<InitialCluster, RegistryError> {
     let parts = members
         .iter()

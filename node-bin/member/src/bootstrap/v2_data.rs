@@ -1,7 +1,7 @@
-//! Data of etcd's v2 API, which servers up to 3.5 keep in their log and snapshots.
+//! Detects v2 API data, which etcd 3.5 and earlier keep in the WAL and in snapshots.
 //!
-//! No server since 3.6 keeps it: the first snapshot would lose it. Invariant: it is lost only if `--v2-deprecation`
-//! permits that (etcd: server/storage/util.go, `AssertNoV2StoreContent`).
+//! Servers from 3.6 on do not preserve this data, so the first snapshot would lose it. Invariant: it is only discarded
+//! if `--v2-deprecation` permits that (etcd: server/storage/util.go, `AssertNoV2StoreContent`).
 
 use kvstore::v2store::{V2StoreError, log_holds_client_keys};
 use transport_core::raftpb::{Entry, Snapshot};
@@ -9,19 +9,19 @@ use transport_core::raftpb::{Entry, Snapshot};
 /// Why a log or a snapshot cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum V2DataError {
-    /// It contains data of the v2 API.
+    /// It contains v2 API data.
     #[error(
         "detected disallowed {0} for stage --v2-deprecation=write-only: this server would lose \
          the keys and users of the v2 API; keep this member on etcd 3.5, or, if they are not needed, start with \
          --v2-deprecation=write-only-skip-check"
     )]
     Detected(&'static str),
-    /// The snapshot's document is damaged.
+    /// The snapshot's v2 store document is corrupt.
     #[error(transparent)]
     Document(#[from] V2StoreError),
 }
 
-/// Refuses a log with data of the v2 API, unless `is_permitted` says that it may be lost.
+/// Rejects a log that contains v2 API data, unless `is_permitted` allows discarding it.
 pub fn check(
     is_permitted: bool,
     snapshot: Option<&Snapshot>,

@@ -1,7 +1,8 @@
-//! Listens on the peer port, and answers no request of raft.
+//! A passive listener on the peer port that records which members try to connect. It serves no Raft requests.
 //!
-//! The other members ask for their streams all the time. The headers name the cluster, the id that they expect here, and
-//! their own URLs. A call hints where to ask, and shows that a member's URL leads to this process. It proves no identity.
+//! Other members continually try to open their Raft streams. The request headers contain their cluster ID, the member
+//! ID they expect at this address, and their own URLs. Such a request is a hint about whom to query, and shows that a
+//! member's URL leads to this process. It does not prove anyone's identity.
 
 use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
 
@@ -22,35 +23,35 @@ use transport_http::{
 
 use crate::peers::endpoints::{CLUSTER_ID, OURS};
 
-/// Time for a caller's handshake and request.
+/// Timeout for a peer's handshake and request.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// How long a call counts.
+/// How long a request is remembered.
 const RECENT: Duration = Duration::from_secs(5);
-/// Pause after accepting has failed.
+/// Delay after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Longest head of a request in bytes, most connections at once, and most callers that are remembered.
+/// Limits on the size of a request head, on concurrent connections, and on the number of remembered peers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const CONNECTIONS_MAX: usize = 64;
 const CALLERS_MAX: usize = 32;
 
-/// The request of a member for a stream.
+/// A stream request from another member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Call {
     pub cluster: ClusterId,
     pub to: MemberId,
-    /// The peer URLs of the caller.
+    /// The sender's peer URLs.
     pub urls: Vec<String>,
 }
 
 #[derive(Default)]
 pub(super) struct Callers {
-    /// When each member has last called.
+    /// When each request was last received.
     calls: Mutex<BTreeMap<Call, Instant>>,
     founds: Mutex<Option<ClusterId>>,
 }
 
 impl Callers {
-    /// Tells the other founders that this member is empty, and would found this cluster.
+    /// Sets whether to tell the other initial members that this member is empty and ready to bootstrap `cluster`.
     pub(super) fn say_empty(&self, cluster: Option<ClusterId>) {
         *self.founds.lock() = cluster;
     }
@@ -61,7 +62,7 @@ impl Callers {
         calls.keys().cloned().collect()
     }
 
-    /// Notes the callers until it is dropped. Each listener belongs to the URL at its place.
+    /// Records incoming requests until the future is dropped. Each listener corresponds to the URL at the same index.
     pub(super) async fn listen(
         &self,
         listeners: Vec<PeerListener>,
@@ -123,7 +124,7 @@ impl Callers {
     }
 }
 
-/// The caller, if this is the head of a request for a stream.
+/// Parses an HTTP request head. Returns `None` if it is not a stream request.
 fn caller(head: &[u8]) -> Option<Call> {
     let mut lines = [httparse::EMPTY_HEADER; 32];
     let mut request = httparse::Request::new(&mut lines);

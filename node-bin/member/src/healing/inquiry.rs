@@ -1,6 +1,7 @@
-//! Finds out whether a member without a usable log may bootstrap (found) a cluster, start in one, or replace itself.
+//! Determines whether a member without a usable WAL may bootstrap a cluster, join one, or replace itself.
 //!
-//! Invariant: silence decides nothing, and a caller only hints where to ask. Without proof, the member says what is missing.
+//! Invariant: no decision is based on a missing response, and an incoming request is only a hint about whom to query.
+//! Without proof, the member waits and reports what is missing.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,7 +20,8 @@ use super::{
 };
 use crate::{bootstrap::boot, upkeep::files::rescued};
 
-/// How long a founder listens for its cluster, whose members would call ten times a second.
+/// How long to listen for an existing cluster before bootstrapping. Its members would try to connect ten times per
+/// second.
 const LISTEN: Duration = Duration::from_secs(2);
 
 fn wait(text: impl Into<String>) -> Next {
@@ -31,9 +33,9 @@ pub(super) struct Inquiry<'h> {
     others: &'h Others,
     own: LocalMember,
     finding: Option<Finding>,
-    /// The cluster of `--self-heal-cluster-id` or of the files. It overrules any answer.
+    /// The cluster ID from `--self-heal-cluster-id` or from the data files. It takes precedence over any response.
     named: Option<ClusterId>,
-    /// The cluster that flags and token give, and the peer URLs of the other members in the flags.
+    /// The cluster ID derived from the flags and token. `flagged` holds the other members' peer URLs from the flags.
     derived: ClusterId,
     flagged: Vec<String>,
     may_found: bool,
@@ -41,7 +43,7 @@ pub(super) struct Inquiry<'h> {
 }
 
 impl<'h> Inquiry<'h> {
-    /// Reads what this member's own side says. `finding` is `None` if the start has found no log.
+    /// Collects what the local flags and files say about this member. `finding` is `None` if startup found no WAL.
     pub(super) async fn new(
         healer: &'h Healer,
         others: &'h Others,
@@ -56,7 +58,7 @@ impl<'h> Inquiry<'h> {
             return Err(HealError::OtherCluster { given, stored });
         }
         let named = given.or(stored);
-        // An interrupted founding leaves an empty log, so the id in that log does not forbid a founding.
+        // An interrupted bootstrap leaves an empty WAL, so the ID in that WAL does not rule out bootstrapping.
         let is_new = config.initial_cluster_state == ClusterState::New;
         let mut may_found =
             is_new && given.or(planned).is_none() && finding.is_none() && ran_as.is_none();
@@ -66,7 +68,7 @@ impl<'h> Inquiry<'h> {
         }
         let flags = match may_found || named.is_none() {
             true => boot::founders(config).await?,
-            // The discovery service may be long gone.
+            // Avoid the discovery service, which may no longer exist.
             false => InitialCluster::parse(&config.initial_cluster).unwrap_or_default(),
         };
         let founders = flags.members(&config.initial_cluster_token);
@@ -96,7 +98,7 @@ impl<'h> Inquiry<'h> {
         (self.healer.files).check_interval(self.healer.settings.interval)
     }
 
-    /// Asks the others once.
+    /// Runs one round of queries to the other members.
     pub(super) async fn ask(&mut self, callers: &Callers) -> Result<Next, HealError> {
         let (has_listened, calls) = (self.begun.elapsed() >= LISTEN, callers.recent());
         let mut proved = BTreeSet::from_iter(self.named);
@@ -117,7 +119,7 @@ impl<'h> Inquiry<'h> {
             }
         }
         self.may_found &= own.is_empty() && !calling.contains(&self.derived);
-        // A restore gives a cluster another id than that of its members' flags.
+        // An unknown cluster that lists this member may be its own, because a restore changes the cluster ID.
         let may_found = self.may_found && stranger.is_none();
         callers.say_empty((may_found && has_listened).then_some(self.derived));
         Ok(match own.pop() {

@@ -1,7 +1,8 @@
-//! Asks the other members, and changes the membership through their client ports.
+//! Queries the other members, and changes the membership through their client ports.
 //!
-//! The client API is the same for Go's members and ours, and keeps auth and `--strict-reconfig-check`. Invariant: a
-//! password goes only over verified TLS, or to a host of `--initial-cluster`. The URLs may come from a stranger.
+//! The client API is the same for etcd and node-bin, and it enforces authentication and `--strict-reconfig-check`.
+//! Invariant: a password is only sent over verified TLS or to a host in `--initial-cluster`, because the URLs may come
+//! from an untrusted source.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,17 +63,17 @@ pub(super) enum ChangeError {
     Failed(&'static str, CallError),
 }
 
-/// The other members.
+/// A client for the other members.
 pub(super) struct Others {
     peers: PeerClient,
     settings: HealingConfig,
-    /// Dials client ports, if the members are on a network of the program.
+    /// The connector for client ports, if the members use an in-process network instead of sockets.
     network: Option<Arc<dyn Connector>>,
     config: Arc<Config>,
     dial_timeout: Duration,
 }
 
-/// Checks that the files of the flags can be used.
+/// Checks that the files named by the self-heal flags are usable.
 pub(super) fn check_files(settings: &HealingConfig) -> Result<(), HealError> {
     user(settings)?;
     if settings.tls.cert_file.is_some() || settings.tls.trusted_ca_file.is_some() {
@@ -83,7 +84,7 @@ pub(super) fn check_files(settings: &HealingConfig) -> Result<(), HealError> {
     Ok(())
 }
 
-/// Read for each use, because the password may change while the member runs.
+/// Reads the credentials. This happens on every use, because the password may change while the member runs.
 fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
     let Some(path) = &settings.user_file else {
         return Ok(None);
@@ -103,7 +104,7 @@ fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
 }
 
 impl Others {
-    /// `connector` dials peer ports.
+    /// Creates a client that dials peer ports with `connector`.
     pub(super) fn new(healer: &Healer, connector: Arc<dyn Connector>) -> Others {
         let config = &healer.config;
         let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
@@ -116,7 +117,7 @@ impl Others {
         }
     }
 
-    /// The clusters of the members that answer at these peer URLs.
+    /// Fetches the cluster ID and member list from each of these peer URLs that responds.
     pub(super) async fn lists(
         &self,
         urls: &[String],
@@ -126,7 +127,7 @@ impl Others {
         join_all(asking).await.into_iter().flatten()
     }
 
-    /// The peer URLs at which no empty founder of this cluster answers.
+    /// Returns the peer URLs that did not identify themselves as an empty initial member of `cluster`.
     pub(super) async fn not_empty(&self, urls: &[String], cluster: ClusterId) -> Vec<String> {
         let ask = |url: String| async move {
             let answer = self
@@ -134,7 +135,7 @@ impl Others {
                 .get(&format!("{url}{OURS}"), self.dial_timeout)
                 .await;
             let is_empty = answer.is_ok_and(|answer| {
-                // Earlier releases do not name the cluster.
+                // Earlier releases do not send the cluster ID.
                 let id = answer.headers().get(CLUSTER_ID);
                 answer.status() == StatusCode::NO_CONTENT
                     && id.is_none_or(|id| *id == cluster.to_string())
@@ -145,7 +146,7 @@ impl Others {
         join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// All members that those at these peer URLs know, or the members that they list. Some of them may be behind.
+    /// Merges the member lists from these peer URLs and from the members they list in turn. Some lists may be stale.
     pub(super) async fn members(&self, cluster: ClusterId, urls: Vec<String>) -> Vec<Member> {
         let (mut all, mut asked, mut next) = (BTreeMap::new(), BTreeSet::new(), urls);
         for _ in 0..2 {
@@ -164,7 +165,8 @@ impl Others {
         all.into_values().collect()
     }
 
-    /// The members that have a log and answer. A start would wait for each silent one; the transport learns of them later.
+    /// Filters `members` down to those that have a WAL and respond. Startup would otherwise wait for each unresponsive
+    /// member; the transport learns about them later.
     pub(super) async fn answering(&self, members: Vec<Member>) -> Vec<Member> {
         let ask =
             |member: Member| async { self.lists(&member.peer_urls).await.next().map(|_| member) };
@@ -172,7 +174,7 @@ impl Others {
         join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// The members with this one's name and peer URLs. A member that was added has no name before it starts.
+    /// Returns the members that match this member's name and peer URLs. An added member has no name until it starts.
     pub(super) async fn matching(&self, members: &[Member]) -> Result<Vec<Member>, HealError> {
         let (mut members, config) = (members.to_vec(), self.config.clone());
         let own = url::strings(&config.advertise_peer_urls);
@@ -183,7 +185,7 @@ impl Others {
         Ok(blocking(move || members.extract_if(.., |member| is_own(member)).collect()).await?)
     }
 
-    /// Asks each member for its status, and then a voter for the current list.
+    /// Fetches each member's status, and then the current member list from a voter.
     pub(super) async fn look(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
         let asking: Vec<_> = members
             .iter()
@@ -196,7 +198,7 @@ impl Others {
                 Err(refusal) => view.refusal = view.refusal.max(refusal),
             }
         }
-        // The leader comes first. It needs no forwarding, which would lose a user that a certificate names.
+        // Prefer the leader. Other members would forward the request, which loses a user identified by a certificate.
         view.answers
             .sort_by_key(|answer| (answer.leader != answer.id, answer.is_learner));
         view.members = members;
@@ -239,7 +241,7 @@ impl Others {
                     continue;
                 }
             };
-            // A URL such as `localhost` leads to another member.
+            // A URL such as `localhost` can lead to a different member.
             let header = status.header.unwrap_or_default();
             if (header.cluster_id, header.member_id) == (cluster.0, member.id.0) {
                 return Ok(MemberStatus {
@@ -259,7 +261,7 @@ impl Others {
         Err(refusal)
     }
 
-    /// Checks that this member's user is root, with a read that only root may make.
+    /// Checks that the configured user has the root role, using a read that requires it.
     pub(super) async fn check_root(&self, view: &ClusterView) -> Result<(), ChangeError> {
         let listed = self.change(view, AuthUserListRequest {}).await;
         listed.map(drop)
@@ -287,7 +289,8 @@ impl Others {
     async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), ChangeError> {
         let alarms = self.change(view, AlarmRequest::default()).await?.alarms;
         let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
-        // Go 3.5 stops enforcing both kinds when the last alarm of one ends, and would apply puts that others refuse.
+        // When the last alarm of one type is cleared, etcd 3.5 stops enforcing both types, and would apply puts that
+        // other members reject.
         if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
             tracing::warn!(old_id = %of, "healing: the old member's alarms stay, because NOSPACE and CORRUPT are both on; `etcdctl alarm disarm` ends them");
             return Ok(());
@@ -303,7 +306,7 @@ impl Others {
         Ok(())
     }
 
-    /// Sends a request to the leader, or else to another voter.
+    /// Sends a request to the leader or, if the leader did not respond, to another voter.
     pub(super) async fn change<R: Method>(
         &self,
         view: &ClusterView,
@@ -315,7 +318,7 @@ impl Others {
         response.map_err(|error| ChangeError::Failed(method, error))
     }
 
-    /// One attempt.
+    /// Sends a request once, without retries.
     async fn call<R: Method>(
         &self,
         url: &str,
@@ -354,7 +357,7 @@ impl Others {
     }
 }
 
-/// In etcd's API, the message of a status identifies the error.
+/// Whether the error is an authentication or authorization failure. etcd's API identifies errors by their message.
 fn refuses_user(error: &Error) -> bool {
     let known =
         [ApplyError::UserEmpty, ApplyError::PermissionDenied].map(|known| known.to_string());
@@ -362,7 +365,8 @@ fn refuses_user(error: &Error) -> bool {
         || matches!(error, Error::Status { message, .. } if known.contains(message))
 }
 
-/// `has_ca` says whether TLS is verified by a CA of the flags. Anybody can get a certificate that the system trusts.
+/// Whether the password may be sent to `url`. `has_ca` is true if TLS is verified against a CA from the flags. The
+/// system roots are not enough, because anyone can obtain a publicly trusted certificate.
 fn may_get_password(url: &str, has_ca: bool, flagged: &[String]) -> bool {
     let host = |url: &str| Some(url.parse::<Url>().ok()?.host_port()?.0.to_owned());
     let is_verified = has_ca && url.parse().is_ok_and(|url: Url| url.is_secure());

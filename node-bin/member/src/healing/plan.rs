@@ -1,6 +1,7 @@
-//! The files of a healing: its plan, and the old files that it keeps.
+//! The on-disk state of self-healing: the plan file, and the old data files that are set aside.
 //!
-//! Invariant: no plan moves a file. After a crash before the end of the move, the files must fail their checks again.
+//! Invariant: a saved plan alone never causes a file to be moved. After a crash during the move, the remaining files
+//! must fail their checks again before they are moved.
 
 use std::{
     fs,
@@ -26,32 +27,32 @@ use transport_core::{ClusterId, MemberId};
 
 use super::{Cause, Finding, HealError};
 
-/// The name of a folder with old files begins with this, and ends with the time.
+/// Name prefix of a directory with old files. It is followed by a timestamp.
 const KEPT: &str = "damaged-";
 const STAMP: &str = "%Y%m%dT%H%M%S";
 
-/// What a member has decided to do.
+/// The persistent record of a member's decision to replace itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Plan {
     pub cluster_id: u64,
     pub old_id: u64,
-    /// Known once the learner is added, and written before it starts.
+    /// The new member ID. It is known once the learner is added, and saved before the learner starts.
     pub new_id: Option<u64>,
-    /// The peer URLs of the old member, and those of the others.
+    /// The old member's peer URLs. `others` holds those of the other members.
     pub peer_urls: Vec<String>,
     pub others: Vec<String>,
     /// Whether the old member was a learner.
     pub stays_learner: bool,
     pub cause: String,
     pub reason: String,
-    /// In Unix time.
+    /// When self-healing started, in Unix seconds.
     pub began: u64,
-    /// Whether the old files are aside. After that, `member` is the new member's.
+    /// Whether the old files have been moved aside. From then on, the `member` directory belongs to the new member.
     pub is_moved: bool,
 }
 
 impl Plan {
-    /// A plan that begins now, to replace this one of the `members`.
+    /// Creates a plan, starting now, to replace the member `id`.
     pub(super) fn new(
         (cluster, id): (ClusterId, MemberId),
         members: &[Member],
@@ -80,7 +81,7 @@ pub(super) fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// The path of a file, with its device, inode, size and time. Two new volumes can agree in all but the first.
+/// A file's path with its device, inode, size and mtime. Files on two fresh volumes may differ only in the device.
 pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
 
 /// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
@@ -136,18 +137,18 @@ impl Files {
         self.data_dir.join("member.healed")
     }
 
-    /// A directory that cannot be read is not empty. The start reports it.
+    /// Whether a WAL exists. An unreadable directory counts as having one, so that startup reports the error.
     pub(super) fn has_log(&self) -> bool {
         wal::exists(&RealDisk, &self.wal_dir).unwrap_or(true)
     }
 
-    /// The member that the old log names, if any part of it can be read.
+    /// Returns the IDs stored in the old WAL, if any part of it is readable.
     pub(super) fn owner(&self) -> Result<Option<Metadata>, HealError> {
         let log = wal::salvage::owner(&RealDisk, &self.wal_dir);
         log.map_err(|error| failed("read", &self.wal_dir)(io::Error::other(error)))
     }
 
-    /// Tells whether the files of the member, and the plan, are still the same.
+    /// Returns the identities of the member's files and of the plan file, which are used to detect changes.
     pub(super) fn identity(&self) -> Result<(Vec<FileIdentity>, FileIdentity), HealError> {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
         log.retain(|name| is_of_log(name));
@@ -163,7 +164,8 @@ impl Files {
         load(&self.plan_path())
     }
 
-    /// The plan whose old files are aside. It must be of the `named` cluster, and a log must be that of its learner.
+    /// Loads the plan if its old files have been moved aside. The plan must be for the `named` cluster, and any
+    /// existing WAL must belong to its learner.
     pub(super) fn fitting(&self, named: Option<ClusterId>) -> Result<Option<Plan>, HealError> {
         let Some(plan) = self.unfinished()?.filter(|plan| plan.is_moved) else {
             return Ok(None);
@@ -187,9 +189,9 @@ impl Files {
     ) -> Result<Plan, HealError> {
         self.check_room(room)?;
         match self.unfinished()? {
-            // A learner of an earlier attempt still stands for a voter.
+            // A learner left by an earlier attempt may be standing in for a voter.
             Some(earlier) => plan.stays_learner &= earlier.stays_learner,
-            // It keeps the id of the cluster while the log moves.
+            // Save the plan first, so that the cluster ID survives while the WAL is moved.
             None => save(&self.plan_path(), &plan)?,
         }
         // A volume may have been mounted during those syncs.
@@ -204,7 +206,7 @@ impl Files {
         save(&self.plan_path(), &plan).map(|()| plan)
     }
 
-    /// Saves the plan of a learner that is about to start, with a copy as the record of the last healing.
+    /// Saves the plan just before the learner starts, and a copy of it as the record of the last self-healing.
     pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
         save(&self.plan_path(), plan).and_then(|()| save(&self.record_path(), plan))
     }
@@ -215,7 +217,7 @@ impl Files {
         removed.map_err(failed("remove", &path))
     }
 
-    /// Refuses a healing soon after another one: the disk or the server would damage the data again and again.
+    /// Refuses to heal again within `interval`, since a faulty disk or a server bug would keep corrupting the data.
     pub(super) fn check_interval(&self, interval: Duration) -> Result<(), HealError> {
         let path = self.record_path();
         let ago = load(&path)?.map(|last| Duration::from_secs(now().saturating_sub(last.began)));
@@ -229,7 +231,7 @@ impl Files {
         !self.wal_dir.starts_with(&self.member_dir)
     }
 
-    /// Checks that the old files can be moved, and that a database of this size fits beside them.
+    /// Checks that the old files can be moved, and that there is room for a database of this size in addition to them.
     fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
         let dir = &self.data_dir;
         RealDisk.create_dir(dir).map_err(failed("create", dir))?;
@@ -240,7 +242,7 @@ impl Files {
         if let Some(path) = inner.find(|path| path.symlink_metadata().is_ok_and(is_foreign)) {
             return Err(HealError::Immovable(path));
         }
-        // A log has its segment, and prepares the next one.
+        // The WAL needs its current segment and the preallocated next one.
         let log_bytes = 2 * self.segment_bytes;
         let is_elsewhere = fs::metadata(&self.wal_dir).is_ok_and(|found| found.dev() != device);
         let needs = match is_elsewhere {
@@ -251,7 +253,7 @@ impl Files {
             let sizes =
                 rustix::fs::statvfs(path).map_err(|error| failed("measure", path)(error.into()))?;
             let free = sizes.f_bavail.saturating_mul(sizes.f_frsize);
-            // Some file systems do not tell their size.
+            // Some file systems do not report their size.
             if free < needed && sizes.f_blocks > 0 {
                 let path = path.clone();
                 return Err(HealError::NoRoom { path, needed, free });
@@ -260,17 +262,17 @@ impl Files {
         Ok(())
     }
 
-    /// Moves the old files into a new folder, and returns it, unless there were no files.
+    /// Moves the old files into a new directory and returns its path, or `None` if there were no files.
     fn move_aside(&self, began: u64) -> Result<Option<PathBuf>, HealError> {
         let time = Timestamp::from_second(began as i64).unwrap_or_default();
         let stamp = time.strftime(STAMP).to_string();
-        // A start that has failed leaves empty directories.
+        // A failed start leaves empty directories behind.
         let names =
             Vec::from_iter((!files_below(&self.member_dir).is_empty()).then(|| "member".into()));
         let mut kept = keep(&self.data_dir, &names, &format!("{KEPT}{stamp}"))
             .map_err(failed("move", &self.member_dir))?;
         if self.has_log_apart() && self.wal_dir.exists() {
-            // It may be a mount point, so its files stay within it. A log ignores hidden names.
+            // The WAL directory may be a mount point, so keep its files inside it. The WAL ignores hidden names.
             let mut names = RealDisk
                 .list(&self.wal_dir)
                 .map_err(failed("list", &self.wal_dir))?;
@@ -282,7 +284,7 @@ impl Files {
     }
 }
 
-/// Whether this is a segment, or what was cut off from one. Other files are the operator's.
+/// Whether this is a WAL segment or a `.broken` remainder of one. Any other files belong to the operator.
 fn is_of_log(name: &str) -> bool {
     name.split_once(".wal").is_some_and(|(numbers, rest)| {
         let is_number = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
@@ -304,7 +306,7 @@ fn save(path: &Path, plan: &Plan) -> Result<(), HealError> {
 
 fn load(path: &Path) -> Result<Option<Plan>, HealError> {
     match fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-        // The start reports a data directory that is closed to this user, or is none.
+        // If the data directory is inaccessible or is not a directory, startup reports that.
         Err(_) if !path.exists() => Ok(None),
         loaded => loaded.map(Some).map_err(failed("read", path)),
     }
@@ -317,9 +319,9 @@ fn files_below(path: &Path) -> Vec<PathBuf> {
     }
 }
 
-/// Moves these entries of `dir` into a new folder whose name begins with `stem`, and returns it.
+/// Moves the entries `names` of `dir` into a new subdirectory whose name starts with `stem`, and returns its path.
 fn keep(dir: &Path, names: &[String], stem: &str) -> io::Result<Option<PathBuf>> {
-    // The clock may repeat a time.
+    // The timestamp may not be unique.
     let mut folders = (0..).map(|repeats| dir.join(stem.to_owned() + &"+".repeat(repeats)));
     let Some(folder) = folders
         .find(|folder| !folder.exists())

@@ -1,15 +1,15 @@
-//! Decides whether a member may replace itself, and which step of its plan is next. Pure.
+//! Pure functions that decide whether a member may replace itself, and which step of its plan comes next.
 
 use kvstore::membership::Member;
 use transport_core::{ClusterId, MemberId};
 
 use super::{HealError, plan::Plan};
 
-/// What an operator can do if the others do not come back.
+/// Advice for the operator in case the other members do not come back.
 const WITHOUT_OTHERS: &str = "stop this service. Start the member with the newest data once with \
     --force-new-cluster; if there is none, restore a backup, or make one with `etcdutl repair`";
 
-/// Why a call to another member has failed. A refused user sorts last.
+/// Why a request to another member failed. Authentication failures sort last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CallError {
     pub is_of_user: bool,
@@ -20,51 +20,52 @@ pub(super) struct CallError {
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberStatus {
     pub id: MemberId,
-    /// The client URL at which it has answered.
+    /// The client URL at which it responded.
     pub url: String,
-    /// 0 for none.
+    /// Its current leader, or 0 if it has none.
     pub leader: MemberId,
     pub is_learner: bool,
     pub database_bytes: u64,
-    /// Whether it reports a trouble of its own.
+    /// Whether it reports a local fault.
     pub is_unwell: bool,
 }
 
-/// What the others say.
+/// The state of the cluster according to the other members.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterView {
     pub members: Vec<Member>,
-    /// Whether a linearizable read has confirmed the members.
+    /// Whether the member list was confirmed by a linearizable read.
     pub is_current: bool,
     pub answers: Vec<MemberStatus>,
-    /// Why a member gave no answer.
+    /// The error from a failed request, if there was one.
     pub refusal: Option<CallError>,
 }
 
-/// Who this member is.
+/// What is known about this member's identity.
 #[derive(Default)]
 pub(super) struct LocalMember {
-    /// The member that its files name.
+    /// The member ID in its data files.
     pub id: Option<MemberId>,
-    /// Whether it has neither a log nor data.
+    /// Whether it has neither a WAL nor a database.
     pub is_empty: bool,
-    /// The listed members with its name and peer URLs.
+    /// The members in the member list that match its name and peer URLs.
     pub matching: Vec<Member>,
-    /// The ids for which its cluster asks at its address.
+    /// The member IDs that its peers expect to find at its address.
     pub called: Vec<MemberId>,
 }
 
-/// Whether a member has run. The first members of a cluster have their names before that.
+/// Whether a member has ever started. This checks the client URLs, because initial members have a name before they
+/// start.
 pub(super) fn has_started(member: &Member) -> bool {
     !member.client_urls.is_empty()
 }
 
-/// What a member does in a cluster that its own side names.
+/// What to do in a cluster that the local flags or files identify as this member's.
 #[derive(Debug)]
 pub(super) enum Decision {
     Join(MemberId),
     Replace(MemberId),
-    /// Not now; the text says what is missing.
+    /// Wait and retry. The text says what is missing.
     Wait(String),
 }
 
@@ -73,7 +74,7 @@ pub(super) fn decide(
     view: &ClusterView,
     max_learners: usize,
 ) -> Result<Decision, HealError> {
-    // Lists that are behind may have an old id beside the new one.
+    // Stale member lists may contain the old ID as well as the new one.
     let Some(member) = own.matching.iter().max_by_key(|member| has_started(member)) else {
         return Ok(Decision::Wait(unlisted(None, None)));
     };
@@ -87,7 +88,7 @@ pub(super) fn decide(
         Some(missing) => Decision::Wait(missing),
         None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
         None if is_other => return Err(HealError::Readded(id)),
-        // A copy of the machine must not remove the original.
+        // A clone of the machine must not remove the original member.
         None if !own.called.contains(&id) => Decision::Wait(format!(
             "waiting until the others reach this process at {}",
             member.peer_urls.join(",")
@@ -106,13 +107,15 @@ fn other_learners(id: MemberId, view: &ClusterView) -> usize {
         .count()
 }
 
-/// Whether a damaged member that still runs can stop, and heal at once. Others that are unwell may stop, too.
+/// Whether a running member with a corrupt database can stop and heal immediately. Unhealthy members are not counted,
+/// because they may stop too.
 pub(super) fn is_spared(id: MemberId, mut view: ClusterView, max_learners: usize) -> bool {
     view.answers.retain(|answer| !answer.is_unwell);
     missing_majority(id, &view).is_none() && other_learners(id, &view) < max_learners
 }
 
-/// Why a member waits that no cluster of its own side lists. `stranger` is another cluster that lists it.
+/// Builds the status text for a member that its own cluster does not list. `stranger` is another cluster that does list
+/// it.
 pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
     let cluster = named.map_or("a cluster of the flags".into(), |id| {
         format!("cluster {id}")
@@ -129,7 +132,8 @@ pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) ->
     )
 }
 
-/// Returns why the healing must wait. `None` if a majority of all voters has one leader; `old` does not count.
+/// Returns why self-healing must wait, or `None` if a quorum of the voters agrees on a leader. `old` does not count
+/// toward that quorum.
 fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
     let voters: Vec<_> = view
         .members
@@ -156,21 +160,22 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
     })
 }
 
-/// Who has this member's place in the cluster.
+/// The state of this member's slot in the member list.
 #[derive(Debug)]
 pub(super) enum Replacement<'s> {
-    /// The others cannot tell now; the text says why.
+    /// The other members cannot tell right now. The text says why.
     Unknown(String),
     Old,
     Vacant,
     New(&'s Member),
-    /// The old member runs elsewhere.
+    /// The old member is running elsewhere.
     Alive,
-    /// An operator has taken over.
+    /// An operator has intervened.
     Taken,
 }
 
-/// The step after the files were moved follows from the members alone, so a crash can come at any time.
+/// Determines the next step once the files have been moved. It is derived from the member list, so it is safe to crash
+/// at any point.
 pub(super) fn place<'s>(plan: &Plan, view: &'s ClusterView) -> Replacement<'s> {
     let old = MemberId(plan.old_id);
     if let Some(missing) = missing_majority(old, view) {
@@ -191,7 +196,7 @@ pub(super) fn place<'s>(plan: &Plan, view: &'s ClusterView) -> Replacement<'s> {
     });
     match (holder, plan.new_id) {
         (None, None) => Replacement::Vacant,
-        // The plan gets the id before that member starts.
+        // The new ID is saved in the plan before the new member starts.
         (Some(new), id) if id.is_some() || !has_started(new) => Replacement::New(new),
         _ => Replacement::Taken,
     }

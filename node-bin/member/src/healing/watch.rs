@@ -1,5 +1,7 @@
-//! The steps of a healing at which the member runs: the wait of a damaged one for a majority of others, and learner
-//! promotion (Raft thesis, §4.2.1), once it keeps up and no member has another hash.
+//! The self-healing steps that happen while the member is running.
+//!
+//! A member with a corrupt database waits until the others form a quorum without it. Its replacement joins as a
+//! learner, and is promoted (Raft thesis, §4.2.1) once it has caught up and no member reports a different hash.
 
 use std::{future::pending, time::Duration};
 
@@ -20,14 +22,15 @@ use crate::{
     upkeep::corruption::differing,
 };
 
-/// How long a learner keeps up before it is promoted.
+/// How long a learner must keep up with the leader before it is promoted.
 const STABLE: Duration = Duration::from_secs(10);
-/// First and longest pause of a learner between two checks.
+/// Initial and maximum delay between a learner's checks.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
-/// Time for the hash of another member.
+/// Timeout for fetching another member's hash.
 const HASH_TIME: Duration = Duration::from_secs(60);
 
-/// Whether a healing will make this member a voter, and has not yet. Until then, the cluster cannot spare another member.
+/// Whether this member is a self-healing learner that has yet to be promoted. Until it is, no other member should be
+/// taken down.
 #[doc(hidden)]
 pub fn awaits_promotion(member: &RunningMember) -> bool {
     let promotes = (member.config.healing.as_ref()).is_some_and(|healing| healing.promotes);
@@ -35,7 +38,8 @@ pub fn awaits_promotion(member: &RunningMember) -> bool {
 }
 
 impl Healer {
-    /// Runs beside the member, and ends its healing. Returns only errors: nothing that others say begins a healing.
+    /// Runs alongside the member and completes any self-healing in progress. Only returns on error, because nothing
+    /// that other members report can trigger self-healing.
     pub async fn watch(&self, member: &RunningMember) -> Result<Finding, HealError> {
         *self.ran_as.lock() = Some(member.ids);
         let stored = member.ids.cluster_id;
@@ -54,7 +58,8 @@ impl Healer {
         pending().await
     }
 
-    /// Resolves when a read has met damage, and the others are a majority without this member. Until then it votes.
+    /// Resolves once a read has hit corruption and the other members form a quorum without this one. Until then, the
+    /// member keeps voting.
     #[doc(hidden)]
     pub async fn until_spared(&self, member: &RunningMember) {
         let mut health = member.node.health();
@@ -66,7 +71,7 @@ impl Healer {
             "the database is damaged; waiting until the others are a majority without this member";
         tracing::warn!("healing: {text}");
         loop {
-            // A snapshot from the leader replaces the damaged file.
+            // A snapshot from the leader may have replaced the corrupt file in the meantime.
             if member.reader.has_found_corruption() {
                 let mut members = member.reader.members();
                 members.retain(|other| other.id != id);
@@ -92,7 +97,7 @@ impl Healer {
             sleep(pause / speed).await;
         }
         let (peers, reader, id) = (&member.peers, &member.reader, member.id());
-        // Another vote for one of two histories would hide which is right.
+        // If the data has diverged, adding a voter for one side would obscure which side is correct.
         while member.is_learner() && !matches!(differing(peers, reader, id, HASH_TIME).await, Ok(0))
         {
             let text = "waiting, because hashes differ; see `etcdctl endpoint hashkv --cluster`";
@@ -100,7 +105,7 @@ impl Healer {
             sleep(pause / speed).await;
             pause = PAUSES.1.min(2 * pause);
         }
-        // Only the client ports are asked.
+        // Only client ports are used here, so peer TLS is not needed.
         let others = Others::new(self, self.network.clone());
         while member.is_learner() && !plan.stays_learner {
             let mut members = reader.members();
@@ -129,7 +134,8 @@ impl Healer {
     }
 }
 
-/// Says so if most members have another hash than this one. That does not prove who is right.
+/// Returns a message if a majority of the members has a different hash than this one. That does not prove which side is
+/// correct.
 pub async fn outvoted(peers: &PeerClient, reader: &Reader, id: MemberId) -> Option<String> {
     let count = differing(peers, reader, id, HASH_TIME).await.ok()?;
     (count > reader.members().len() / 2).then(|| format!("{count} members have another hash"))

@@ -1,8 +1,8 @@
-//! The order in which waiting clients are served: start-time fair queuing by bytes.
+//! Start-time fair queuing, weighted by bytes, which determines the order in which waiting clients are served.
 //!
-//! Virtual time counts bytes. Each client is a flow with a start tag. The lowest tag goes next, and then grows
-//! by the bytes that it got. Invariant: two clients that both keep waiting get the same bytes, give or take one request
-//! of each.
+//! Virtual time is measured in bytes. Each client is a flow with a start tag. The flow with the lowest tag is served
+//! next, and its tag then advances by the bytes granted. Invariant: two continuously backlogged clients are granted the
+//! same number of bytes, to within one request each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,14 @@ pub(super) struct Ticket {
 
 /// The waiters of all clients.
 pub(super) struct FairQueue<W> {
-    /// The start tag of a client that has had nothing for a while.
+    /// The start tag assigned to a client that has been idle.
     virtual_time: u64,
-    /// The highest start tag that was served.
+    /// The highest start tag served so far.
     served: u64,
-    /// Start tag, time of joining and id of each client that waits.
+    /// The start tag, join order and ID of each waiting client.
     order: BTreeSet<(u64, u64, u64)>,
     clients: BTreeMap<u64, Flow<W>>,
-    /// Source of the numbers of tickets and of the times of joining.
+    /// A counter that provides ticket numbers and the join order.
     events: u64,
     waiters: usize,
 }
@@ -30,15 +30,15 @@ pub(super) struct FairQueue<W> {
 struct Flow<W> {
     start_tag: u64,
     joined: u64,
-    /// Bytes and waiter by the number of the ticket. Never empty.
+    /// Each waiter and its requested bytes, keyed by ticket number. Never empty.
     waiters: BTreeMap<u64, (usize, W)>,
 }
 
-/// A waiter whose turn has come.
+/// A waiter that has been selected to be served.
 pub(super) struct Dequeued<W> {
     pub(super) waiter: W,
     pub(super) bytes: usize,
-    /// The start tag of its client from now on.
+    /// The client's new start tag.
     pub(super) start_tag: u64,
 }
 
@@ -58,7 +58,7 @@ impl<W> FairQueue<W> {
         self.waiters
     }
 
-    /// Adds a waiter behind the others of its client. `start_tag` is that of the client's last [`Dequeued`].
+    /// Appends a waiter to its client's flow. `start_tag` comes from the client's last [`Dequeued`].
     pub(super) fn push(&mut self, client: u64, start_tag: u64, bytes: usize, waiter: W) -> Ticket {
         self.events += 1;
         self.waiters += 1;
@@ -75,7 +75,7 @@ impl<W> FairQueue<W> {
         Ticket { client, number }
     }
 
-    /// Removes a waiter, unless its turn has come.
+    /// Removes a waiter, unless it has already been dequeued.
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<W> {
         let client = self.clients.get_mut(&ticket.client)?;
         let (_, waiter) = client.waiters.remove(&ticket.number)?;
@@ -88,7 +88,7 @@ impl<W> FairQueue<W> {
         Some(waiter)
     }
 
-    /// Takes the next waiter. A client whose first waiter may not go is passed over.
+    /// Dequeues the next waiter, skipping clients whose first waiter does not satisfy `may_go`.
     pub(super) fn pop(&mut self, may_go: impl Fn(&W) -> bool) -> Option<Dequeued<W>> {
         let key @ (start_tag, _, id) = *self.order.iter().find(|(.., id)| {
             let first = self.clients[id].waiters.first_key_value();
@@ -97,9 +97,9 @@ impl<W> FairQueue<W> {
         let client = self.clients.get_mut(&id)?;
         let (_, (bytes, waiter)) = client.waiters.pop_first()?;
         self.served = self.served.max(start_tag);
-        // A client that was passed over saves up nothing beyond one turn.
+        // A skipped client accumulates credit for at most one request.
         let next = start_tag.saturating_add(bytes as u64).max(self.served);
-        // The clock moves even if only new clients are served, so they cannot keep out the others.
+        // Virtual time advances even if only new clients are served, so that they cannot starve the others.
         let share = bytes.div_ceil(self.order.len()) as u64;
         self.virtual_time = self
             .virtual_time

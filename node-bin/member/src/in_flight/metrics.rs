@@ -1,4 +1,4 @@
-//! The metrics of the budget, and the rate limit of its log lines.
+//! Admission control metrics, and rate limiting for its log messages.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::Kind;
 
 /// The metrics of one kind.
 pub(super) struct KindMetrics {
-    /// The kind, as labels and the log name it.
+    /// The kind's name in metric labels and log messages.
     pub(super) name: &'static str,
     pub(super) used: Gauge,
     pub(super) limit: Gauge,
@@ -54,7 +54,7 @@ pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
 pub(super) struct OnceAMinute(Mutex<Option<Instant>>);
 
 impl OnceAMinute {
-    /// Whether the line is logged now.
+    /// Whether the message should be logged now.
     pub(super) fn is_due(&self) -> bool {
         let (now, mut last) = (Instant::now(), self.0.lock());
         let is_due = last.is_none_or(|last| now >= last + Duration::from_secs(60));

@@ -1,8 +1,8 @@
-//! A weighted semaphore with a fair queue: the limit of one kind, its permits ([`Share`]), and the wait for one.
+//! A weighted semaphore with a fair queue. Each resource kind has one, and [`Share`] is its permit type.
 //!
-//! It counts each account's bytes rounded down to whole steps. So most small shares change only their account.
-//! Invariant: a call waits only while some account holds a whole step, and giving back a step serves every queue that
-//! gains room by it.
+//! Each account's usage is counted rounded down to a multiple of the step size, so most small permits only update their
+//! own account. Invariant: a request only waits while some account holds at least a full step, and releasing a step
+//! serves every queue that gains room as a result.
 
 use std::{
     pin::Pin,
@@ -30,15 +30,15 @@ use super::{
 };
 use crate::error::{MemberError, Result};
 
-/// Shorter waits are part of taking turns, and are not logged.
+/// Minimum wait that is logged. Shorter waits are normal under fair queuing.
 const LOGGED_WAIT: Duration = Duration::from_millis(100);
 
 pub(super) struct Limits {
-    /// Bytes of all accounts at which calls wait. For memory, this is only the reserve.
+    /// Total bytes across all accounts at which requests start to wait. For memory, this is only the reserve.
     pub(super) limit: usize,
-    /// For memory, the size of the budget.
+    /// For memory kinds, the upper limit including shared memory.
     pub(super) shared: Option<usize>,
-    /// A power of two.
+    /// The accounting granularity, which must be a power of two.
     pub(super) step: usize,
     pub(super) timeout: Duration,
 }
@@ -46,15 +46,15 @@ pub(super) struct Limits {
 pub(super) struct Semaphore {
     limits: Limits,
     limit: AtomicUsize,
-    /// Below zero for a moment if one thread gives back a step before another has added it.
+    /// Can be briefly negative if one thread releases a step before another has added it.
     used: AtomicIsize,
     /// When a waiter was last served.
     served: Mutex<Instant>,
-    /// The largest account that has grown while there was no room, for the log.
+    /// The largest account that grew while there was no room. Used in log messages.
     largest: Mutex<Weak<AccountState>>,
     /// The length of the queue.
     waiting: AtomicUsize,
-    /// Number of waits and refusals so far.
+    /// Total number of waits and rejections.
     shortages: AtomicU64,
     queue: Mutex<FairQueue<Waiter>>,
     logged: OnceAMinute,
@@ -105,7 +105,7 @@ impl Semaphore {
         self.shortages.load(Relaxed)
     }
 
-    /// Waiters see a higher limit when the next step is given back.
+    /// Sets the limit. An increase takes effect for waiters when the next step is released.
     pub(super) fn set_limit(&self, limit: usize) {
         if self.limit.swap(limit, Relaxed) != limit {
             self.metrics.limit.set(limit as f64);
@@ -116,7 +116,8 @@ impl Semaphore {
         held & !(self.limits.step - 1)
     }
 
-    /// A share that completes no step. A counted account gets none while others wait, or it could keep its steps for ever.
+    /// Fast path for a permit that does not cross a step boundary. A counted account cannot use it while others wait,
+    /// or it could hold its steps forever.
     fn take_within_step(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         let add = |held: usize| {
             let (before, after) = (self.counted(held), self.counted(held.checked_add(bytes)?));
@@ -129,21 +130,21 @@ impl Semaphore {
     pub(super) fn try_take(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         self.take_within_step(account, kind, bytes).or_else(|| {
             let queue = self.queue.lock();
-            // With room, only accounts at their own limit are in the queue.
+            // If there is room, the only waiters are accounts at their own limit, so this does not jump the queue.
             let share = (account.has_room(kind)).then(|| self.add(account, kind, bytes));
             self.serve(queue, &account.0.budget, kind);
             share
         })
     }
 
-    /// Adds a share while the queue is locked.
+    /// Grants a permit. The queue must be locked.
     fn add(&self, account: &Account, kind: Kind, bytes: usize) -> Share {
         let before = account.held(kind).fetch_add(bytes, Relaxed);
         self.count(account, kind, before, before + bytes);
         Share::counted(account, kind, bytes)
     }
 
-    /// Counts that the bytes of an account have changed.
+    /// Records a change in an account's usage, and serves any waiters that now fit.
     fn changed(&self, account: &Account, kind: Kind, before: usize, after: usize) {
         if self.counted(after) == self.counted(before) {
             return;
@@ -161,7 +162,7 @@ impl Semaphore {
         }
     }
 
-    /// As [`changed`](Self::changed), while the queue is locked.
+    /// The accounting part of [`changed`](Self::changed). The queue must be locked.
     fn count(&self, account: &Account, kind: Kind, before: usize, after: usize) {
         let (before, after) = (self.counted(before), self.counted(after));
         (self.used).fetch_add(after as isize - before as isize, SeqCst);
@@ -174,7 +175,7 @@ impl Semaphore {
         }
     }
 
-    /// Lets waiters in while there is room.
+    /// Grants permits to waiters while there is room.
     fn serve(&self, mut queue: MutexGuard<'_, FairQueue<Waiter>>, budget: &Budget, kind: Kind) {
         let mut served = Vec::new();
         while queue.len() > 0
@@ -192,7 +193,7 @@ impl Semaphore {
         self.metrics.used.set(self.used() as f64);
         drop(queue);
         for (granted, share) in served {
-            // The share of a waiter that has just left is dropped here, which takes the lock.
+            // If the waiter has just been cancelled, its permit is dropped here, which takes the queue lock.
             let _ = granted.send(share);
         }
     }
@@ -212,7 +213,7 @@ impl Semaphore {
             bytes,
             waiter,
         );
-        // Before the look for room, so that another kind that gives some back sees this waiter.
+        // Register before checking for room, so that a concurrent release of another kind sees this waiter.
         self.metrics
             .waiting
             .set((self.waiting.fetch_add(1, SeqCst) + 1) as f64);
@@ -248,12 +249,12 @@ impl Semaphore {
     }
 }
 
-/// The flow of a share within its account: 0 for a small one, 1 for a large one.
+/// The flow that a permit belongs to within its account: 0 if it is small, 1 if it is large.
 fn flow(bytes: usize) -> usize {
     usize::from(bytes > 2 * SMALL_BYTES)
 }
 
-/// Bytes of the budget. Dropping the share gives them back.
+/// A permit for a number of bytes of the budget. Dropping it releases them.
 #[must_use]
 #[doc(alias = "Permit")]
 pub struct Share {
@@ -263,7 +264,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// The share for bytes that the account has counted.
+    /// Creates a permit for bytes that have already been added to the account.
     pub(super) fn counted(account: &Account, kind: Kind, bytes: usize) -> Share {
         Share {
             account: account.clone(),
@@ -272,17 +273,17 @@ impl Share {
         }
     }
 
-    /// Its size.
+    /// The size of the permit.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The account that holds it.
+    /// The account that holds the permit.
     pub fn account(&self) -> &Account {
         &self.account
     }
 
-    /// Changes its size without waiting, even beyond the limit. For the true size after an estimate.
+    /// Resizes the permit without waiting, even beyond the limit. Use this to replace an estimate with the actual size.
     pub fn resize(&mut self, bytes: usize) {
         let old = std::mem::replace(&mut self.bytes, bytes);
         if old != bytes {
@@ -305,21 +306,21 @@ impl Drop for Share {
     }
 }
 
-/// The future of [`Account::take`]. It has its place in the queue from its creation on.
+/// The future returned by [`Account::take`]. It joins the queue when it is created, not when it is first polled.
 #[must_use]
 #[doc(alias = "Acquire")]
 pub struct Taking(State);
 
 enum State {
     Granted(Option<Share>),
-    /// Boxed, because the space for it would be part of every call.
+    /// Boxed so that it does not enlarge the future of every request.
     Queued(Box<Queued>),
 }
 
 struct Queued {
     account: Account,
     kind: Kind,
-    /// `None` once the turn has come.
+    /// `None` once the permit has been granted.
     ticket: Option<Ticket>,
     share: oneshot::Receiver<Share>,
     begun: Instant,
@@ -335,7 +336,7 @@ impl Taking {
         })
     }
 
-    /// Waits until the account has room, and takes none of it. So such waiters do not hold each other up.
+    /// Waits until the account has room, without acquiring any, so that such waiters do not block each other.
     pub(super) fn of_room(account: &Account, kind: Kind) -> Taking {
         Taking(State::Queued(Box::new(
             account.semaphore(kind).join(account, kind, 0),
@@ -357,7 +358,7 @@ impl Future for Taking {
 }
 
 impl Queued {
-    /// The share, or `None` if the queue has stood still for too long.
+    /// Resolves to the permit, or to `None` if the queue has made no progress for too long.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Share>> {
         if let Poll::Ready(share) = Pin::new(&mut self.share).poll(cx) {
             self.ticket = None;

@@ -1,4 +1,4 @@
-//! Stall detection: finds a slow client that holds memory and takes or sends nothing, while others wait for memory.
+//! Stall detection: finds clients that hold memory but neither read nor send while other clients wait for memory.
 
 use std::{
     pin::Pin,
@@ -10,23 +10,24 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::{Account, MEMORY};
 
-/// Checks within the time after which a client has stalled.
+/// Number of progress checks per stall timeout.
 const CHECKS: u32 = 6;
 
-/// The progress of a connection. It tells a call that has stalled from one that waits behind its siblings.
+/// A connection's progress counters. They distinguish a stalled request from one that is queued behind others on the
+/// same connection.
 #[derive(Default)]
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct Transfer {
-    /// Bytes of large requests that have arrived.
+    /// Bytes of large requests received so far.
     pub received: AtomicU64,
-    /// Counts the writes of pieces, and those of a socket that was full.
+    /// Number of chunk writes, plus writes to a socket that had been full.
     pub writes: AtomicU64,
-    /// The count of `writes` when the newest piece was queued of which something is written.
+    /// The value that `writes` had when the newest partly or fully written chunk was queued.
     pub newest_written: AtomicU64,
 }
 
-/// Watches the progress of one call or connection. It has a timer only while the client is waited for.
+/// Monitors the progress of one request or connection. Its timer only runs while the server is waiting for the client.
 #[derive(Default)]
 pub struct Stall {
     watching: Option<Box<StallTimer>>,
@@ -35,21 +36,21 @@ pub struct Stall {
 struct StallTimer {
     timer: Pin<Box<Sleep>>,
     progress: u64,
-    /// Checks since the last progress.
+    /// Number of checks since the last progress.
     checks: u32,
-    /// Waits and refusals of all clients until the last check.
+    /// Total waits and rejections across all clients, as of the last check.
     shortages: u64,
 }
 
 impl Stall {
-    /// The same as the default.
+    /// Equivalent to `Stall::default`.
     #[deprecated = "requests and answers stall after the same time; use `Stall::default`"]
     pub fn of_request() -> Stall {
         Stall::default()
     }
 
-    /// Ready when the client has stalled; the caller then ends its call. `progress` is a number that changes whenever the
-    /// client moves, or `None` while nothing waits for the client.
+    /// Returns `Ready` once the client has stalled, after which the request should be cancelled. `progress` is a number
+    /// that changes whenever the client makes progress, or `None` while the server is not waiting for the client.
     pub fn poll(
         &mut self,
         account: &Account,

@@ -1,24 +1,26 @@
-//! A congestion window, adapted to latency: how many bytes of proposals may be on their way through raft.
+//! A latency-based congestion window that limits the bytes of proposals in flight through Raft.
 //!
-//! A proposal needs some time even if it is alone: a sync and a round trip. Twice that keeps disk and network busy. The
-//! window shrinks while proposals take much longer, because then they only queue, and a quiet client's queue behind them.
-//! Invariant: the window stays between its bounds, and grows only while proposals wait for it.
+//! Even without load, a proposal takes one fsync and one round trip. Allowing twice that latency keeps the disk and the
+//! network busy. When proposals take much longer, they are only queuing and delaying lightly loaded clients, so the
+//! window shrinks.
+//!
+//! Invariant: the window stays within its bounds, and only grows while proposals are waiting for it.
 
 use std::time::Duration;
 
-/// Smallest window: 500 small proposals, which fill a batch, or two of 1 MiB.
+/// Minimum window size: 500 small proposals, which fill a batch, or two of 1 MiB.
 pub(super) const BYTES_MIN: usize = 2 << 20;
-/// Time that proposals may queue in raft.
+/// The queuing delay that is tolerated within Raft.
 const QUEUING: Duration = Duration::from_millis(25);
-/// A window's worth of samples changes it by this fraction.
+/// A full window of samples changes the window size by `1 / STEPS`.
 const STEPS: usize = 4;
 
-/// A proposal that was applied.
+/// A latency sample from an applied proposal.
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub(super) bytes: usize,
     pub(super) took: Duration,
-    /// Whether no counted proposal of this member was ahead of it.
+    /// Whether no other counted proposal from this member was in flight when it was admitted.
     pub(super) was_alone: bool,
     pub(super) others_wait: bool,
 }
@@ -26,7 +28,7 @@ pub(super) struct Sample {
 pub(super) struct Window {
     bytes: usize,
     bytes_max: usize,
-    /// The time of a proposal that does not queue.
+    /// The baseline latency of a proposal without queuing.
     alone: Option<Duration>,
 }
 
@@ -46,7 +48,7 @@ impl Window {
 
     pub(super) fn applied(&mut self, sample: Sample) {
         let alone = match self.alone {
-            // Only these samples raise it: the others include the queue that the window itself has caused.
+            // Only these samples raise the baseline. The others include queuing delay caused by the window itself.
             Some(alone) if sample.was_alone && sample.took > alone => {
                 alone + (sample.took - alone) / STEPS as u32
             }

@@ -1,5 +1,5 @@
-//! The task that revokes expired leases and checkpoints remaining times while this member leads (etcd:
-//! etcdserver/server.go, `revokeExpiredLeases`; lease/lessor.go, `runLoop`).
+//! The leader's task that revokes expired leases and checkpoints remaining TTLs (etcd: etcdserver/server.go,
+//! `revokeExpiredLeases`; lease/lessor.go, `runLoop`).
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::server::RunningMember;
 
-/// Largest number of concurrent revocations (etcd: `maxPendingRevokes`).
+/// Maximum number of concurrent revocations (etcd: `maxPendingRevokes`).
 const REVOKES_MAX: usize = 16;
 
-/// Revokes expired leases while this member leads.
+/// Revokes expired leases while this member is the leader.
 pub async fn end_leases(member: Arc<RunningMember>) {
     let mut scan = interval(SCAN_INTERVAL);
     scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -25,12 +25,12 @@ pub async fn end_leases(member: Arc<RunningMember>) {
     }
 }
 
-/// Confirms this member's leadership often enough that the time of leases runs, while there is a quorum.
+/// Confirms this member's leadership often enough to keep the lease clock running while there is a quorum.
 pub(crate) async fn keep_lease_clock(member: Arc<RunningMember>) {
     let age = member.config.election_timeout() / 5;
     loop {
         member.leases.running().await;
-        // After a failure the time stands, until a later attempt succeeds.
+        // If this fails, the lease clock stays paused until a later attempt succeeds.
         let _ = member.confirm_leadership_within(age).await;
         sleep(SCAN_INTERVAL).await;
     }

@@ -17,10 +17,10 @@ use crate::{
     server::RunningMember,
 };
 
-/// Pause before the leader is asked again.
+/// Delay before retrying a request to the leader.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Largest response: a lease may have many keys (etcd: rafthttp, `ReadAll` with 100 MiB).
+/// Maximum response size. A lease may have many keys (etcd: rafthttp, `ReadAll` with 100 MiB).
 const RESPONSE_MAX: usize = 100 << 20;
 
 impl LeaseBackend for RunningMember {

@@ -1,8 +1,8 @@
-//! Lease requests that only the leader can answer: renewal and remaining time (etcd: server/etcdserver/v3_server.go,
+//! Lease requests that only the leader can serve: renewals and TTL queries (etcd: server/etcdserver/v3_server.go,
 //! `LeaseRenew`, `LeaseTimeToLive`).
 //!
-//! Invariant: a member never renews a lease when another leader may have been elected. It trusts a quorum's confirmation
-//! for three heartbeat intervals: a leader lease, as in the Raft thesis, §6.4.1.
+//! Invariant: a member never renews a lease if another leader may have been elected. A quorum's confirmation of its
+//! leadership is trusted for three heartbeat intervals (a leader lease; Raft thesis, §6.4.1).
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,8 @@ use crate::{
     server::RunningMember,
 };
 
-/// Number of heartbeat intervals for which confirmed leadership is trusted. They are shorter than an election timeout:
-/// until it has passed, the followers that confirmed the leader vote for no other.
+/// Number of heartbeat intervals for which confirmed leadership is trusted. This is shorter than the election timeout,
+/// during which the followers that confirmed the leader do not vote for anyone else.
 const CONFIRMED_HEARTBEATS: u32 = 3;
 
 /// User that revokes expired leases when auth is enabled.
@@ -39,7 +39,7 @@ impl LeaderLeases for RunningMember {
             is_caught_up |= status.applied >= status.committed;
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeCheckpointInLeaseRenew").await;
-            // Before the renewal: a change reaches the timer before it is forgotten.
+            // Check this before renewing, because a change is applied to the timer before it is removed from `sent`.
             let is_in_doubt = !is_caught_up && self.leases.sent.has(id);
             match self.leases.renew(id) {
                 Renewal::Renewed { ttl_s } if !is_in_doubt => {
@@ -48,8 +48,9 @@ impl LeaderLeases for RunningMember {
                 }
                 Renewal::NotPrimary => return Err(MemberError::NotLeader),
                 Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
-                // Its revocation, grant or checkpoint may be committed and not applied yet. The first renewal keeps the lease alive
-                // meanwhile. The client counts its time from the answer, so the lease is renewed again after the wait.
+                // A revocation, grant or checkpoint of this lease may be committed but not yet applied. The first
+                // renewal keeps the lease alive while we catch up. The client measures the TTL from the response, so
+                // renew again afterwards.
                 Renewal::Renewed { .. } | Renewal::Unknown => {
                     self.catch_up().await?;
                     is_caught_up = true;
@@ -94,14 +95,14 @@ impl LeaderLeases for RunningMember {
 }
 
 impl RunningMember {
-    /// Confirms that this member leads and knows every lease. Returns its term.
+    /// Confirms that this member is the leader and knows about every lease. Returns its term.
     pub(super) async fn confirm_leadership(&self) -> Result<u64> {
         self.confirm_leadership_within(CONFIRMED_HEARTBEATS * self.config.tick())
             .await
     }
 
-    /// As [`confirm_leadership`](Self::confirm_leadership); trusts a confirmation that is at most `age` old. It needs no
-    /// disk, so leases are renewed while one hangs.
+    /// Like [`confirm_leadership`](Self::confirm_leadership), but accepts a confirmation that is up to `age` old. This
+    /// needs no disk I/O, so leases can still be renewed while a disk is hung.
     pub(super) async fn confirm_leadership_within(&self, age: Duration) -> Result<u64> {
         let leads_in = |term| {
             let status = self.node.status();
@@ -119,7 +120,7 @@ impl RunningMember {
         Ok(term)
     }
 
-    /// Waits until the entries that are committed now are applied, or this member no longer leads.
+    /// Waits until all currently committed entries are applied, or this member loses leadership.
     ///
     /// A leader applies an entry only after its own sync, so on a slow disk this takes up to two syncs. A shorter
     /// deadline would never be met under load, because each new attempt waits for newer entries.
@@ -139,7 +140,7 @@ impl RunningMember {
         }
     }
 
-    /// Revokes an expired lease, unless `term` is over. Succeeds if the lease is already gone.
+    /// Revokes an expired lease, unless `term` has ended. Succeeds if the lease is already gone.
     pub(super) async fn revoke_ended(&self, id: i64, term: u64) -> Result<()> {
         let revocation = Request::LeaseRevoke(LeaseRevokeRequest { id });
         match self.propose_as_leader(revocation, term).await {
@@ -150,7 +151,7 @@ impl RunningMember {
         Ok(())
     }
 
-    /// Writes the remaining times of leases to the log, unless `term` is over.
+    /// Writes the remaining TTLs of leases to the Raft log, unless `term` has ended.
     pub(super) async fn checkpoint(
         &self,
         checkpoints: Vec<LeaseCheckpoint>,
@@ -161,8 +162,8 @@ impl RunningMember {
             .await
     }
 
-    /// Proposes a decision of the leader about leases. The entry is not applied if `term` is over, because the next
-    /// leader may have renewed the leases.
+    /// Proposes a lease operation on the leader's own initiative. The entry is not applied if `term` has ended, because
+    /// the next leader may have renewed the leases.
     async fn propose_as_leader(&self, proposal: Request, term: u64) -> Result<()> {
         let (auth, id) = (self.reader.auth(), self.request_ids.next());
         let user = if auth.enabled() {

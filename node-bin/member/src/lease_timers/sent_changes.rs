@@ -1,21 +1,23 @@
-//! Grants, revocations and checkpoints of leases that followers may have applied before their leader.
+//! Tracks lease grants, revocations and checkpoints that followers may have applied before the leader.
 //!
-//! A leader applies an entry only after its own sync, so a follower can tell a client first that its lease exists, or is gone.
-//! A renewal of that lease must wait then. If all renewals waited for the disk, a client with many leases would lose them.
+//! The leader only applies an entry after its own fsync, so a follower can be the first to tell a client that a lease
+//! exists or is gone. A renewal of that lease must then wait for the leader to catch up. Other renewals must not wait
+//! for the disk, or a client with many leases would lose them.
 //!
-//! Invariant: a change is noted from before it leaves this member until this member has applied it.
+//! Invariant: a change is tracked from before it is sent until this member has applied it.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use transport_core::raftpb::{EntryType, Message, MessageType};
 
-/// The index of the last change of each lease that was sent and is not applied. raft bounds the entries in between.
+/// For each lease, the index of its latest change that was sent but not yet applied. Raft bounds the number of such
+/// entries.
 #[derive(Default)]
 pub(crate) struct SentChanges(Mutex<HashMap<i64, u64>>);
 
 impl SentChanges {
-    /// Notes the changes in messages that are about to leave.
+    /// Records the lease changes in messages that are about to be sent.
     pub(crate) fn note(&self, messages: &[Message]) {
         let appends = messages
             .iter()
@@ -30,12 +32,12 @@ impl SentChanges {
         }
     }
 
-    /// Whether another member may know more about this lease.
+    /// Whether another member may have applied a change to this lease that this member has not.
     pub(crate) fn has(&self, id: i64) -> bool {
         self.0.lock().contains_key(&id)
     }
 
-    /// All entries up to `index` are applied.
+    /// Discards the changes up to `index`, which have now been applied.
     pub(crate) fn applied(&self, index: u64) {
         let mut sent = self.0.lock();
         if !sent.is_empty() {

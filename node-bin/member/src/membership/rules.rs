@@ -9,10 +9,10 @@ use transport_core::MemberId;
 
 use crate::error::{MemberError, Result};
 
-/// A connection counts as healthy after this time (etcd: etcdserver/server.go, `HealthInterval`).
+/// How long a connection must have been up to count as healthy (etcd: etcdserver/server.go, `HealthInterval`).
 pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// Share of the leader's log that a learner must have before it can be promoted.
+/// The fraction of the leader's log that a learner must have before it can be promoted.
 const READY_SHARE: f64 = 0.9;
 
 /// A voter as this member sees it.
@@ -20,7 +20,7 @@ const READY_SHARE: f64 = 0.9;
 pub struct Voter {
     /// The voter's id.
     pub id: MemberId,
-    /// Whether it was ever started: it has then published a name.
+    /// Whether it has ever started, as shown by its published name.
     pub started: bool,
     /// How long this member has been connected to it; `Duration::MAX` for this member itself.
     pub connected: Option<Duration>,
@@ -43,7 +43,7 @@ pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
         voters.len(),
         voters.iter().filter(|voter| voter.started).count(),
     );
-    // A single running member may always grow; restoring a cluster from one member needs this.
+    // A single-member cluster may always grow, which is needed to rebuild a cluster from one member.
     let alone = members == 1 && started == 1;
     if !learner && !alone && started < quorum(members + 1) {
         return Err(MemberError::NotEnoughStartedMembers);
@@ -55,10 +55,10 @@ pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a voter remains when the member is removed.
+/// Checks that at least one voter remains after removing the member.
 ///
-/// Runs even without `--strict-reconfig-check`: raft refuses to remove the last voter, but a follower would not learn
-/// the reason.
+/// This runs even without `--strict-reconfig-check`. Raft also refuses to remove the last voter, but a follower would
+/// not learn the reason.
 pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
     match voters {
         [last] if last.id == id => Err(MemberError::NotEnoughStartedMembers),
@@ -66,8 +66,8 @@ pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
     }
 }
 
-/// Checks whether a member may be removed. A learner always may. An unreachable voter may if enough started voters
-/// remain.
+/// Checks whether a member may be removed. Learners can always be removed, and so can an unreachable voter if enough
+/// started voters remain.
 pub(crate) fn may_remove(
     voters: &[Voter],
     own: MemberId,
@@ -103,8 +103,8 @@ pub(crate) fn may_promote(voters: &[Voter]) -> Result<()> {
     }
 }
 
-/// Checks whether a learner has enough of the leader's log. `progress` holds the last log index known to match on each
-/// member; only a leader has it.
+/// Checks whether a learner has enough of the leader's log. `progress` holds each member's match index, which only the
+/// leader tracks.
 pub(crate) fn is_learner_ready(
     progress: &[(MemberId, u64)],
     own: MemberId,
@@ -114,8 +114,7 @@ pub(crate) fn is_learner_ready(
         let found = progress.iter().find(|(id, _)| *id == of);
         found.map(|(_, matched)| *matched)
     };
-    // Without this member's own entry there is nothing to compare with: it does not lead, or became leader a moment
-    // ago.
+    // If this member has no entry of its own, it is not the leader or has only just been elected.
     let leader = matched(own).ok_or(MemberError::NotLeader)?;
     match matched(learner) {
         Some(learner) if learner as f64 >= READY_SHARE * leader as f64 => Ok(()),

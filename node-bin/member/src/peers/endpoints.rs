@@ -1,7 +1,7 @@
-//! HTTP endpoints for other members, besides raft: members, version, promotions, hashes, leases (etcd:
+//! The peer HTTP endpoints other than Raft's: member list, version, promotion, hashes and leases (etcd:
 //! api/etcdhttp/peer.go, etcdserver/corrupt.go).
 //!
-//! Invariant: no response has status 403, because other members would take it as a sign that they were removed.
+//! Invariant: no response has status 403, because other members would take it to mean that they have been removed.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
@@ -21,11 +21,11 @@ use super::{
 };
 use crate::error::{CallError, MemberError, Result};
 
-/// The header that names a member's cluster.
+/// The header that carries the cluster ID.
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
 const PROMOTE: &str = "/members/promote/";
-/// Only our members answer it.
+/// A path that only node-bin members serve.
 pub(crate) const OURS: &str = "/node-bin";
 const GET_PATHS: [&str; 5] = [
     OURS,
@@ -35,7 +35,7 @@ const GET_PATHS: [&str; 5] = [
     "/downgrade/enabled",
 ];
 
-/// The errors of a promotion that members tell each other: the status and etcd's text of each.
+/// The promotion errors that are passed between members, each with its HTTP status and etcd's message.
 static PROMOTION_ERRORS: [(MemberError, StatusCode, &str); 4] = [
     (
         MemberError::Apply(ApplyError::MemberNotFound),
@@ -63,28 +63,29 @@ static PROMOTION_ERRORS: [(MemberError, StatusCode, &str); 4] = [
 pub trait PeerState: LeaderLeases {
     /// The id of this member's cluster.
     fn cluster_id(&self) -> ClusterId;
-    /// The cluster's members, by ascending id.
+    /// The cluster's members, sorted by ID.
     fn members(&self) -> Vec<Member>;
-    /// The response of `/version`.
+    /// The response for `/version`.
     fn versions(&self) -> Versions;
     /// Whether the cluster is being downgraded.
     fn is_downgrading(&self) -> bool;
-    /// Promotes a learner on behalf of the caller with this token. Returns all members.
+    /// Promotes a learner on behalf of the client with this token. Returns all members.
     fn promote(
         &self,
         id: MemberId,
         authorization: Option<&[u8]>,
     ) -> impl Future<Output = Result<Vec<Member>>> + Send;
-    /// Hashes the data at a revision; 0 means the current one. The error is a text.
+    /// Hashes the data at `revision`, or at the current revision if it is 0.
     fn hash_kv(&self, revision: i64) -> impl Future<Output = Result<HashKv, String>> + Send;
 }
 
-/// Whether the answer for this path takes microseconds and never waits, so that raft's thread may give it.
+/// Whether requests for this path take only microseconds and never block, so that they may be served on the Raft
+/// thread.
 pub(crate) fn is_brief(path: &str) -> bool {
     matches!(path, "/version" | "/members" | "/downgrade/enabled")
 }
 
-/// Handles a request that is not raft's.
+/// Handles a peer request other than a Raft message.
 pub async fn handle<S, B>(state: &S, request: Request<B>) -> Response<Bytes>
 where
     S: PeerState,
@@ -180,7 +181,7 @@ pub(crate) fn try_read_promotion(
     }
     let text = String::from_utf8_lossy(body);
     let known = PROMOTION_ERRORS.iter().find(|(_, known, known_text)| {
-        // Only this status has several errors.
+        // This is the only status that is shared by several errors.
         *known == status && (status != StatusCode::PRECONDITION_FAILED || text.contains(known_text))
     });
     Err(match known {
@@ -203,7 +204,8 @@ where
     if expected.is_some_and(|expected| expected != id.to_string().as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
-    // The caller is no member. It may be of the real cluster of a wiped founder, and would end over this hash.
+    // The sender cannot be a member of this cluster. If this member was wiped and bootstrapped again, the sender may
+    // belong to the original cluster, and would exit because of the hash mismatch.
     if expected.is_some() && state.members().len() == 1 {
         return error(StatusCode::BAD_REQUEST, "this member has no peers");
     }

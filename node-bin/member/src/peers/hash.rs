@@ -1,19 +1,19 @@
-//! The hash of a member's data, and its JSON form between members (etcd: etcdserver/corrupt.go).
+//! The hash of a member's data, and the JSON in which members exchange it (etcd: etcdserver/corrupt.go).
 
 use http::StatusCode;
 use kvstore::ApplyError;
 use serde::{Deserialize, Serialize};
 
-/// The hash of the keyspace. In JSON, zeros are omitted, as in Go's.
+/// The hash of the keyspace. As in etcd, zero values are omitted from the JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HashKv {
-    /// The current state.
+    /// The state of the store at the time of hashing.
     pub header: HashHeader,
     /// The hash.
     #[serde(skip_serializing_if = "is_zero")]
     pub hash: u32,
-    /// The compacted revision; hashes are comparable only if it is equal.
+    /// The compaction revision. Two hashes are only comparable if this is equal.
     #[serde(skip_serializing_if = "is_zero")]
     pub compact_revision: i64,
     /// The revision up to which the data was hashed.
@@ -74,7 +74,7 @@ impl HashKv {
     }
 }
 
-/// Maps an error response to its reason. Go's texts lack the prefix `etcdserver:`.
+/// Maps an error response to its cause. etcd's messages omit the `etcdserver:` prefix here.
 fn refusal(status: StatusCode, text: &str) -> HashError {
     if text.contains("mvcc: required revision has been compacted") {
         HashError::Compacted

@@ -1,7 +1,7 @@
-//! raft messages that arrive from other members.
+//! Handles Raft messages received from other members.
 //!
-//! The database of a snapshot is checked before raft sees the message, so installing it later only renames a file.
-//! Invariant: a message that raft drops by its own rules is acknowledged like any other, as in Go's node.
+//! A snapshot's database is verified before Raft sees the message, so installing it later only takes a rename.
+//! Invariant: a message that Raft itself drops is acknowledged like any other, as in etcd.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -22,12 +22,12 @@ pub type PeerTransport = Transport<Inbound>;
 
 /// Passes received messages to the raft node.
 pub struct Inbound {
-    /// Knows which members were removed.
+    /// Used to check whether a member has been removed.
     pub reader: Reader,
     /// Databases that arrived with snapshots.
     pub databases: Arc<ReceivedDatabases>,
-    /// Set once the node runs; until then every message is refused. Weak, because the node keeps the transport, which
-    /// keeps this: a stopped member must free its files.
+    /// Set once the node is running; until then, every message is rejected. The reference is weak because the node owns
+    /// the transport, which owns this struct, and a cycle would keep a stopped member's files open.
     pub node: Arc<OnceLock<Weak<Node<ProposalResult>>>>,
 }
 

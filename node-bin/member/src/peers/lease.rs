@@ -1,8 +1,9 @@
-//! The two endpoints where members ask the leader about leases (etcd: server/lease/leasehttp/http.go).
+//! The two peer endpoints through which lease requests are forwarded to the leader (etcd:
+//! server/lease/leasehttp/http.go).
 //!
-//! This module has both sides: the leader's responses and how followers parse them. Requests carry no user; the member
-//! that received the client's call checks permissions. Invariant: 404 means that the lease does not exist; members
-//! treat that as final.
+//! This module implements both the leader's handlers and the followers' response parsing. Requests carry no user,
+//! because the member that received the client's request checks permissions. Invariant: status 404 means that the lease
+//! does not exist, and members do not retry it.
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode};
@@ -23,29 +24,29 @@ use prost::Message;
 
 use crate::error::{CallError, MemberError, Result};
 
-/// Largest request body on the peer port, in bytes.
+/// Maximum size of a request body on the peer port, in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
 
 /// Path for renewing a lease.
 pub const RENEWALS: &str = "/leases";
-/// Path for the remaining time of a lease.
+/// Path for querying a lease's remaining TTL.
 pub const TIMES_TO_LIVE: &str = "/leases/internal";
 
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
 
-/// Lease requests that a member answers only if it leads.
+/// Lease requests that only the leader can serve.
 pub trait LeaderLeases: Send + Sync + 'static {
     /// Renews a lease and returns its time to live in seconds.
     fn renew_here(&self, id: i64) -> impl Future<Output = Result<i64>> + Send;
-    /// Returns the remaining time of a lease, and its keys if asked for. The time is 0 in the last second and during the
-    /// revocation.
+    /// Returns a lease's remaining TTL and, if requested, its keys. The TTL is 0 during the last second and while the
+    /// lease is being revoked.
     fn time_to_live_here(
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> impl Future<Output = Result<LeaseTimeToLiveResponse>> + Send;
 }
 
-/// Handles a request to one of the two paths.
+/// Handles a request to either lease endpoint.
 pub(super) async fn handle<S, B>(state: &S, method: &Method, path: &str, body: B) -> Response<Bytes>
 where
     S: LeaderLeases,
@@ -123,7 +124,7 @@ pub(crate) fn try_read_renewal(id: i64, response: &Response<Bytes>) -> Result<i6
     Ok(renewed.ttl)
 }
 
-/// The request body for the remaining time of a lease.
+/// The request body for a TTL query.
 pub fn time_to_live_request(request: LeaseTimeToLiveRequest) -> Bytes {
     let lease_time_to_live_request = Some(request);
     LeaseInternalRequest {

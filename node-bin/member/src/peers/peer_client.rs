@@ -1,6 +1,6 @@
-//! HTTP client for the endpoints of other members: member list, versions, hashes, promotion of a learner.
+//! An HTTP client for the peer endpoints: member list, versions, hashes and learner promotion.
 //!
-//! Invariant: every response is limited in time and size.
+//! Invariant: every response has a timeout and a size limit.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::error::{CallError, Result};
 
-/// Largest response body in bytes; the list of members takes some hundred bytes for each.
+/// Maximum size of a response body, in bytes. The member list takes a few hundred bytes per member.
 const RESPONSE_MAX: usize = 1 << 20;
 
 /// Sends GET requests to other members. The error says why there is no response.
@@ -37,7 +37,7 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// `cluster_id` is sent as a header once it is known.
+    /// Creates a client. If `cluster_id` is known, it is sent as a header with every request.
     pub fn new(client: Client, cluster_id: Option<ClusterId>) -> PeerClient {
         PeerClient { client, cluster_id }
     }

@@ -1,4 +1,4 @@
-//! raft messages that leave for other members; a snapshot takes its database along.
+//! Sends Raft messages to other members, and attaches the database to snapshot messages.
 
 use std::{io, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::lease_timers::LeaseTimers;
 pub struct RaftTransport {
     /// Streams, pipelines and snapshot requests to the other members.
     pub transport: PeerTransport,
-    /// Knows which members were removed.
+    /// Used to check whether a member has been removed.
     pub reader: Reader,
 }
 
@@ -45,7 +45,7 @@ impl Transport<Image> for RaftTransport {
     }
 }
 
-/// Tells the timers of leases which changes of leases leave this member.
+/// A transport wrapper that reports outgoing lease changes to the lease timers.
 pub(crate) struct LeaseTrackingTransport {
     pub transport: RaftTransport,
     pub leases: Arc<LeaseTimers>,
@@ -74,7 +74,7 @@ impl Transport<Image> for LeaseTrackingTransport {
     }
 }
 
-/// The database of a snapshot, read from the store's own file while it is sent.
+/// A snapshot's database, streamed directly from the store's file.
 struct Database {
     image: Image,
     sent: u64,

@@ -1,10 +1,11 @@
-//! Databases that arrive with snapshots, from their arrival to their installation.
+//! Manages the databases received with snapshots, from arrival to installation.
 //!
-//! The transport writes `<index>.snap.db` into the snapshot directory. [`ReceivedDatabases`] checks the file before
-//! raft sees the snapshot. `kvstore` installs the database and renames the file. File names and order are etcd's, so either server can finish
-//! an interrupted installation (etcd: etcdserver/bootstrap.go, `recoverSnapshot`).
+//! The transport writes `<index>.snap.db` into the snapshot directory, and [`ReceivedDatabases`] verifies the file
+//! before Raft sees the snapshot. `kvstore` then installs the database by renaming the file. The file names and the
+//! order of these steps match etcd's, so either server can finish an interrupted installation (etcd:
+//! etcdserver/bootstrap.go, `recoverSnapshot`).
 //!
-//! Invariant: only a database that passed its check is installed.
+//! Invariant: a database is only installed after it has been verified.
 
 use std::{
     fs, io,
@@ -19,14 +20,14 @@ use transport_http::SnapDir;
 
 use crate::damage;
 
-/// Why a database cannot be installed, and the damage that is the cause.
+/// Why a database cannot be installed, along with the kind of damage if that is the cause.
 #[doc(hidden)]
 pub type Unusable = (SnapshotError, Option<Damage>);
 
 /// The received databases in the snapshot directory.
 ///
-/// A database that no snapshot needs any more is deleted when the next one arrives, after an installation, or at the
-/// next start.
+/// A database that is no longer needed is deleted when the next one arrives, after an installation, or on the next
+/// start.
 #[derive(Debug)]
 pub struct ReceivedDatabases {
     dir: PathBuf,
@@ -52,11 +53,11 @@ impl ReceivedDatabases {
         self.dir.join(SnapDir::file_name(index))
     }
 
-    /// Checks the database received with `snapshot`, unless that was done before. Blocks for a time that grows with the
-    /// size of the database.
+    /// Verifies the database received with `snapshot`, unless it has already been verified. This blocks for a time that
+    /// grows with the size of the database.
     ///
-    /// Deletes databases up to `applied`, the index of the state machine. Also deletes the file if the check fails: a
-    /// retry must not mistake it for a complete one.
+    /// Databases up to `applied`, the state machine's applied index, are deleted. So is a file that fails verification,
+    /// so that a retry cannot mistake it for a complete one.
     pub fn check(&self, snapshot: &Snapshot, applied: u64) -> Result<(), SnapshotError> {
         let index = index_of(snapshot);
         self.release(applied);
@@ -66,20 +67,20 @@ impl ReceivedDatabases {
         })
     }
 
-    /// Returns the database of a snapshot that raft has recorded.
+    /// Returns the path of the database for a snapshot that Raft has persisted.
     ///
-    /// The database is checked now if the process stopped before the check was complete. A file that fails this check
-    /// stays: there is no other copy.
+    /// If the process stopped before verification completed, the database is verified now. A file that fails at this
+    /// point is kept, because there is no other copy.
     pub fn to_install(&self, snapshot: &Snapshot) -> Result<PathBuf, SnapshotError> {
         self.recorded(snapshot).map_err(|(error, _)| error)
     }
 
-    /// As [`to_install`](Self::to_install), with the cause of a failure.
+    /// Like [`to_install`](Self::to_install), but also classifies the failure.
     #[doc(hidden)]
     pub fn recorded(&self, snapshot: &Snapshot) -> Result<PathBuf, Unusable> {
         let path = self.path(index_of(snapshot));
         if !path.try_exists().unwrap_or(true) {
-            // etcd's words.
+            // This message matches etcd's.
             let action =
                 "failed to find database snapshot file (snap: snapshot file doesn't exist)";
             let reason = format!(
@@ -116,8 +117,8 @@ impl ReceivedDatabases {
         self.remove(|index| index <= applied);
     }
 
-    /// Deletes at start the files of earlier processes, except the database of the recorded snapshot at `needed`, which
-    /// is still to be installed.
+    /// Deletes the files left by earlier runs, except the database for the persisted snapshot at index `needed`, which
+    /// has yet to be installed. Call this at startup.
     pub fn tidy(&self, needed: Option<u64>) {
         self.remove(|index| Some(index) != needed);
     }
@@ -125,13 +126,13 @@ impl ReceivedDatabases {
     fn remove(&self, unneeded: impl Fn(u64) -> bool) {
         let unneeded = |name: &str| received_for(name).is_some_and(&unneeded);
         if let Err(error) = remove_from(&self.dir, unneeded) {
-            // The files only take space.
+            // This is not fatal, since the files only waste space.
             tracing::warn!(path = %self.dir.display(), %error, "failed to delete received databases");
         }
     }
 }
 
-/// The index in the file name of a received database.
+/// Parses the index from the file name of a received database.
 fn received_for(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(".snap.db")?, 16).ok()
 }

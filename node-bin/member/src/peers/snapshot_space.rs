@@ -1,4 +1,4 @@
-//! Makes room for a database that arrives with a snapshot: the WAL gives back its spare space when the disk gets full.
+//! Makes room for an incoming snapshot database by having the WAL release its spare space when the disk is nearly full.
 
 use std::{
     io,
@@ -11,14 +11,14 @@ use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
 
 use crate::error::ProposalResult;
 
-/// Below this much free space, a transfer asks the log to give space back. The margin gives the log time to do so.
+/// Free space below which a transfer asks the WAL to release space. The margin gives the WAL time to do so.
 const LOW_BYTES: u64 = 16 << 20;
 
 /// The snapshot directory of a member.
 pub struct SnapshotSpace {
-    /// The folder for received databases.
+    /// The directory for received databases.
     pub dir: SnapDir,
-    /// Set once the node runs.
+    /// Set once the node is running.
     pub node: Arc<OnceLock<Weak<Node<ProposalResult>>>>,
 }
 

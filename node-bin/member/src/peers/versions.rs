@@ -8,19 +8,19 @@ use serde::{Deserialize, Serialize};
 /// The response of `/version` (etcd: api/version/version.go, `Versions`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
-    /// Version of the member.
+    /// The member's server version.
     #[serde(rename = "etcdserver", default)]
     pub server: String,
-    /// Version of the cluster.
+    /// The cluster version.
     #[serde(rename = "etcdcluster", default)]
     pub cluster: String,
-    /// Version of the database schema; since 3.6.
+    /// The storage schema version, reported since etcd 3.6.
     #[serde(default)]
     pub storage: String,
 }
 
 impl Versions {
-    /// The response of this member.
+    /// Builds this member's response.
     pub fn new(server: Version, cluster: Option<Version>, storage: Option<Version>) -> Versions {
         let text = |version: Option<Version>, unknown: &str| {
             version.map_or(unknown.into(), |version| version.to_string())
@@ -32,12 +32,12 @@ impl Versions {
         }
     }
 
-    /// Version of the member; `None` if it is malformed.
+    /// Returns the server version, or `None` if it is malformed.
     pub fn server(&self) -> Option<Version> {
         self.server.parse().ok()
     }
 
-    /// Version of the cluster; `None` while it is undecided.
+    /// Returns the cluster version, or `None` while it is undecided.
     pub fn cluster(&self) -> Option<Version> {
         self.cluster.parse().ok()
     }

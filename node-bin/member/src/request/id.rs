@@ -1,6 +1,6 @@
-//! Request ids that are unique in the cluster (etcd: pkg/idutil/id.go).
+//! Cluster-wide unique request IDs (etcd: pkg/idutil/id.go).
 //!
-//! Invariant: two members never generate the same id, because the id connects a result with the waiting request.
+//! Invariant: two members never generate the same ID, because the ID is what matches a result to its waiting request.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -13,8 +13,8 @@ const SUFFIX_BITS: u32 = 48;
 const SUFFIX_MASK: u64 = (1 << SUFFIX_BITS) - 1;
 const MILLIS_MASK: u64 = (1 << 40) - 1;
 
-/// Generates request ids: 16 bits of the member's id, then a 48-bit counter that starts at the start time in
-/// milliseconds times 256.
+/// Generates request IDs. An ID consists of 16 bits of the member ID followed by a 48-bit counter, which is initialized
+/// to the start time in milliseconds times 256.
 #[derive(Debug)]
 pub struct RequestIds {
     prefix: u64,
@@ -34,18 +34,18 @@ impl RequestIds {
         }
     }
 
-    /// Whether `member` may have generated this id.
+    /// Whether `member` may have generated this ID.
     pub fn is_of(member: MemberId, id: u64) -> bool {
         id & !SUFFIX_MASK == member.0 << SUFFIX_BITS
     }
 
-    /// The next id.
+    /// Returns the next ID.
     pub fn next(&self) -> u64 {
         let suffix = self.suffix.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         self.prefix | (suffix & SUFFIX_MASK)
     }
 
-    /// The next id as a lease id: positive and not zero.
+    /// Returns the next ID as a lease ID, which is always greater than zero.
     pub fn next_lease(&self) -> i64 {
         loop {
             let id = (self.next() & i64::MAX as u64) as i64;

@@ -6,21 +6,21 @@ use kvstore::Request;
 
 use crate::error::{MemberError, Result};
 
-/// Largest number of committed entries that are not yet applied; above it, proposals are refused.
+/// Maximum number of committed but unapplied entries. If it is exceeded, proposals are rejected.
 pub const APPLY_GAP_MAX: u64 = 5000;
 
 /// The same limit for [urgent](is_urgent) proposals (etcd 3.7: the feature gate `PriorityRequest`).
 pub const URGENT_APPLY_GAP_MAX: u64 = 2 * APPLY_GAP_MAX;
 
-/// Bytes that a gRPC message may have in addition to the request (etcd: server/config/config.go).
+/// Allowance for gRPC message overhead on top of the request size (etcd: server/config/config.go).
 const OVERHEAD: u64 = 512 * 1024;
 
-/// Largest gRPC message that a client may send, for a given `--max-request-bytes`.
+/// Maximum size of a gRPC message from a client, for a given `--max-request-bytes`.
 pub fn receive_max(max_request_bytes: u64) -> usize {
     usize::try_from(max_request_bytes.saturating_add(OVERHEAD)).unwrap_or(usize::MAX)
 }
 
-/// Whether a request relieves the cluster or protects it, so that it must get through when others do not.
+/// Whether a request frees resources or protects the cluster, and so must be admitted even when others are rejected.
 pub fn is_urgent(request: &Request) -> bool {
     matches!(
         request,
@@ -31,7 +31,7 @@ pub fn is_urgent(request: &Request) -> bool {
     )
 }
 
-/// As [`may_propose`], for an urgent request.
+/// Like [`may_propose`], but for an urgent request.
 pub(crate) fn may_propose_urgent(
     encoded_len: usize,
     max_request_bytes: u64,

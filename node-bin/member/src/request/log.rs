@@ -1,4 +1,4 @@
-//! Log lines about entries that were applied slowly or refused (etcd: etcdserver/txn/util.go).
+//! Logging of entries that were slow to apply or were rejected (etcd: etcdserver/txn/util.go).
 
 use std::time::{Duration, Instant};
 
@@ -7,19 +7,19 @@ use node_go::duration;
 use node_schema::text;
 use prost::Message;
 
-/// While there is no space, a refusal is logged once in this time; every write is refused.
+/// Minimum interval between logged out-of-space errors, which would otherwise be logged for every write.
 const NO_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Logs entries that were refused or slow.
+/// Logs rejected and slow entries.
 pub struct ApplyLog {
-    /// Entries that take longer are slow.
+    /// Entries that take longer than this to apply count as slow.
     expected: Duration,
-    /// When a refusal for lack of space was logged last.
+    /// When an out-of-space error was last logged.
     no_space: Option<Instant>,
 }
 
 impl ApplyLog {
-    /// `expected` is `--warning-apply-duration`.
+    /// Creates a logger. `expected` is `--warning-apply-duration`.
     pub fn new(expected: Duration) -> ApplyLog {
         ApplyLog {
             expected,
@@ -27,7 +27,7 @@ impl ApplyLog {
         }
     }
 
-    /// Logs the entry `data` if necessary. `took` is the time for applying it.
+    /// Logs the entry `data` if it was slow or rejected. `took` is how long it took to apply.
     pub fn applied(&mut self, data: &[u8], outcome: &Result<Response, ApplyError>, took: Duration) {
         let error = outcome.as_ref().err();
         // A new leader's first entry has no request.
@@ -57,7 +57,7 @@ impl ApplyLog {
 
     fn is_notable(&mut self, error: &ApplyError) -> bool {
         match error {
-            // An ordinary answer, not a failure.
+            // This is a normal response, not a failure.
             ApplyError::Compacted => false,
             ApplyError::NoSpace => {
                 let is_due = self
@@ -73,7 +73,7 @@ impl ApplyLog {
     }
 }
 
-/// The size of the response. Responses without keys have only a header.
+/// Formats the response size for the log. Empty for response types that cannot contain keys.
 fn size(outcome: &Result<Response, ApplyError>) -> String {
     let bytes = match outcome {
         Ok(Response::Range(response)) => response.encoded_len(),

@@ -6,9 +6,9 @@ use crate::error::MemberError;
 
 /// Chooses the error for a request that started at `begun`.
 ///
-/// `leader_elected` is when the current leader became known, if there was ever one. `connected_since_begun` says whether
-/// the connections that the request needed have lasted since it started: to the leader on a follower, to a quorum on the
-/// leader. It is true without a leader.
+/// `leader_elected` is when the latest leader became known, if there has been one. `connected_since_begun` is true if
+/// the connections that the request needed have been up since it started: on a follower, the one to the leader, and on
+/// the leader, those to a quorum. It is also true if there is no leader.
 pub fn error(
     begun: Instant,
     leader_elected: Option<Instant>,

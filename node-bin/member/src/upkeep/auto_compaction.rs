@@ -1,7 +1,8 @@
 //! Decides when to compact history automatically (etcd: etcdserver/api/v3compactor).
 //!
-//! Pure functions; the task around them is in `tasks`. Every member samples revisions, so a new leader can continue at
-//! once. Invariant: no revision is compacted that must be kept, and none twice.
+//! This module only has the decision logic; the task that drives it is in `tasks`. Every member samples revisions, so a
+//! new leader can take over immediately. Invariant: no revision within the retention is compacted, and none is
+//! compacted twice.
 
 use std::{
     collections::VecDeque,
@@ -10,16 +11,16 @@ use std::{
 
 use node_config::AutoCompaction;
 
-/// Longest interval between two periodic compactions.
+/// Maximum interval between periodic compactions.
 const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
-/// Samples taken in one such interval.
+/// Number of samples per compaction interval.
 const SAMPLES: u32 = 10;
-/// Shortest time between two samples.
+/// Minimum interval between samples.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Interval between two compactions by number of revisions.
+/// Interval between compactions in revision mode.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Decides about compactions; call [`sample`](AutoCompactor::sample) after each [`pause`](AutoCompactor::pause).
+/// Schedules automatic compactions. Call [`sample`](AutoCompactor::sample) after each [`pause`](AutoCompactor::pause).
 #[derive(Debug)]
 pub struct AutoCompactor {
     mode: Mode,
@@ -44,7 +45,7 @@ enum Mode {
 }
 
 impl AutoCompactor {
-    /// Starts at time `now` and `revision`; `None` if auto compaction is off.
+    /// Creates a compactor starting at `now` and `revision`, or returns `None` if auto compaction is disabled.
     pub fn new(mode: AutoCompaction, now: Instant, revision: i64) -> Option<AutoCompactor> {
         let mode = match mode {
             AutoCompaction::Off => return None,
@@ -74,7 +75,7 @@ impl AutoCompactor {
         }
     }
 
-    /// Takes a sample. Returns the revision to compact at, if a compaction is due and this member leads.
+    /// Takes a sample. Returns the revision to compact at if a compaction is due and this member is the leader.
     pub fn sample(&mut self, now: Instant, revision: i64, leads: bool) -> Option<i64> {
         let at = match &mut self.mode {
             Mode::Periodic {

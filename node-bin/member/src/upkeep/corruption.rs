@@ -1,8 +1,8 @@
-//! The corruption check finds members whose data differs (HashKV): at start, periodically, and after compactions (etcd:
+//! Corruption checks, which compare the members' HashKV results at startup, periodically, and after compactions (etcd:
 //! etcdserver/corrupt.go).
 //!
-//! This module requests the hashes; `rules` compares them. Except for the check at start, only the leader compares.
-//! Invariant: a member that does not respond, or has compacted at another revision, is never reported as corrupt.
+//! This module fetches the hashes, and `rules` compares them. Apart from the initial check, only the leader runs them.
+//! Invariant: a member that does not respond, or has compacted at a different revision, is never reported as corrupt.
 
 mod rules;
 
@@ -71,10 +71,10 @@ async fn peer_hash(
     Err(last)
 }
 
-/// The check at start failed; this member must not serve clients.
+/// The initial corruption check failed, so this member must not serve clients.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Inconsistent {
-    /// Members with the same compaction have other data.
+    /// A member with the same compaction revision has different data.
     #[error("{0} found data inconsistency with peers")]
     Differs(MemberId),
     /// This member could not hash its own data.
@@ -82,7 +82,8 @@ pub enum Inconsistent {
     NoHash(MemberId, String),
 }
 
-/// Compares this member's data with the others' before it serves clients. Members that do not respond are left out.
+/// Compares this member's data with the other members' before it serves clients. Members that do not respond are
+/// skipped.
 pub async fn check_at_start(
     client: &PeerClient,
     reader: &Reader,
@@ -97,7 +98,7 @@ pub async fn check_at_start(
     Ok(())
 }
 
-/// Counts the members that have another hash at this member's current revision.
+/// Counts the members that have a different hash at this member's current revision.
 pub(crate) async fn differing(
     client: &PeerClient,
     reader: &Reader,
@@ -113,7 +114,7 @@ pub(crate) async fn differing(
     Ok(differing_at_start(local, &own, &peers))
 }
 
-/// While this member leads, compares the current data of all members at the interval of `--corrupt-check-time`.
+/// While this member is the leader, compares the current data of all members every `--corrupt-check-time`.
 pub async fn compare_periodically(member: Arc<RunningMember>) {
     let Some(interval) = member.config.corrupt_check_time else {
         return;
@@ -134,7 +135,7 @@ pub async fn compare_periodically(member: Arc<RunningMember>) {
 async fn compare_now(member: &RunningMember) -> Result<()> {
     let (before, _) = hash_now(member).await?;
     let peers = hashes_of_others(member, before.revision).await;
-    // After this read, the store is at least as new as the hashes of the others.
+    // After this read, the store is at least as recent as the other members' hashes.
     member.linearizable().await?;
     let (after, current) = hash_now(member).await?;
     if let Some(corrupt) = contradicting(member.id(), &before, (&after, current), &peers) {
@@ -156,7 +157,7 @@ async fn hashes_of_others(member: &RunningMember, revision: i64) -> Vec<PeerHash
     peer_hashes(&member.peers, members, member.id(), revision, within).await
 }
 
-/// While this member leads, compares the hashes of past compactions at the interval of `--compact-hash-check-time`.
+/// While this member is the leader, compares the hashes of past compactions every `--compact-hash-check-time`.
 pub async fn compare_compactions(member: Arc<RunningMember>) {
     if !member.config.features.enabled("CompactHashCheck") {
         return;

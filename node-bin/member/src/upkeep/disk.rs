@@ -1,8 +1,8 @@
-//! Watches the disk of the data directory, and tells the raft node of its troubles.
+//! Monitors the data directory's disk, and reports faults to the Raft node.
 //!
-//! The database copies a page before it changes it, so even a compaction needs space. Writes of clients therefore stop
-//! while a reserve is still free. There is no alarm: it would stop the writes of the whole cluster, and stay until an
-//! operator clears it.
+//! The database is copy-on-write, so even a compaction needs free space. Client writes are therefore rejected while a
+//! reserve is still free. No alarm is raised, because that would stop writes on the whole cluster until an operator
+//! cleared it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,14 +15,14 @@ use tokio::{
 
 use crate::server::RunningMember;
 
-/// Interval between two checks. Clients can write some tens of megabytes in this time.
+/// Interval between checks under load. Clients can write a few tens of megabytes in this time.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between two checks while no entry is applied, and between two attempts to gain space.
+/// Interval between checks while no entries are applied, and between attempts to reclaim space.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The reserve is this share of the file system, and at most as much as Go's server needs for its next log segment.
+/// The reserve is one eighth of the file system, capped at what etcd needs for its next WAL segment.
 const RESERVE_SHARE: u64 = 8;
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
-/// A commit of the database that takes longer counts as a disk that hangs. A large one takes seconds on a slow disk.
+/// A database commit that takes longer than this indicates a hung disk. A large commit takes seconds on a slow disk.
 const COMMIT_MAX: Duration = Duration::from_secs(10);
 
 /// How much space is left.
@@ -30,7 +30,7 @@ const COMMIT_MAX: Duration = Duration::from_secs(10);
 enum FreeSpace {
     /// Less than the reserve.
     Full,
-    /// Less than twice the reserve: the log gives back what it does not need.
+    /// Less than twice the reserve. The WAL releases its spare space.
     Tight,
     Ample,
 }
@@ -73,7 +73,7 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
             member.node.give_back_space();
         }
         if checked.replace(applied) == Some(applied) && trouble.is_none() {
-            // Most of an idle member's CPU time goes to waking up.
+            // Sleep longer while idle, because wakeups account for most of an idle member's CPU time.
             let next = member.node.wait_applied_in_background(applied + 1);
             if timeout(IDLE_INTERVAL, next).await.is_err() {
                 continue;

@@ -1,30 +1,30 @@
-//! How many ticks of the first election timeout a starting member may skip (etcd: etcdserver/server.go, `start`,
-//! `adjustTicks`), and who leads after a member stops.
+//! Election tick advancement, which shortens a starting member's first election timeout (etcd: etcdserver/server.go,
+//! `start`, `adjustTicks`), and the choice of a successor when the leader stops.
 //!
-//! Invariant: in a cluster of several members, at least two ticks remain for a leader's heartbeat to arrive.
+//! Invariant: in a multi-member cluster, at least two ticks remain for a leader's heartbeat to arrive.
 
 use std::time::Duration;
 
 use transport_core::MemberId;
 
-/// Longest wait for connections before the election timeout is left as it is.
+/// How long to wait for peer connections before leaving the election timeout unchanged.
 pub const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Pause between two checks of the connections.
+/// Interval between checks of the peer connections.
 pub const WAIT_STEP: Duration = Duration::from_millis(200);
 
-/// What to do now with the election clock.
+/// Whether and how to advance the election clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advance {
     /// Advance by this number of ticks, once.
     Now(u64),
     /// Check again after [`WAIT_STEP`].
     Later,
-    /// Leave the clock alone for good.
+    /// Do not advance the clock at all.
     Never,
 }
 
-/// Decides for a member that has waited for `waited` and is connected to `connected` others.
+/// Decides whether to advance the clock of a member that has waited for `waited` and has `connected` active peers.
 pub fn advance(
     enabled: bool,
     election_ticks: u64,
@@ -49,7 +49,8 @@ pub fn advance(
     }
 }
 
-/// The successor that Go's server chooses: the voter that is connected for longest. Ours asks [`raft_node::Node::successor`].
+/// Picks a successor as etcd does: the voter that has been connected longest. node-bin itself uses
+/// [`raft_node::Node::successor`].
 ///
 /// `connected` lists the other voters and how long each connection has lasted; `None` means unreachable (etcd:
 /// etcdserver/util.go, `longestConnected`).

@@ -1,9 +1,11 @@
-//! Ends a member whose database was deleted, moved or replaced, and saves what the open file still has. The raft node
-//! watches the WAL.
+//! Stops the member if its database file is deleted, moved or replaced, and rescues the data from the open file
+//! descriptor. The WAL is monitored separately by the Raft node.
 //!
-//! The open file may be the last copy: of a sole member, or of a cluster whose directories were all deleted. It is freed
-//! when the process ends. Invariants: a rescued copy has every entry that this member has applied. While it is in the data
-//! directory, the member founds no cluster.
+//! The open file may be the last copy of the data, for example in a single-member cluster or if all data directories
+//! were deleted, and it is freed when the process exits.
+//!
+//! Invariants: a rescued copy contains every entry that this member has applied. While the copy is in the data
+//! directory, the member does not bootstrap a cluster.
 
 use std::{
     error::Error,
@@ -30,16 +32,17 @@ use crate::server::RunningMember;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Checks in a row that must miss the database. The log has the new writes, so a file that is soon moved back does no harm.
+/// Number of consecutive checks that must find the database missing. New writes are safe in the WAL, so a file that is
+/// quickly moved back does no harm.
 const MISSES_MAX: u32 = 5;
-/// Longest wait for the copy.
+/// Timeout for writing the rescued copy.
 const RESCUE_MAX: Duration = Duration::from_secs(600);
-/// Size of one read and write of the copy.
+/// Buffer size for copying.
 const COPY_BYTES: usize = 256 << 10;
-/// A copy is `rescued-SECONDS.db`.
+/// File name prefix of a rescued copy, which is named `rescued-SECONDS.db`.
 const RESCUED: &str = "rescued-";
 
-/// Ends the raft node when the database is gone.
+/// Stops the Raft node if the database file disappears.
 pub(super) async fn watch(member: Arc<RunningMember>) {
     let mut misses = 0;
     while misses < MISSES_MAX {
@@ -60,14 +63,14 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
     member.node.fail(Damage::Missing, reason);
 }
 
-/// Saves the database of a member that has failed for this `reason`, if the file is gone. Adds the outcome to the reason.
+/// Rescues the database of a failed member if its file is gone. Returns `reason` with the outcome appended.
 pub async fn rescue(member: &RunningMember, reason: String) -> String {
     if member.node.damage() != Some(Damage::Missing) {
         return reason;
     }
     let (config, reader) = (member.config.clone(), member.reader.clone());
     let saving = async {
-        // The store commits what it has applied, and applies nothing more.
+        // Stopping makes the store commit what it has applied, and prevents further changes.
         member.node.stop().await;
         spawn_blocking(move || reader.file_is_gone().then(|| save(&config, &reader))).await
     };
@@ -86,13 +89,13 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
     format!("{reason}. The member could not save its data: {failure}")
 }
 
-/// Writes the database as a backup, with its checksum.
+/// Writes the database as a snapshot file, including its checksum.
 fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Send + Sync>> {
     let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     let path = config.data_dir.join(format!("{RESCUED}{seconds}.db"));
     tracing::warn!(path = %path.display(), "the database is gone; saving the open file as a backup");
     RealDisk.create_dir(&config.data_dir)?;
-    // If the copy fails, this file still forbids a founding.
+    // If the copy fails, this marker still prevents the member from bootstrapping a cluster.
     let marker = path.with_extension("failed");
     RealDisk.create(&marker)?;
     RealDisk.sync_dir(&config.data_dir)?;
@@ -110,7 +113,7 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     Ok(path)
 }
 
-/// A rescued copy in the data directory, or what a failed one has left.
+/// Returns the path of a rescued copy in the data directory, or of the marker left by a failed attempt.
 pub fn rescued(config: &Config) -> Option<PathBuf> {
     let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
     let copy = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED));

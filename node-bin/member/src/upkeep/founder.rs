@@ -1,5 +1,8 @@
-//! The server's side of a guard against split brain: a member that has bootstrapped a cluster alone watches for an older
-//! one. kubeadm and similar tools name only the first member in its flags, so it founds a cluster after each wipe.
+//! A guard against split brain: a member that has bootstrapped a cluster alone watches for connections from an older
+//! cluster with the same ID.
+//!
+//! kubeadm and similar tools list only the first member in its own flags, so it bootstraps a new cluster whenever its
+//! data is wiped.
 
 use std::time::Duration;
 
@@ -8,22 +11,22 @@ use transport_core::MemberId;
 
 use crate::server::RunningMember;
 
-/// Interval between two checks while the member serves.
+/// Interval between checks while the member is serving.
 const WATCH_STEP: Duration = Duration::from_millis(500);
 
-/// Returns after a moment in which no member of an older cluster has called. Otherwise it never returns, and
-/// [`old_member`] ends this member.
+/// Returns after a short period in which no member of an older cluster has connected. If one does connect, this never
+/// returns, and [`old_member`] causes the member to exit.
 pub async fn listen(member: &RunningMember) {
     founder::listen(|| stranger(member)).await;
 }
 
-/// Resolves when a member of an older cluster with the same id has called.
+/// Resolves when a member of an older cluster with the same ID has connected.
 pub async fn old_member(member: &RunningMember) -> MemberId {
     let is_alone = || member.reader.members().len() <= 1 && member.transport.peers().is_empty();
     founder::watch(WATCH_STEP, is_alone, || stranger(member)).await
 }
 
-/// A member of this cluster that has called, and that this one has never added.
+/// Finds a peer that connected with this cluster's ID, but was never added to this member's cluster.
 fn stranger(member: &RunningMember) -> Option<MemberId> {
     let mut callers = member.transport.remotes().into_iter();
     let membership = member.reader.membership();

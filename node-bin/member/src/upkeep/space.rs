@@ -1,7 +1,8 @@
-//! Keeps the database below its quota: defragments, compacts, and disarms this member's `NOSPACE` alarm.
+//! Automatic space management: keeps the database below its quota by defragmenting and compacting it, and disarms this
+//! member's `NOSPACE` alarm.
 //!
-//! `rules` decides. Each member looks only at its own sizes. Invariant: only compactions and alarms are proposed, which Go's
-//! members apply too.
+//! The decisions are made in `rules`, and each member only considers its own database size. Invariant: only compactions
+//! and alarm requests are proposed, both of which etcd members can apply.
 
 mod ages;
 mod largest;
@@ -42,16 +43,16 @@ use crate::{
     server::RunningMember,
 };
 
-/// Interval between two looks at the sizes.
+/// Interval between checks of the database size.
 const LOOK: Duration = Duration::from_secs(1);
-/// Kubernetes' API server writes this key before each compaction, and keeps this much history.
+/// The Kubernetes API server writes this key before each compaction, and retains `KUBERNETES_KEPT` of history.
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
-/// How long an alarm that this member does not clear lasts before the log names it, and the time until it does so again.
+/// Delay before logging an alarm that this member will not clear, and the interval at which that message is repeated.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 const OTHERS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// A defragmentation that runs, with the size of the file and its free bytes before it.
+/// A defragmentation in progress, with the file size and free bytes from before it started.
 struct RunningDefrag {
     end: oneshot::Receiver<Result<(), FatalError>>,
     size: u64,
@@ -66,17 +67,17 @@ struct SpaceTask {
     note: AgesFile,
     shrinking: Option<RunningDefrag>,
     peer_kinds: PeerKinds,
-    /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
-    /// over a restart with a larger quota.
+    /// Whether this member's alarm coincided with a full database file. If not, it was raised manually. The [`mark`]
+    /// file preserves this across a restart with a larger quota.
     was_full: bool,
-    /// When the file was last seen full, for as long as an alarm may follow from that.
+    /// When the file was last seen full. Kept for as long as that could still result in an alarm.
     full_at: Option<Instant>,
-    /// When the log next names the alarms that this member does not clear.
+    /// When to next log the alarms that this member will not clear.
     others_due: Option<Duration>,
     begun: Instant,
 }
 
-/// Runs until it is dropped.
+/// Runs space management until the future is dropped.
 pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
     let config = &member.config;
     let speed = config.upkeep_speed;
@@ -86,7 +87,7 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
         auto_defrag: config.space.auto_defrag,
         kept,
         kept_revisions,
-        // Ids are hashes.
+        // Member IDs are hashes, so this spreads the members' delays evenly.
         tidy_wait: Duration::from_secs(member.id().0 % TIDY_WAIT_MAX.as_secs()),
     };
     chores::show_auto_defrag(&recorder, limits.auto_defrag);
@@ -115,9 +116,10 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
     }
 }
 
-/// The history that stays: a time of the rules, and a number of revisions. `auto` keeps all that the retention keeps.
+/// Returns the history to retain, as a duration on the rules' clock and a number of revisions. In `auto` mode,
+/// everything within the auto-compaction retention is retained.
 fn kept_history(config: &Config) -> (Duration, i64) {
-    // A time that was given is real time.
+    // Configured durations are in real time, so scale them to the rules' clock.
     let real = |time: Duration| time.saturating_mul(config.upkeep_speed);
     match (config.space.compaction, config.auto_compaction) {
         (CompactionAtQuota::After(kept), _) => (real(kept), 0),
@@ -134,7 +136,7 @@ fn mark(member: &RunningMember) -> PathBuf {
 }
 
 impl SpaceTask {
-    /// The time of the rules.
+    /// The rules' clock: the time since this task started, scaled by `upkeep_speed`.
     fn now(&self) -> Duration {
         self.begun
             .elapsed()
@@ -144,7 +146,7 @@ impl SpaceTask {
     async fn look(&mut self) -> Result<()> {
         let member = self.member.clone();
         let reader = &member.reader;
-        // One large request is enough for an alarm. And the file may have shrunk since the last look.
+        // A single large request can trigger the alarm, and the file may have shrunk since the last check.
         let request_bytes = member.config.max_request_bytes;
         let may_have_been_full = self
             .rules
@@ -168,15 +170,16 @@ impl SpaceTask {
             may_compact,
             is_beside_go: self.peer_kinds.has_go(&member),
         };
-        // After the revision was read, so that it is never taken for older than it is.
+        // Read the clock after the revision, so that the revision's age is never overestimated.
         let now = self.now();
         let step = self.rules.next(now, usage);
-        // Far from the quota, a member writes no note.
+        // The ages file is not written while usage is far from the quota.
         let is_needed = may_compact && self.rules.may_fill_go(usage.in_use);
         let ages = is_needed.then_some(&self.rules.ages);
         self.note.keep(now, ages, self.limits.kept).await;
         match step {
-            // It may meet the damage, which ends the member. Only a lack of space is worth that.
+            // Defragmentation could hit the corruption and terminate the member. Only risk that when space is running
+            // out.
             Some(Step::Shrink(rules::TIDY)) if reader.has_found_corruption() => {}
             Some(Step::Shrink(reason)) => self.shrink(reason, usage),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
@@ -191,15 +194,15 @@ impl SpaceTask {
         self.look_at_others(now).await
     }
 
-    /// The members whose space alarm is on.
+    /// Returns the members with an active NOSPACE alarm.
     fn alarmed(&self) -> Vec<MemberId> {
         let alarms = self.member.reader.alarms().into_iter();
         let alarms = alarms.filter(|alarm| alarm.alarm() == AlarmType::Nospace);
         alarms.map(|alarm| MemberId(alarm.member_id)).collect()
     }
 
-    /// While that alarm is on, nothing is proposed. Go 3.5 forgets it when the last space alarm ends, and would then apply
-    /// puts that the others refuse.
+    /// Whether a CORRUPT alarm is active, in which case nothing is proposed. etcd 3.5 stops enforcing it when the last
+    /// NOSPACE alarm is cleared, and would then apply puts that other members reject.
     fn is_corrupt(&self) -> bool {
         let alarms = self.member.reader.alarms();
         alarms
@@ -213,7 +216,7 @@ impl SpaceTask {
         match self.member.config.space.compaction {
             CompactionAtQuota::Off => false,
             CompactionAtQuota::After(_) => true,
-            // The retention gives this history up anyway, but begins its wait anew at each start.
+            // Auto compaction would discard this history anyway, but its timer resets on every restart.
             CompactionAtQuota::Auto
                 if self.member.config.auto_compaction != AutoCompaction::Off =>
             {
@@ -226,7 +229,8 @@ impl SpaceTask {
         }
     }
 
-    /// The entry with the alarm can be applied after the file has shrunk, above all after a start.
+    /// Remembers that the file was full, because the alarm entry may only be applied after it has shrunk, especially
+    /// after a restart.
     async fn remember_fullness(&mut self, is_full: bool) {
         let is_old = |at: Instant| at.elapsed() > 2 * self.member.config.request_timeout();
         if is_full {
@@ -239,12 +243,12 @@ impl SpaceTask {
         }
     }
 
-    /// Sets or removes the mark.
+    /// Creates or removes the mark file to match the state of the alarm.
     async fn follow_alarm(&mut self) {
         let is_on = || self.alarmed().contains(&self.member.id());
         let was_full = match self.was_full {
             false => is_on() && self.full_at.is_some(),
-            // After a start, the entry with the alarm may not be applied yet.
+            // After a restart, the alarm entry may not have been applied yet.
             true => is_on() || self.member.linearizable().await.is_err() || is_on(),
         };
         if std::mem::replace(&mut self.was_full, was_full) == was_full {
@@ -274,7 +278,7 @@ impl SpaceTask {
             "shrinking the database"
         );
         let (ended, end) = oneshot::channel();
-        // Sending fails only after a stop.
+        // Sending only fails during shutdown.
         self.member
             .reader
             .defragment(|outcome| drop(ended.send(outcome)));
@@ -297,7 +301,8 @@ impl SpaceTask {
         self.metrics
             .freed
             .increment(running.size.saturating_sub(size));
-        // Writes meanwhile must not make it look vain.
+        // Compare free space rather than file size, so that concurrent writes do not make the defragmentation look
+        // ineffective.
         let gone = running.free.saturating_sub(size.saturating_sub(in_use));
         self.rules.shrunk(now, running.free, gone);
         self.shrinking = None;
@@ -310,14 +315,14 @@ impl SpaceTask {
         let request = Request::Compaction(CompactionRequest { revision, physical });
         match self.member.propose_as(Identity::default(), request).await {
             Ok(_) => self.metrics.compactions.increment(1),
-            // Another member was first.
+            // Another member compacted first.
             Err(MemberError::Apply(ApplyError::Compacted)) => {}
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Clears the alarm of a member. Returns false if it was seen only in an old state, or must stay.
+    /// Clears a member's NOSPACE alarm. Returns false if the alarm turns out to be gone already, or must stay active.
     async fn disarm(&self, member: MemberId) -> Result<bool> {
         self.member.linearizable().await?;
         if !self.alarmed().contains(&member) || self.is_corrupt() {
@@ -360,7 +365,7 @@ impl SpaceTask {
         Ok(())
     }
 
-    /// Clears the alarms of removed members, and names those that this member does not clear.
+    /// Clears the alarms of removed members, and logs the alarms that this member will not clear.
     async fn look_at_others(&mut self, now: Duration) -> Result<()> {
         let (member, mut staying) = (&self.member, Vec::new());
         for id in self.alarmed() {

@@ -1,6 +1,7 @@
-//! Background tasks of a member: publish its name and URLs, compact history, advance the first election.
+//! A member's background tasks, such as publishing its name and URLs, auto compaction, and advancing the first
+//! election.
 //!
-//! Tasks without an end of their own are dropped at the stop. The decisions are pure functions in the modules beside this one.
+//! Tasks that run indefinitely are dropped at shutdown. Their decision logic is in the sibling modules.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,18 +35,19 @@ use crate::{
     state_machine::Followup,
 };
 
-/// Pause after a failed attempt to publish.
+/// Delay after a failed attempt to publish.
 const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 /// Interval at which a task checks whether the database has committed.
 const COMMIT_POLL: Duration = Duration::from_millis(10);
-/// How long this member waits for the versions of silent members before it publishes itself.
+/// How long to wait for the versions of unresponsive members before publishing anyway.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Election timeouts without a leader after which a starting member counts as alone. With a leader it catches up first.
+/// Number of election timeouts without a leader after which a starting member counts as isolated. If there is a leader,
+/// the member catches up first.
 const ALONE_AFTER_TIMEOUTS: u32 = 2;
 /// How long a removed member keeps running, so that the other members receive its acknowledgement.
 const REMOVED_GRACE: Duration = Duration::from_secs(1);
 
-/// Why a running member ends without a signal.
+/// Why a running member exits without having received a signal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Ended {
     /// It was removed from the cluster, which is not a failure.
@@ -83,12 +85,13 @@ async fn tick_deadlines(member: Arc<RunningMember>) {
     member.deadlines.tick().await;
 }
 
-/// After the first start of a restored database, records that it has moved on as soon as the file has a newer entry.
+/// After the first start of a restored database, records `Record::MovedOn` as soon as a newer entry is committed to the
+/// file.
 async fn complete_restore(member: Arc<RunningMember>) {
     if history::record(&member.config) != Some(Record::Started) {
         return;
     }
-    // The read waits for the first entry of a leader.
+    // The read waits until a leader's first entry is applied.
     while member.linearizable().await.is_err() {
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
@@ -102,8 +105,8 @@ async fn complete_restore(member: Arc<RunningMember>) {
     }
 }
 
-/// The encoding in which this member may publish itself. Asks the other members only while the cluster version is
-/// undecided.
+/// Chooses the encoding for publishing this member's attributes. The other members are only queried while the cluster
+/// version is undecided.
 async fn publish_form(member: &RunningMember, has_timed_out: bool) -> Option<Form> {
     let decided = member.reader.cluster_version();
     match publish::form_by_cluster(decided) {
@@ -115,14 +118,14 @@ async fn publish_form(member: &RunningMember, has_timed_out: bool) -> Option<For
 /// Proposes this member's name and client URLs until the entry is committed.
 ///
 /// # Errors
-/// `OtherMember` when the cluster knows another member by this name. The check at start may have used an old store, so
-/// it is repeated once the store is up to date.
+/// Returns `OtherMember` if the cluster knows a different member by this name. The check at startup may have used a
+/// stale store, so it is repeated once the store is up to date.
 pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result<(), BootError> {
     let wait_until = Instant::now() + PUBLISH_TIMEOUT;
     let client_urls = url::strings(&member.config.advertise_client_urls);
     let attempts = async {
         loop {
-            // Attempts would fail. The node has logged why.
+            // Wait while the member is behind, since attempts would fail. The node has already logged the reason.
             let mut health = member.node.health();
             let _ = health.wait_for(|health| health.behind().is_none()).await;
             let has_timed_out = Instant::now() > wait_until;
@@ -142,8 +145,9 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
     Ok(())
 }
 
-/// Resolves when a member that is not ready may answer from its own data. It has served clients before, and has applied
-/// all that its log shows as committed. And it has found no leader for a while, or cannot follow that leader.
+/// Resolves when a member that cannot become ready may serve from its local data instead. The member must have served
+/// clients before, and have applied everything its WAL shows as committed. It must also have had no leader for a while,
+/// or be unable to follow the leader.
 pub async fn cannot_get_ready(member: &RunningMember) {
     let committed = member.node.status().committed;
     let alone_after = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
@@ -156,7 +160,7 @@ pub async fn cannot_get_ready(member: &RunningMember) {
         }
         let is_alone = led_at.elapsed() >= alone_after && status.applied >= status.committed;
         let behind = member.node.health().borrow().behind();
-        // A member that only waits for a snapshot will get ready.
+        // A member that is only waiting for a snapshot will become ready.
         let lacks_disk = behind.is_some_and(|trouble| trouble != Trouble::Stuck);
         let own = member.reader.member(member.id());
         let has_served = own.is_some_and(|own| !own.client_urls.is_empty());
@@ -166,8 +170,8 @@ pub async fn cannot_get_ready(member: &RunningMember) {
     }
 }
 
-/// One attempt to publish; returns whether the entry was committed. Failures are logged, because the member is not
-/// ready until an attempt succeeds.
+/// Makes one attempt to publish, and returns whether the entry was committed. Failures are logged, because the member
+/// is not ready until an attempt succeeds.
 async fn publish_once(
     member: &RunningMember,
     has_timed_out: bool,
@@ -193,7 +197,8 @@ async fn publish_once(
         .map_or_else(failed, |_| Ok(true))
 }
 
-/// While this member leads, compacts history as `--auto-compaction-mode` and `--auto-compaction-retention` say.
+/// While this member is the leader, compacts history according to `--auto-compaction-mode` and
+/// `--auto-compaction-retention`.
 async fn compact_history(member: Arc<RunningMember>) {
     let now = || Instant::now().into_std();
     let mode = member.config.auto_compaction;
@@ -265,7 +270,7 @@ async fn watch_leader(member: Arc<RunningMember>) {
     }
 }
 
-/// Handles the follow-ups of applied entries. Returns why the member must end, if one of them demands it.
+/// Handles the follow-ups of applied entries. If one of them requires the member to exit, returns the reason.
 pub async fn follow_up(
     member: Arc<RunningMember>,
     mut followups: mpsc::Receiver<Followup>,

@@ -1,6 +1,6 @@
-//! Keeps the versions of cluster and storage, and ends downgrades (etcd: etcdserver/version/monitor.go).
+//! Maintains the cluster version and storage version, and completes downgrades (etcd: etcdserver/version/monitor.go).
 //!
-//! Invariant: a member reports a lower storage version only when servers of that version can start on its data.
+//! Invariant: a member only reports a lower storage version once servers of that version can start on its data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,7 +31,7 @@ use crate::{
 
 /// Interval between two checks of all members' versions (etcd: etcdserver/server.go, `monitorVersionInterval`).
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
-/// Interval at which a member looks for the snapshot that it has requested.
+/// Polling interval while waiting for a requested snapshot.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(20);
 
 /// The versions of the other members, `None` for those that do not respond.
@@ -40,7 +40,8 @@ pub(super) async fn others(member: &RunningMember) -> Vec<Option<Version>> {
     versions.into_iter().map(|(_, version)| version).collect()
 }
 
-/// As [`others`], with their ids. All are requested in parallel, so several unreachable members take no longer than one.
+/// Like [`others`], but includes the member IDs. Requests run in parallel, so several unreachable members take no
+/// longer than one.
 async fn versions_of_others(member: &RunningMember) -> Vec<(MemberId, Option<Version>)> {
     let members = member.reader.members();
     let others = members.iter().filter(|other| other.id != member.id());
@@ -57,12 +58,12 @@ fn downgrade_target(membership: &Membership) -> Option<Version> {
     membership.downgrade()?.parse().ok()
 }
 
-/// While this member leads, keeps the cluster version at the lowest version of all members, or lowers it for a
+/// While this member is the leader, keeps the cluster version at the lowest version of all members, or lowers it for a
 /// downgrade.
 pub(super) async fn keep_cluster_version(member: Arc<RunningMember>) {
     let mut leadership = member.node.leadership();
     loop {
-        // A new leader checks at once, so that a new cluster gets its version without delay.
+        // A new leader checks immediately, so that a new cluster gets its version without delay.
         let _ = timeout(VERSION_INTERVAL, leadership.changed()).await;
         if member.is_leader() {
             update_cluster_version(&member).await;
@@ -126,8 +127,8 @@ fn log_impossible(InvalidDowngrade { from, target }: InvalidDowngrade, current: 
     }
 }
 
-/// While this member leads, ends a downgrade once all members run its target version. Until then, no other version could
-/// join or become the cluster version.
+/// While this member is the leader, completes a downgrade once all members run the target version. Until then, no other
+/// version can join or become the cluster version.
 pub(super) async fn end_downgrades(member: Arc<RunningMember>) {
     let Some(interval) = member.config.downgrade_check_time else {
         return;
@@ -163,7 +164,7 @@ async fn end_downgrade(member: &RunningMember, target: Version) {
     }
 }
 
-/// An entry has set the cluster version.
+/// Handles an applied entry that set the cluster version.
 pub(super) fn cluster_version_changed(
     member: &RunningMember,
     previous: Option<Version>,
@@ -189,14 +190,14 @@ pub(super) fn cluster_version_changed(
         ),
     }
     starting::enabled_capabilities(current);
-    // A downgrade needs its snapshot, even if the storage version has not yet followed the first cluster version.
+    // A downgrade needs a snapshot even if the storage version has not yet caught up with the initial cluster version.
     if let Some(previous) = previous {
         member.data_version.lock().get_or_insert(previous);
     }
     member.cluster_version_changed.notify_one();
 }
 
-/// The version whose servers can start on the data of a member that starts with version `own`.
+/// Returns the server version that can start on this member's data, at startup. `own` is this server's version.
 pub fn data_version_at_start(own: Version, membership: &Membership) -> Option<Version> {
     let current = membership.cluster_version()?;
     // The member may have stopped between a downgrade of the cluster version and the snapshot after it.
@@ -208,7 +209,7 @@ pub fn data_version_at_start(own: Version, membership: &Membership) -> Option<Ve
     })
 }
 
-/// Keeps the storage version in line with the cluster version.
+/// Keeps the storage version in sync with the cluster version.
 pub(super) async fn keep_storage_version(member: Arc<RunningMember>) {
     loop {
         update_storage_version(&member).await;
@@ -217,8 +218,8 @@ pub(super) async fn keep_storage_version(member: Arc<RunningMember>) {
     }
 }
 
-/// The entry has changed the database, too. But older servers also refuse a log with the higher cluster version, so a
-/// lower storage version needs a snapshot.
+/// Updates the storage version. Applying the entry has already updated the database, but older servers also reject a
+/// WAL that contains the higher cluster version, so lowering the storage version requires a snapshot.
 async fn update_storage_version(member: &RunningMember) {
     let (previous, current) = (*member.data_version.lock(), member.reader.cluster_version());
     let Some(cluster) = current.filter(|_| current != previous) else {
@@ -252,10 +253,10 @@ async fn update_storage_version(member: &RunningMember) {
     }
 }
 
-/// Takes a snapshot of everything applied so far. Returns whether it is on the disk in time.
+/// Takes a snapshot of everything applied so far. Returns whether it was persisted before the timeout.
 async fn snapshot(member: &RunningMember) -> bool {
     let applied = member.node.status().applied;
-    // A snapshot waits for the database, which may have a long `--backend-batch-interval`.
+    // A snapshot waits for a database commit, so force one in case `--backend-batch-interval` is long.
     member.reader.begin_flush();
     member.node.force_snapshot(applied);
     let saved = async {

@@ -1,6 +1,7 @@
-//! The tasks that deliver events to watchers: new events as they are published, and old ones.
+//! The tasks that deliver events to watchers: new events as they are published, and historical events for watchers that
+//! are behind.
 //!
-//! Invariant: what needs the disk or takes long runs on the offload threads.
+//! Invariant: work that reads the disk or takes a long time runs on the offload threads.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{backend::ServerBackend, error::MemberError, offload::Offload};
 
-/// Serves watchers until `stop`. Returns early only with an error, when the store cannot be read. Damage is a trouble
-/// instead, and ends only the streams that meet it.
+/// Serves watchers until `stop` is cancelled. Only returns early, with an error, if the store cannot be read.
+/// Corruption is instead reported as a fault of the member, and only cancels the streams that encounter it.
 pub async fn drive(
     backend: Arc<impl ServerBackend>,
     stop: CancellationToken,
@@ -44,12 +45,13 @@ fn is_damage(backend: &impl ServerBackend, error: &MemberError) -> bool {
         && backend.reader().has_found_corruption()
 }
 
-/// Delivers one step from memory, or else everything on an offload thread. Returns whether there is more to deliver.
+/// Delivers one batch from memory if possible, or else everything on an offload thread. Returns whether more events are
+/// pending.
 async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
     if let Some(more) = hub.try_deliver()? {
         return Ok(more);
     }
-    // This task shares its thread with clients' calls. Returning to it after each step would delay events.
+    // This task shares its thread with client requests, so returning to it after each batch would delay events.
     let hub = hub.clone();
     let all = move || -> Result<bool, ApplyError> {
         while hub.deliver()? {}

@@ -1,7 +1,7 @@
 //! Keys for signing and verifying tokens, read from the files in `--auth-token`.
 //!
-//! As in etcd, a private key may be PKCS#8 or in the older format of its type, and a public key may be inside a
-//! certificate (etcd: server/auth/options.go). Invariant: a private and a public key that do not match are refused.
+//! As in etcd, a private key may be in PKCS#8 or in the legacy format for its type, and a public key may be given as a
+//! certificate (etcd: server/auth/options.go). Invariant: a mismatched key pair is rejected.
 
 use node_host::tls::first_pem;
 use p521::ecdsa::{
@@ -60,7 +60,7 @@ enum Algorithm {
         &'static signature::EcdsaVerificationAlgorithm,
         Curve,
     ),
-    /// ECDSA with the curve that `ring` lacks.
+    /// ECDSA on P-521, which `ring` does not support.
     P521,
     Ed25519,
 }
@@ -127,7 +127,7 @@ impl Keys {
         public: Option<&[u8]>,
     ) -> Result<Keys, KeyError> {
         if let Algorithm::Hmac(algorithm) = method.kind {
-            // The whole file is the secret, including a final line feed.
+            // The entire file is the secret, including any trailing newline.
             let secret = private.ok_or(KeyError::Missing(PRIVATE))?;
             let key = hmac::Key::new(algorithm, secret);
             return Ok(Keys {
@@ -174,7 +174,7 @@ impl Keys {
 }
 
 impl Verifier {
-    /// Returns `None` if a P-521 key is not on its curve. `ring` checks other keys at the first signature.
+    /// Returns `None` if a P-521 key is not on the curve. `ring` only validates other keys when verifying a signature.
     fn new(kind: Algorithm, key: Vec<u8>) -> Option<Verifier> {
         Some(Verifier::Public(match kind {
             Algorithm::Rsa(_, algorithm) => UnparsedPublicKey::new(algorithm, key),

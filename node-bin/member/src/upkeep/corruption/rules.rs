@@ -1,4 +1,4 @@
-//! Comparison of the members' hashes. The log lines are etcd's.
+//! Compares the members' hashes. The log messages match etcd's.
 
 use std::collections::BTreeMap;
 
@@ -25,11 +25,11 @@ pub(super) enum HashComparison {
     Equal,
     /// The known hashes are equal, but some members did not respond.
     Incomplete,
-    /// These members differ from the majority. Member 0 stands for the whole cluster, when there is no majority.
+    /// These members differ from the majority. If there is no majority, member ID 0 stands for the whole cluster.
     Corrupt(Vec<MemberId>),
 }
 
-/// Counts the members with the same compaction as this one but another hash.
+/// Counts the members that have the same compaction revision as this one but a different hash.
 pub(super) fn differing_at_start(local: MemberId, own: &KeyValueHash, peers: &[PeerHash]) -> usize {
     let mut differing = 0;
     for peer in peers {

@@ -1,7 +1,9 @@
-//! The age of revisions, also over restarts: a full member that its probe restarts must still reach the kept time.
+//! Tracks the age of revisions across restarts, so that a full member can still compact expired history if its liveness
+//! probe keeps restarting it.
 //!
-//! Invariant: no revision is taken for older than it is. So only time counts in which this member ran, by the monotonic
-//! clock; the wall clock can jump. A note that is old, lost or damaged only makes revisions younger.
+//! Invariant: a revision's age is never overestimated. Ages only count the time this member was running, measured on
+//! the monotonic clock because the wall clock can jump. A stale, missing or corrupt ages file only makes revisions
+//! appear younger.
 
 use std::{
     collections::VecDeque,
@@ -14,25 +16,26 @@ use std::{
 use kvstore::bolt::files::remove_if_there;
 use tokio::task::spawn_blocking;
 
-/// Samples of the revision in one kept time.
+/// Number of revision samples per retention period.
 const SAMPLES: u32 = 60;
-/// Most samples in a note. There are more than [`SAMPLES`] only after the kept time was raised.
+/// Maximum number of samples in the file. There are only more than [`SAMPLES`] after the retention period was
+/// increased.
 const SAMPLES_MAX: usize = 256;
-/// A sample in a note: its age in milliseconds, and its revision.
+/// Size of a stored sample: its age in milliseconds and its revision.
 const SAMPLE_BYTES: usize = 16;
-/// Longest time between two notes. A restart loses at most this much age.
+/// Maximum interval between writes of the file. A restart loses at most this much age.
 const NOTE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// Revisions with the time at which they existed, oldest first.
+/// Samples of the revision over time, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Ages {
-    /// Only the first may be older than the kept time. Times count from `lead` before the start.
+    /// Only the first sample may be older than the retention period. Times are measured from `lead` before startup.
     samples: VecDeque<(Duration, i64)>,
     lead: Duration,
 }
 
 impl Ages {
-    /// Continues with revisions that have these ages at the start, oldest first.
+    /// Resumes from revisions with the given ages at startup, oldest first.
     pub(super) fn resumed(aged: &[(Duration, i64)]) -> Ages {
         let lead = aged.iter().map(|(age, _)| *age).max().unwrap_or_default();
         let samples = aged.iter().map(|(age, revision)| (lead - *age, *revision));
@@ -42,7 +45,7 @@ impl Ages {
         }
     }
 
-    /// Records that `revision` exists at `now`, which counts from the start.
+    /// Records that `revision` exists at `now`, which is measured from startup.
     pub(super) fn record(&mut self, now: Duration, revision: i64, kept: Duration) {
         let now = now.saturating_add(self.lead);
         if (self.samples.back()).is_none_or(|(at, _)| now - *at >= kept / SAMPLES) {
@@ -60,14 +63,14 @@ impl Ages {
     }
 }
 
-/// The file that keeps [`Ages`] over a restart. It is never synced, and Go's server does not look at it.
+/// The file that persists [`Ages`] across restarts. It is never fsynced, and etcd ignores it.
 pub(super) struct AgesFile {
     path: PathBuf,
-    /// The ids of cluster and member. They are part of the checksum, so the note of another member is invalid.
+    /// The cluster ID and member ID. They are included in the checksum, so another member's file is rejected.
     owner: [u64; 2],
-    /// The time of the rules runs this many times faster than the time in the file.
+    /// How many times faster the rules' clock runs than the real time stored in the file.
     speed: u32,
-    /// When it is written next; `None` if it is known to be absent.
+    /// When the file is next written, or `None` if it is known not to exist.
     due: Option<Duration>,
     has_failed: bool,
 }
@@ -83,7 +86,8 @@ impl AgesFile {
         }
     }
 
-    /// The ages of the last run; none without a valid note. The store has `revision` now.
+    /// Loads the ages from the previous run, which are empty if there is no valid file. `revision` is the store's
+    /// current revision.
     pub(super) async fn read(&self, revision: i64) -> Ages {
         let path = self.path.clone();
         let read = spawn_blocking(move || {
@@ -97,7 +101,7 @@ impl AgesFile {
         self.decode(&bytes.unwrap_or_default(), revision)
     }
 
-    /// Writes the note if that is due, or removes it if `ages` is `None`.
+    /// Writes the file if a write is due, or removes it if `ages` is `None`.
     pub(super) async fn keep(&mut self, now: Duration, ages: Option<&Ages>, kept: Duration) {
         let is_due = match ages {
             Some(_) => self.due.is_none_or(|due| now >= due),
@@ -142,7 +146,7 @@ impl AgesFile {
         };
         let samples = samples.chunks_exact(SAMPLE_BYTES).filter_map(|sample| {
             let age = Duration::from_millis(u64::from_be_bytes(*sample.first_chunk()?));
-            // The store may have lost its newest revisions. Their numbers can then be given to new writes.
+            // The store may have lost its latest revisions, whose numbers can then be reused for new writes.
             let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest);
             Some((age.saturating_mul(self.speed), revision))
         });

@@ -1,19 +1,19 @@
-//! Sums up the live data by prefix, to say whose data fills the quota.
+//! Sums the live data by key prefix, to report which prefixes are filling the quota.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use kvstore::{ApplyError, KeyInterval, Reader};
 
-/// Most prefixes that are told apart. Beyond it, further ones count only in the total.
+/// Maximum number of distinct prefixes. Additional prefixes only count toward the total.
 const PREFIXES_MAX: usize = 10_000;
-/// Longest prefix in bytes.
+/// Maximum length of a prefix, in bytes.
 const PREFIX_BYTES_MAX: usize = 64;
-/// What a row takes in its page beside its record: its revision and its element.
+/// Per-row overhead in a database page: the revision key and the leaf element header.
 const ROW_BYTES: u64 = 17 + 16;
-/// Prefixes that the log names.
+/// Number of prefixes named in the log message.
 const NAMED: usize = 3;
 
-/// The bytes of all live keys, and the largest prefixes as text.
+/// Returns the total size of all live keys, and a description of the largest prefixes.
 pub(super) fn largest(reader: &Reader) -> Result<(u64, String), ApplyError> {
     let (mut total, mut sums) = (0, BTreeMap::<Vec<u8>, (u64, u64)>::new());
     reader.each_size(KeyInterval::From(&[0]), &mut |key, bytes| {
@@ -33,7 +33,7 @@ pub(super) fn largest(reader: &Reader) -> Result<(u64, String), ApplyError> {
     Ok((total, named.collect::<Vec<_>>().join(", ")))
 }
 
-/// The first two folders of a key. Without a folder, what comes before its first digit.
+/// Returns the first two path segments of a key or, if it has none, everything before its first digit.
 fn prefix(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(PREFIX_BYTES_MAX)];
     let folders = (1..key.len()).filter(|at| key[*at] == b'/').take(2).last();
@@ -42,7 +42,7 @@ fn prefix(key: &[u8]) -> &[u8] {
     &key[..end.unwrap_or(key.len())]
 }
 
-/// A size for the log.
+/// Formats a size for log messages.
 pub(super) fn size(bytes: u64) -> String {
     match bytes as f64 {
         bytes if bytes >= 1e9 => format!("{:.1}GB", bytes / 1e9),

@@ -1,4 +1,4 @@
-//! Finds out whether other members are Go's. They do not tell their sizes on the peer port.
+//! Detects whether other members run upstream etcd, which does not report its database size on the peer port.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,10 +13,10 @@ use crate::{
     server::RunningMember,
 };
 
-/// Time after which the members are asked again. One of them may have got another program.
+/// Interval between queries. A member may have switched to the other implementation in the meantime.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the other members have answered last.
+/// The last known implementation of each other member.
 #[derive(Default)]
 pub(super) struct PeerKinds {
     is_go: BTreeMap<MemberId, bool>,
@@ -24,7 +24,7 @@ pub(super) struct PeerKinds {
 }
 
 impl PeerKinds {
-    /// Asks all other members, unless that was done a short time ago.
+    /// Queries all other members, unless that was done recently.
     pub(super) async fn ask(&mut self, member: &RunningMember, now: Duration) {
         if self.asked.is_some_and(|at| now - at < INTERVAL) {
             return;
@@ -48,7 +48,7 @@ impl PeerKinds {
     }
 }
 
-/// `None` if no answer tells.
+/// Returns whether `other` runs etcd, or `None` if no response is conclusive.
 async fn ask_whether_go(member: &RunningMember, other: &Member) -> Option<bool> {
     let within = member.config.peer_dial_timeout();
     for url in &other.peer_urls {
@@ -61,7 +61,8 @@ async fn ask_whether_go(member: &RunningMember, other: &Member) -> Option<bool> 
     None
 }
 
-/// `None` for an answer that no member gives, such as that of a reverse proxy whose member is down.
+/// Returns `None` for a response that cannot come from a member, such as an error from a reverse proxy whose backend is
+/// down.
 fn is_of_go(response: &Response<Bytes>) -> Option<bool> {
     match response.status() {
         StatusCode::NOT_FOUND => Some(true),

@@ -1,7 +1,7 @@
-//! Decides when a member defragments, compacts, disarms its alarm, or says what fills the quota.
+//! Decides when a member defragments, compacts, disarms its alarm, or logs what is filling the quota.
 //!
-//! Pure: sizes and time go in, one step comes out. Invariant: no revision is compacted that is younger than the kept time,
-//! or among the kept number of revisions.
+//! This is a pure state machine that takes sizes and the time, and returns the next step. Invariant: a revision is
+//! never compacted while it is within the retention period or the retained number of revisions.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -11,91 +11,93 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
-/// Percent of the quota from which a member acts, and below which its alarm may end.
+/// Percentages of the quota: a member acts from `NEAR` upwards, and may clear its alarm below `CLEAR`.
 const NEAR: u64 = 80;
 const CLEAR: u64 = 90;
-/// Go's file has up to twice as many pages for the same rows, and only our compactions free them.
+/// The threshold in a cluster with etcd members. etcd uses up to twice as many pages for the same data, and relies on
+/// our compactions to free them.
 const NEAR_BESIDE_GO: u64 = NEAR / 2;
-/// A shrink must bring back this percentage of the quota, and a tidying this many bytes.
+/// Minimum gain from defragmenting: a percentage of the quota when near the quota, and bytes for routine tidying.
 const SHRINK_GAIN: u64 = 5;
 const TIDY_GAIN_BYTES: u64 = 100 << 20;
-/// Tidying looks at the highest use of this time. Kubernetes frees and refills its pages every 5 minutes.
+/// Routine defragmentation considers the peak usage in this window. Kubernetes frees and refills its pages every 5
+/// minutes.
 const PEAK_WINDOW: Duration = Duration::from_secs(30 * 60);
-/// Longest wait before a tidying, so that members do not begin together.
+/// Maximum delay before a routine defragmentation, which keeps members from starting at the same time.
 pub(super) const TIDY_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
-/// Time between two defragmentations while there is no alarm.
+/// Minimum interval between defragmentations while there is no alarm.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Time below [`CLEAR`] before the first alarm of an hour ends.
+/// How long the size must stay below [`CLEAR`] before the first alarm in an hour is cleared.
 const CALM: Duration = Duration::from_secs(10);
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Compactions in a row that take half of what may go. The next one takes all, and then they pause: each makes every
-/// member hash all of its data.
+/// Number of consecutive compactions that each discard half of the expired history. Later ones discard all of it and
+/// are rate-limited, because each compaction makes every member hash all its data.
 const HALVES: u32 = 2;
 const PAUSES_PER_KEPT_TIME: u32 = 10;
 
-/// What a member sees of itself.
+/// A member's view of its own space usage.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SpaceUsage {
     pub size: u64,
     pub in_use: u64,
     pub revision: i64,
-    /// The last compaction, and whether its rows are still being deleted.
+    /// The revision of the last compaction. `is_compacting` is true while its rows are still being deleted.
     pub compacted: i64,
     pub is_compacting: bool,
     pub is_defragmenting: bool,
-    /// Whether this member's space alarm is on, and was raised because its file was full.
+    /// Whether this member has a NOSPACE alarm that was raised because its file was full.
     pub has_alarm: bool,
-    /// Whether history may be given up.
+    /// Whether history may be compacted.
     pub may_compact: bool,
-    /// Whether another member is Go's.
+    /// Whether any other member runs upstream etcd.
     pub is_beside_go: bool,
 }
 
-/// The reason of a defragmentation far from the quota.
+/// The logged reason for a routine defragmentation, far from the quota.
 pub(super) const TIDY: &str = "tidy";
 
-/// What a member does next.
+/// The next action to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Defragment, for this reason.
     Shrink(&'static str),
     /// Compact at this revision.
     Compact(i64),
-    /// Clear the own alarm, which has lasted so long.
+    /// Clear this member's alarm, which has been active for the given time.
     Disarm(Duration),
-    /// Log what fills the quota.
+    /// Log what is filling the quota.
     Explain,
 }
 
-/// The settings of the rules.
+/// The space management settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub quota: Option<u64>,
     pub auto_defrag: bool,
-    /// History that is younger stays.
+    /// The retention period. More recent history is never compacted.
     pub kept: Duration,
-    /// So many of the newest revisions stay.
+    /// The number of most recent revisions to retain.
     pub kept_revisions: i64,
-    /// This member's share of [`TIDY_WAIT_MAX`].
+    /// This member's delay before a routine defragmentation, up to [`TIDY_WAIT_MAX`].
     pub tidy_wait: Duration,
 }
 
-/// The rules with their memory. Times count from the start of the member.
+/// The state of the space management rules. Times are measured from the member's startup.
 #[derive(Debug)]
 pub(super) struct Rules {
     limits: Limits,
-    /// The highest use of each minute in the window.
+    /// The peak usage for each minute in the window.
     peaks: VecDeque<(Duration, u64)>,
     pub ages: Ages,
     wasteful_since: Option<Duration>,
-    /// The end of the last defragmentation, and how many in a row have brought little back.
+    /// When the last defragmentation finished, and how many consecutive ones have reclaimed little space.
     shrunk: Option<(Duration, u32)>,
-    /// The free bytes before it.
+    /// The free bytes before the last defragmentation.
     free_then: u64,
-    /// Compactions since they were last not needed, and the time of the last one.
+    /// The number of compactions since usage crossed the threshold, and the time of the last one.
     compactions: (u32, Duration),
     alarm_since: Option<Duration>,
-    /// The beginnings of the alarms of the last hour.
+    /// The start times of the alarms in the last hour.
     alarms: VecDeque<Duration>,
     calm_since: Option<Duration>,
     near_since: Option<Duration>,
@@ -130,7 +132,7 @@ impl Rules {
         self.reaches(size, NEAR)
     }
 
-    /// Whether it matters at this use if another member is Go's.
+    /// Whether this usage is high enough to fill an etcd member's database.
     pub(super) fn may_fill_go(&self, in_use: u64) -> bool {
         self.reaches(in_use, NEAR_BESIDE_GO)
     }
@@ -144,7 +146,7 @@ impl Rules {
         quota.is_some_and(|quota| u128::from(bytes) * 100 >= quota * u128::from(percent))
     }
 
-    /// Call it about once a second, and carry out the step.
+    /// Returns the next step to execute, if any. Call this about once per second.
     pub(super) fn next(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         self.remember(now, usage);
         (self.disarm(now).or_else(|| self.compact(now, usage)))
@@ -152,7 +154,7 @@ impl Rules {
             .or_else(|| self.explain(now, usage))
     }
 
-    /// Call it when a defragmentation has ended or failed. Of `free` bytes, `freed` have come back.
+    /// Records that a defragmentation finished or failed, having reclaimed `freed` of the `free` bytes.
     pub(super) fn shrunk(&mut self, now: Duration, free: u64, freed: u64) {
         let vain = self.shrunk.map_or(0, |(_, vain)| vain);
         self.shrunk = Some((now, if freed < free / 2 { vain + 1 } else { 0 }));
@@ -171,7 +173,7 @@ impl Rules {
             .size
             .saturating_sub(usage.in_use)
             .saturating_sub(self.free_then);
-        // After a deletion, the next defragmentation has other pages to work on.
+        // Reset the backoff after a large deletion, since the next defragmentation has new pages to reclaim.
         if self.reaches(freed, SHRINK_GAIN) {
             self.shrunk = self.shrunk.map(|(at, _)| (at, 0));
         }
@@ -181,7 +183,7 @@ impl Rules {
         }
         let since = |since: Option<Duration>, holds: bool| holds.then(|| since.unwrap_or(now));
         let peak = self.peaks.iter().map(|(_, peak)| *peak).max().unwrap_or(0);
-        // After a start, nothing is known of the use before it.
+        // Wait for a full window, because the usage before startup is unknown.
         let is_wasteful = now >= PEAK_WINDOW
             && usage.size / 2 >= peak
             && usage.size.saturating_sub(usage.in_use) >= TIDY_GAIN_BYTES;
@@ -232,7 +234,7 @@ impl Rules {
             return None;
         }
         let free = usage.size.saturating_sub(usage.in_use);
-        // A smaller gain counts too if it ends the alarm.
+        // A smaller gain is also worthwhile if it allows the alarm to be cleared.
         let ends_alarm = usage.has_alarm && self.is_full(usage.size) && !self.is_full(usage.in_use);
         if ends_alarm || (self.reaches(usage.size, NEAR) && self.reaches(free, SHRINK_GAIN)) {
             return Some(Step::Shrink("near-quota"));
@@ -241,7 +243,7 @@ impl Rules {
     }
 
     fn explain(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
-        // A compaction that helps has ended within this time.
+        // An effective compaction would have finished within this time.
         let is_stuck = now - self.near_since? >= CALM && !usage.is_compacting;
         if !is_stuck || self.explained.is_some_and(|at| now - at < EXPLAIN_INTERVAL) {
             return None;
@@ -251,7 +253,7 @@ impl Rules {
     }
 }
 
-/// `wait` doubled so many times, up to an hour.
+/// Returns `wait` doubled `times` times, capped at one hour.
 fn doubled(wait: Duration, times: u32) -> Duration {
     wait.saturating_mul(2u32.saturating_pow(times)).min(HOUR)
 }
