@@ -89,7 +89,7 @@ pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
             format!("--key={key}"),
             format!("--cacert={authority}"),
         ]))?;
-        let down = format!("{} does not answer", name(5));
+        let down = format!("{} does not respond", name(5));
         let expected = [["#findings", &down], ["#summary", "6 of 7 up"]];
         browser.check("kubeadm", &cluster.members[0].client_url, &list, &expected)
     })
