@@ -1,10 +1,10 @@
 //! A sharded cache of recently used values (approximate LRU).
 //!
-//! The value of a key must never change, as with rows at a revision and pages of a database file. Two generations
-//! approximate "least recently used": reading a value in the old generation moves it to the new one. When the new one
-//! is full, the old one is dropped and the new one takes its place.
+//! The value for a key must never change, which holds for rows at a revision and for database pages. Each shard
+//! approximates LRU with two generations. A hit in the old generation promotes the value to the new one. When the new
+//! generation is full, it replaces the old one, which is dropped.
 //!
-//! Invariant: the cached values weigh at most the given budget, divided evenly between the shards.
+//! Invariant: the total size of the cached values never exceeds the budget, which is divided evenly between the shards.
 
 use std::hash::Hash;
 
@@ -13,13 +13,13 @@ use rustc_hash::FxHashMap;
 
 /// Each lock is held for one lookup. With 16 shards, readers on a few cores rarely collide.
 const SHARDS: usize = 16;
-/// Memory per value besides its bytes: its slot in a map that is two thirds full (70), the reference counter (32), the
-/// row key stored before it (17), and the allocator's rounding.
+/// Memory overhead per value: its slot in a map that is two thirds full (70 bytes), the reference counter (32), the row
+/// key stored in front of it (17), and allocator rounding.
 const OVERHEAD_BYTES: usize = 128;
 
 /// The key of a cached value.
 pub trait Key: Copy + Eq + Hash {
-    /// A number whose low bits are spread evenly over the keys in use.
+    /// Returns a number whose low bits are evenly distributed over the keys in use. It selects the shard.
     fn spread(self) -> u64;
 }
 
@@ -29,12 +29,12 @@ impl Key for u64 {
     }
 }
 
-/// A cache with limited memory, for any number of threads.
+/// A thread-safe cache with bounded memory usage.
 pub struct Cache<K, V> {
     shards: Vec<Mutex<Shard<K, V>>>,
 }
 
-/// The store assigns the keys, so no client can choose colliding ones.
+/// A fast, unkeyed hash is safe here: the store assigns the keys, so clients cannot force collisions.
 type Generation<K, V> = FxHashMap<K, V>;
 
 struct Shard<K, V> {
@@ -46,7 +46,7 @@ struct Shard<K, V> {
 }
 
 impl<K: Key, V: Clone + AsRef<[u8]>> Cache<K, V> {
-    /// A cache of at most `budget_bytes`; 0 disables it.
+    /// Creates a cache that holds at most `budget_bytes`. A budget of 0 disables caching.
     pub fn new(budget_bytes: usize) -> Self {
         let shard = || {
             Mutex::new(Shard {
@@ -61,7 +61,7 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Cache<K, V> {
         }
     }
 
-    /// The value of a key, if it is cached.
+    /// Returns the cached value for `key`, if any.
     pub fn get(&self, key: K) -> Option<V> {
         let mut shard = self.shard(key).lock();
         if let Some(value) = shard.new.get(&key) {
@@ -74,7 +74,7 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Cache<K, V> {
         Some(value)
     }
 
-    /// Caches a value, unless it is heavier than half a shard's budget.
+    /// Caches a value, unless it is larger than half of a shard's budget.
     pub fn insert(&self, key: K, value: V) {
         let forgotten = self.shard(key).lock().insert(key, value);
         drop(forgotten);
@@ -95,14 +95,14 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Cache<K, V> {
     }
 }
 
-/// Clones of a value share its bytes, so it weighs what they do.
+/// Returns the memory charged for a value. Clones share the bytes, so they are counted only once.
 fn weight(value: &impl AsRef<[u8]>) -> usize {
     value.as_ref().len() + OVERHEAD_BYTES
 }
 
 impl<K: Key, V: Clone + AsRef<[u8]>> Shard<K, V> {
-    /// Inserts a value. Returns the dropped generation, so that the caller frees it without the lock; that may take
-    /// long.
+    /// Inserts a value and returns the evicted generation. Freeing a generation can be slow, so the caller does it
+    /// after releasing the lock.
     fn insert(&mut self, key: K, value: V) -> Generation<K, V> {
         let weight = weight(&value);
         let mut forgotten = Generation::default();

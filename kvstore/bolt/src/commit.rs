@@ -1,11 +1,12 @@
-//! Copy-on-write commits (shadow paging): pages are written to free places, then the meta that points to them.
+//! Copy-on-write commits (shadow paging). A commit writes new pages into free space, and then writes the meta page that
+//! points to them.
 //!
-//! Tree code reads and writes pages through [`Transaction`]. [`Writer`] keeps what lives longer than a transaction:
-//! which pages are free, and which are *pending* (bbolt's word), i.e. not part of the newest state but still part of an
-//! older one. An older state is kept as long as it has readers. The states of both metas are always kept, because after
-//! a crash either meta may be the newest valid one.
+//! The tree code reads and writes pages through a [`Transaction`]. The [`Writer`] holds the state that outlives a
+//! transaction: which pages are free and which are *pending*. As in bbolt, a pending page is no longer part of the
+//! newest state, but still belongs to an older one. An older state is retained for as long as it has readers. The
+//! states of both meta pages are always retained, because either page may be the newest valid one after a crash.
 //!
-//! Invariant: until its meta is written, a transaction does not overwrite any page of the two states before it.
+//! Invariant: until its meta page is written, a transaction does not overwrite any page of the two preceding states.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -25,39 +26,41 @@ use super::{
     space::Space,
 };
 
-/// Neighbouring pages are collected into writes of about this size.
+/// Adjacent pages are coalesced into writes of about this size.
 const WRITE_BYTES: usize = 1 << 20;
-/// The file grows ahead by an eighth of its size, within these bounds. The upper one is bbolt's (db.go, `AllocSize`).
+/// When the file grows, an extra eighth of its size is preallocated, within the bounds below. The upper bound matches
+/// bbolt (db.go, `AllocSize`).
 const RESERVE_SHARE: u64 = 8;
 const RESERVE_BYTES_MIN: u64 = 64 << 10;
 const RESERVE_BYTES_MAX: u64 = 16 << 20;
-/// Leaves are cut to fit into free runs once this share of the file is free, and more than a few commits' pages. Short
-/// leaves waste more.
+/// The file counts as fragmented when more than one in this many pages is free, and more than a few commits' worth.
+/// Only then are leaves shortened to fit into free runs, because short leaves waste more space.
 const FRAGMENTED_SHARE: u64 = 64;
 const FRAGMENTED_PAGES_MIN: u64 = 64;
-/// Readers hold much if they alone keep more than this share of the file, and more than a few commits' pages.
+/// Readers count as holding up page reuse when they alone pin more than one in this many pages, and more than a few
+/// commits' worth.
 const HELD_SHARE: u64 = 32;
 const HELD_PAGES_MIN: u64 = 32;
 
-/// The writer's knowledge about the file.
+/// The writer's page bookkeeping, which persists across transactions.
 #[derive(Debug, Default)]
 pub(super) struct Writer {
     pub space: Space,
-    /// Pending pages, by the newest state that contains them.
+    /// Pending pages, keyed by the newest state that contains them.
     pending: BTreeMap<u64, Vec<Pending>>,
     pending_pages: u64,
-    /// The transactions that wrote the pages that are newer than the oldest reader.
+    /// Maps each page that is newer than the oldest reader to the transaction that wrote it.
     born: HashMap<u64, u64>,
     born_since: u64,
     /// Pages of the current bucket list, as (first page, length).
     list: Vec<(u64, u64)>,
     /// Length of the file in bytes.
     reserved: u64,
-    /// Length of the file in pages according to each of its metas, the newer one last.
+    /// File length in pages according to each of the two meta pages, as (older, newer).
     ends: (u64, u64),
-    /// Whether a write failed. The content of the disk is then unknown.
+    /// Whether a write has failed, leaving the on-disk contents unknown.
     pub has_failed: bool,
-    /// How long the disk has worked for this writer.
+    /// Total time that this writer has spent syncing and truncating the file.
     pub disk_time: Duration,
 }
 
@@ -73,8 +76,8 @@ struct Pending {
 }
 
 impl Writer {
-    /// The writer of a file of `reserved` bytes whose bucket list is in the pages `list`. `ends` are the file's lengths
-    /// in pages according to its metas, the newer one last.
+    /// Creates the writer for a file of `reserved` bytes whose bucket list occupies the pages in `list`. `ends` is the
+    /// file length in pages according to the older and the newer meta page.
     pub(crate) fn new(list: Vec<(u64, u64)>, reserved: u64, ends: (u64, u64)) -> Writer {
         Writer {
             list,
@@ -84,8 +87,8 @@ impl Writer {
         }
     }
 
-    /// Marks pages as pending that the state of `reader` contains and the next one does not. `born` is the transaction that
-    /// wrote them; 0 if that is long ago.
+    /// Marks a run of pages as pending: it is part of state `reader`, but not of the next state. `born` is the
+    /// transaction that wrote the run, or 0 if that is no longer tracked.
     pub(crate) fn add_pending(&mut self, reader: u64, (page, pages): (u64, u64), born: u64) {
         let died = reader + 1;
         let pending = Pending {
@@ -99,10 +102,10 @@ impl Writer {
         self.space.retire(page);
     }
 
-    /// Frees the pending pages that no reader needs when transaction `txid` begins. `readers` contains
-    /// the transactions whose states are being read.
+    /// Frees the pending pages that no reader needs at the start of transaction `txid`. `readers` holds the transaction
+    /// IDs of the states that are being read.
     fn release(&mut self, file: &PageFile, txid: u64, readers: &BTreeSet<u64>) {
-        // The states of both metas count as having readers.
+        // The states of both meta pages are treated as if they had readers.
         let kept_from = txid.saturating_sub(2);
         let ended: Vec<u64> = self
             .pending
@@ -128,8 +131,8 @@ impl Writer {
         }
     }
 
-    /// Whether readers keep much of the file from being reused by transaction `txid`. While they do, a page that is
-    /// rewritten takes a new place and may not give up its old one.
+    /// Returns whether readers prevent transaction `txid` from reusing a significant part of the file. While they do,
+    /// rewriting a page allocates a new one and may not free the old one.
     pub(crate) fn is_held(&mut self, file: &PageFile, txid: u64, readers: &BTreeSet<u64>) -> bool {
         self.release(file, txid, readers);
         let of_metas = self.pending.range(txid.saturating_sub(2)..);
@@ -142,14 +145,14 @@ impl Writer {
     }
 
     fn free(&mut self, file: &PageFile, page: u64, pages: u64) {
-        // The page's number may soon belong to other content.
+        // The page number may soon be reused for other content.
         file.cache.remove(page);
         self.space.release(page, pages);
     }
 
-    /// Removes up to `bytes` of the space reserved after the last page. Returns whether all of it is removed.
+    /// Truncates up to `bytes` of the preallocated space after the last page. Returns `true` if none is left.
     pub(crate) fn truncate(&mut self, file: &PageFile, bytes: u64) -> Result<bool, BoltError> {
-        // After a crash either meta may be the newest, so both ends count.
+        // Either meta page may be the newest after a crash, so the file must be long enough for both.
         let end = self.ends.0.max(self.ends.1) * file.page_size as u64;
         let to = end.max(self.reserved.saturating_sub(bytes));
         if to < self.reserved {
@@ -162,13 +165,13 @@ impl Writer {
         Ok(to == end)
     }
 
-    /// Length of the file in whole pages, with the space that is reserved after the last one.
+    /// Returns the file length in pages, including the space preallocated after the last page.
     pub(crate) fn reserved_pages(&self, page_size: usize) -> u64 {
         self.reserved / page_size as u64
     }
 
-    /// Overwrites the free pages in `pages` with zeros, durably. It stops after about `bytes`, and leaves the rest of the
-    /// range in `pages`.
+    /// Overwrites the free pages in `pages` with zeros and syncs the file. Stops after about `bytes` and leaves the
+    /// remaining range in `pages`.
     pub(crate) fn erase(
         &mut self,
         file: &PageFile,
@@ -200,7 +203,7 @@ impl Writer {
         Ok(synced.inspect_err(|_| self.has_failed = true)?)
     }
 
-    /// Writing a page has failed. If the disk is full, nothing has changed.
+    /// Handles a failed page write. A full disk is recoverable, because nothing has changed; any other error is fatal.
     fn failure(&mut self, error: io::Error) -> BoltError {
         if is_full(&error) {
             return BoltError::Full;
@@ -209,7 +212,7 @@ impl Writer {
         error.into()
     }
 
-    /// Bytes of the file, and bytes of its pages in use.
+    /// Returns the file size and the size of the pages in use, in bytes.
     pub(crate) fn sizes(&self, page_size: usize) -> (u64, u64) {
         let all = self.space.high_water();
         let used = all - self.space.free_pages() - self.pending_pages;
@@ -222,22 +225,22 @@ pub(super) struct Transaction<'a> {
     file: &'a PageFile,
     writer: &'a mut Writer,
     txid: u64,
-    /// Pages that are not written yet.
+    /// Pages that have not been written to disk yet.
     buffer: Vec<u8>,
     /// Number of the first page in `buffer`.
     buffer_page: u64,
     /// Pages that the new state does not contain.
     removed: Vec<(u64, u64)>,
-    /// New branches. They enter the cache when the commit is done.
+    /// New branch pages, which are added to the cache when the transaction commits.
     branches: Vec<Page>,
-    /// Most pages of the file. Beyond them, writing fails as on a full disk.
+    /// Maximum file length in pages. A write that would exceed it fails as if the disk were full.
     pub ceiling: u64,
-    /// Whether leaves get their best length, even if the file grows for that.
+    /// Whether leaves are given their optimal length even if that grows the file.
     pub packs_tightly: bool,
 }
 
 impl<'a> Transaction<'a> {
-    /// Begins transaction `txid`. `readers` are the states with readers.
+    /// Starts transaction `txid`. `readers` holds the transaction IDs of the states that are being read.
     pub(crate) fn begin(
         file: &'a PageFile,
         writer: &'a mut Writer,
@@ -263,8 +266,8 @@ impl<'a> Transaction<'a> {
         self.file.page_size
     }
 
-    /// Whether a leaf may grow from one number of pages to another. In a fragmented file, it must not outgrow the last
-    /// free runs that can take it.
+    /// Returns whether a leaf may grow from `from` pages to `to` pages. In a fragmented file, a leaf must not outgrow
+    /// the last free runs that can hold it.
     pub(crate) fn may_grow(&mut self, from: usize, to: usize) -> bool {
         let space = &mut self.writer.space;
         let end = space.high_water();
@@ -274,23 +277,23 @@ impl<'a> Transaction<'a> {
             || space.place_for(from as u64) == end
     }
 
-    /// The free pages, and the beginnings of the others.
+    /// Returns the freelist, which also records where each used page starts.
     pub(crate) fn space(&mut self) -> &mut Space {
         &mut self.writer.space
     }
 
-    /// Whether a page belongs to the bucket list. Each commit with changes writes that anew.
+    /// Returns whether a page belongs to the bucket list, which every commit with changes rewrites.
     pub(crate) fn is_of_list(&self, number: u64) -> bool {
         self.writer.list.iter().any(|(page, _)| *page == number)
     }
 
-    /// Whether the transaction has removed more pages than it has written.
+    /// Returns whether the transaction has removed more pages than it has written.
     pub(crate) fn saves_pages(&self) -> bool {
         let sum = |runs: &[(u64, u64)]| runs.iter().map(|(_, pages)| pages).sum::<u64>();
         sum(&self.removed) > sum(self.writer.space.taken())
     }
 
-    /// Whether the transaction needs more pages than its ceiling allows.
+    /// Returns whether the transaction needs more pages than its ceiling allows.
     pub(crate) fn is_too_large(&self) -> bool {
         self.writer.space.high_water() > self.ceiling
     }
@@ -324,14 +327,15 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Writes a node to free pages and returns the number of the first.
+    /// Writes a node to free pages and returns its page number.
     pub(crate) fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
         let page_size = self.page_size();
         let render = |number, out: &mut Vec<u8>| node.render_pages(number, page_size, out);
         self.place(node.pages(page_size) as u64, node.is_branch(), render)
     }
 
-    /// Replaces a page by a copy, with new numbers for the children at some places. Returns the number of the copy.
+    /// Replaces a page with a copy and returns the copy's page number. `children` lists the child pointers to update,
+    /// as (index, new page number).
     pub(crate) fn copy(
         &mut self,
         page: &Page,
@@ -344,7 +348,7 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Takes a run of pages, and lets `render` append their bytes.
+    /// Allocates a run of pages and calls `render` to append their contents to the write buffer.
     fn place(
         &mut self,
         pages: u64,
@@ -378,14 +382,14 @@ impl<'a> Transaction<'a> {
         }
         let at = self.buffer_page * self.page_size() as u64;
         self.reserve(at + self.buffer.len() as u64)?;
-        // No committed state contains these pages, so a failed write damages nothing.
+        // No committed state contains these pages, so a failed write cannot corrupt anything.
         let written = self.file.disk.write(at, &self.buffer);
         written.map_err(|error| self.writer.failure(error))?;
         self.buffer.clear();
         Ok(())
     }
 
-    /// Grows the file to at least `end`, and further if the disk has enough space.
+    /// Grows the file to at least `end` bytes, and preallocates more if the disk has space.
     fn reserve(&mut self, end: u64) -> Result<(), BoltError> {
         if end <= self.writer.reserved {
             return Ok(());
@@ -401,13 +405,13 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Number of runs of pages written so far.
+    /// Returns the number of runs of pages written so far.
     pub(crate) fn written(&self) -> usize {
         self.writer.space.taken().len()
     }
 
-    /// Makes the new state durable: first its pages, then the meta that points to them. `root` is the root page of its
-    /// bucket list, which was written after the first `before` runs of pages.
+    /// Makes the new state durable: syncs its pages, and then the meta page that points to them. `root` is the root
+    /// page of the bucket list, which consists of all runs written after the first `before`.
     pub(crate) fn commit(&mut self, root: u64, before: usize) -> Result<Meta, BoltError> {
         let list = self.writer.space.taken()[before..].to_vec();
         self.flush()?;
@@ -419,7 +423,7 @@ impl<'a> Transaction<'a> {
         self.write_meta(root)
     }
 
-    /// Makes the state with this bucket list the newest. All its pages must be durable.
+    /// Writes the meta page that makes the bucket list at `root` current. All pages of that state must be durable.
     pub(crate) fn write_meta(&mut self, root: u64) -> Result<Meta, BoltError> {
         self.writer.space.trim();
         let high_water = self.writer.space.high_water();

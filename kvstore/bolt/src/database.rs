@@ -1,4 +1,4 @@
-//! An open database file: one writer, any number of views.
+//! An open database file, with a single writer and any number of read-only views.
 
 use std::{
     path::Path,
@@ -28,16 +28,16 @@ use crate::files::{beside, exists, rename, sync_parent};
 /// Page size of new files. Existing files keep theirs.
 const PAGE: usize = 4096;
 
-/// A commit below a limit may take this share of the room that is left. The pages that it gives up are free only two
-/// commits later, so the commits between need room too.
+/// A size-limited commit may use one in this many of the pages that remain below the limit. The pages it releases only
+/// become free two commits later, so the commits in between need space too.
 const ROOM_SHARE: u64 = 8;
-/// At the limit or beyond it, a commit may still take a hundredth of the limit, within these numbers of pages. Otherwise a
-/// full file could not be freed.
+/// At or above the limit, a commit may still allocate 1% of the limit, clamped to these page counts. Otherwise it would
+/// be impossible to free space in a full file.
 const SPARE_PAGES_MIN: u64 = 8;
 const SPARE_PAGES_MAX: u64 = 64;
-/// After so many commits, the pages that the one before them has left are free.
+/// Number of further commits after which the pages released by a commit become free.
 pub(super) const SETTLING: u32 = 2;
-/// While views hold old pages, a commit below a limit grows the file to this percentage of the limit at most.
+/// While views pin old pages, a size-limited commit may only grow the file to this percentage of the limit.
 const HELD_PERCENT: u64 = 80;
 
 /// The outcome of [`Database::commit_below`].
@@ -45,9 +45,9 @@ const HELD_PERCENT: u64 = 80;
 pub enum Fit {
     /// The changes are durable.
     Committed,
-    /// Nothing has changed. Fewer changes at a time will fit.
+    /// Nothing was committed, because the batch is too large. A smaller batch will fit.
     TooLarge,
-    /// Nothing has changed. Views of older states hold the pages that the changes would need.
+    /// Nothing was committed, because views of older states pin the pages that the changes need.
     Held,
 }
 
@@ -71,13 +71,15 @@ pub struct Database {
     size_in_use: AtomicU64,
 }
 
-/// The changes of one bucket, by ascending key. The bucket is created if it does not exist, even without changes.
+/// A bucket name and its changes, in ascending key order. A missing bucket is created even if there are no changes.
 pub type BucketChanges<'a> = (&'a [u8], Vec<Change<'a>>);
 
 impl Database {
-    /// Opens the file or creates it. `cache_bytes` limits the pages kept in memory. The directory must exist.
+    /// Opens the database file, creating it if necessary. The directory must exist. `cache_bytes` limits the size of
+    /// the page cache.
     ///
-    /// A new file gets its name only when it is complete. A crash before that leaves a temporary file.
+    /// A new file is written under a temporary name and renamed when it is complete. A crash before the rename leaves
+    /// the temporary file behind.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Database, BoltError> {
         if !exists(path)? {
             let unfinished = beside(path, ".tmp.new");
@@ -86,7 +88,7 @@ impl Database {
             drop(file);
             rename(&unfinished, path)?;
         }
-        // Needed for an existing file too: the process that renamed it may have been killed before the name was
+        // An existing file needs this too: the process that renamed it may have been killed before the rename was
         // durable.
         sync_parent(path)?;
         Database::on(DatabaseFile::open(path)?, cache_bytes)
@@ -97,7 +99,7 @@ impl Database {
         Database::load(DatabaseFile::open(path)?, cache_bytes)
     }
 
-    /// Opens a database on any [`Disk`]. An empty one is formatted with pages of 4096 bytes.
+    /// Opens a database on any [`Disk`]. An empty disk is formatted with a page size of 4096 bytes.
     pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<Database, BoltError> {
         if disk.size()? == 0 {
             create(&disk, PAGE)?;
@@ -119,18 +121,18 @@ impl Database {
         })
     }
 
-    /// Applies all changes or none. They are durable when it returns.
+    /// Applies the changes atomically. They are durable when this method returns.
     ///
     /// # Errors
-    /// After [`BoltError::Full`] and [`BoltError::Row`] nothing has changed, and further commits are possible. After a
-    /// failed write or sync every further commit fails; views still work.
+    /// After [`BoltError::Full`] or [`BoltError::Row`], the database is unchanged and accepts further commits. After a
+    /// failed write or sync, all further commits fail, but views continue to work.
     pub fn commit(&self, changes: &[BucketChanges<'_>]) -> Result<(), BoltError> {
         self.commit_if(changes, None).map(drop)
     }
 
-    /// As [`Self::commit`], for changes that can wait or be split. They must not use up the room that is left below a
-    /// [`size`](Self::size) of `limit` bytes. Even a deletion needs room, because it copies the rest of its page. A single
-    /// change is never [`Fit::TooLarge`].
+    /// Like [`Self::commit`], but for changes that can be postponed or split. The commit is declined if it would use
+    /// too much of the space that remains below a [`size`](Self::size) of `limit` bytes. Even a deletion needs space,
+    /// because it copies the rest of its page. A single change is never [`Fit::TooLarge`].
     pub fn commit_below(
         &self,
         changes: &[BucketChanges<'_>],
@@ -145,7 +147,7 @@ impl Database {
         limit: Option<u64>,
     ) -> Result<Fit, BoltError> {
         match self.try_commit(changes, limit) {
-            // On a full disk, no other commit would ever free the pending pages.
+            // On a full disk no other commit can succeed, so nothing else would free the pending pages.
             Err(BoltError::Full) if self.writer.lock().has_pending() => {
                 (0..SETTLING).try_for_each(|_| self.advance())?;
                 self.try_commit(changes, limit)
@@ -191,8 +193,8 @@ impl Database {
         Ok(Fit::Committed)
     }
 
-    /// Runs a transaction. `work` commits it and returns the new state; with `None` or an error it is rolled back.
-    /// Returns the transaction's id if it was committed.
+    /// Runs a transaction and returns its ID if it committed. `work` commits the transaction and returns the new state.
+    /// If it returns `None` or an error, the transaction is rolled back.
     pub(super) fn transact(
         &self,
         work: impl FnOnce(&mut Transaction<'_>, &State) -> Result<Option<State>, BoltError>,
@@ -212,7 +214,7 @@ impl Database {
         }
     }
 
-    /// Commits the same state again. That needs no page, and brings pending ones closer to being free.
+    /// Makes an empty commit. This allocates no pages and brings the pending pages one commit closer to being free.
     pub(super) fn advance(&self) -> Result<(), BoltError> {
         let advanced = self.transact(|txn, before| {
             let meta = txn.write_meta(before.list)?;
@@ -233,7 +235,7 @@ impl Database {
         self.size_in_use.store(size_in_use, Relaxed);
     }
 
-    /// The writer, unless a write has failed.
+    /// Locks the writer, or returns an error if an earlier write has failed.
     pub(super) fn working_writer(&self) -> Result<MutexGuard<'_, Writer>, BoltError> {
         let writer = self.writer.lock();
         match writer.has_failed {
@@ -242,24 +244,24 @@ impl Database {
         }
     }
 
-    /// A view of the state after the last commit.
+    /// Returns a read-only view of the most recently committed state.
     pub fn view(&self) -> FileView {
         FileView::new(self.file.clone(), self.readers.clone())
     }
 
-    /// Bytes of the file up to its last page in use. etcd reports this as the size of the database.
+    /// Returns the file size in bytes, up to the last page in use. etcd reports this as the database size.
     pub fn size(&self) -> u64 {
         self.size.load(Relaxed)
     }
 
-    /// Bytes of the pages that the newest state uses.
+    /// Returns the total size in bytes of the pages that the newest state uses.
     pub fn size_in_use(&self) -> u64 {
         self.size_in_use.load(Relaxed)
     }
 }
 
-/// Writes the newest meta again, unchanged, and syncs it. It may have been read from the page cache and not be durable:
-/// the process that wrote it may have been killed before its last sync, or its sync may have failed, after which Linux
+/// Rewrites the newest meta page unchanged and syncs it. The copy just read may exist only in the kernel's page cache:
+/// the process that wrote it may have been killed before its last sync, or the sync may have failed, after which Linux
 /// treats the page as clean.
 fn renew_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
     let at = txid % 2 * file.page_size as u64;
@@ -269,7 +271,7 @@ fn renew_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
     Ok(file.disk.sync()?)
 }
 
-/// Pages that a commit may take at a limit of so many pages, or beyond it.
+/// Returns how many pages a commit may still allocate when the file has reached a limit of `limit` pages.
 pub(super) fn spare_pages(limit: u64) -> u64 {
     (limit / 100).clamp(SPARE_PAGES_MIN, SPARE_PAGES_MAX)
 }
@@ -282,7 +284,7 @@ fn fits(change: &Change<'_>) -> bool {
     (1..=KEY_BYTES_MAX).contains(&change.key.len()) && value <= VALUE_BYTES_MAX
 }
 
-/// Formats a file without buckets.
+/// Formats an empty database that has no buckets.
 pub(super) fn create(disk: &impl Disk, page_size: usize) -> Result<(), BoltError> {
     let mut pages = meta(page_size, 2, 3, 2).render_both();
     Node::default().render_pages(2, page_size, &mut pages);

@@ -1,15 +1,17 @@
-//! Defragmentation, as a series of commits that change no row. Reads and writes continue between them.
+//! Online defragmentation. It runs as a series of commits that change no rows, so reads and writes can continue between
+//! them.
 //!
-//! First, leaves that waste space are packed again. Then pages near the end of the file move to free places before them.
-//! If the free runs are too short for that, all pages slide towards the beginning, which joins the runs (sliding
-//! compaction). Then the file is truncated, and its free pages are erased. A long-lived view keeps its pages. The store
-//! waits for such views; other callers gain less.
+//! First, leaves that waste space are repacked. Then pages near the end of the file are moved to free space earlier in
+//! the file. If the free runs are too short for that, all pages slide towards the start of the file, which merges the
+//! runs (sliding compaction). Finally, the file is truncated and its free pages are zeroed. A long-lived view pins its
+//! pages. The store waits for such views to close; callers that do not wait reclaim less space.
 //!
 //! Invariants:
 //!
-//! - No step raises the number of pages in use.
-//! - Without writes and views, the file ends no larger than it began.
-//! - After a defragmentation that waits for views, the file has no row that was deleted or replaced before it began.
+//! - No step increases the number of pages in use.
+//! - Without concurrent writes or views, the file is no larger afterwards than it was before.
+//! - After a defragmentation that waits for views, the file contains no row that was deleted or replaced before the
+//!   defragmentation started.
 
 mod pack;
 mod relocate;
@@ -25,21 +27,23 @@ use super::{
     database::{SETTLING, spare_pages},
 };
 
-/// Pages may stay free: one in so many that are in use, and [`SLACK_PAGES`] more. A page is copied before its old place
-/// is free, so the last ones cannot be had.
+/// One free page per this many used pages is tolerated, plus [`SLACK_PAGES`]. A page must be copied before its old
+/// location becomes free, so the last few free pages cannot be reclaimed.
 const SLACK_SHARE: u64 = 64;
 const SLACK_PAGES: u64 = 32;
-/// Meanwhile the file may grow by this share, or by [`GROWTH_PAGES`].
+/// During defragmentation, the file may grow by one in this many pages or by [`GROWTH_PAGES`], whichever is more.
 const GROWTH_SHARE: u64 = 8;
 const GROWTH_PAGES: u64 = 1024;
-/// Most rounds in a row of each kind. A round of moves leaves a few branches behind, which the next one takes.
+/// Maximum number of consecutive rounds of each type. A round of moves leaves a few branch pages behind, which the next
+/// round picks up.
 const LOWERINGS_MAX: u32 = 3;
 const SLIDES_MAX: u32 = 2;
-/// Packing pauses while it lacks room, and the other rounds make some. This limits how often.
+/// Maximum number of packing rounds. Packing pauses when it runs out of space, and resumes after other rounds have
+/// freed some.
 const PACKINGS_MAX: u32 = 16;
-/// Bytes that the file is truncated by per step. File systems need some time for each.
+/// Number of bytes truncated per step. Truncation takes time in proportion to the amount removed.
 const TRUNCATE_BYTES: u64 = 32 << 20;
-/// Bytes of free pages that are erased per step.
+/// Number of bytes of free pages zeroed per step.
 const ERASE_BYTES: usize = 1 << 20;
 
 /// The progress of a defragmentation.
@@ -48,29 +52,29 @@ pub struct Defragmentation {
     phase: Phase,
     waste: Waste,
     rounds: Rounds,
-    /// Pages of the file at the beginning.
+    /// File length in pages when the defragmentation started.
     began_with: u64,
-    /// The last transaction that has packed or moved pages, and whether the current round has one.
+    /// The last transaction that packed or moved pages, and whether the current round has committed one.
     wrote: u64,
     has_written: bool,
-    /// Most leaves per commit, once a commit was too large.
+    /// Maximum number of leaves per commit. Set once a commit has turned out too large.
     leaves_max: Option<usize>,
-    /// The size of the file that the commits stay below.
+    /// File size in bytes that the commits must stay below.
     limit: Option<u64>,
-    /// Whether the disk had no space for a longer file, and whether that has ended a round of moves.
+    /// Whether the disk was too full to grow the file, and whether a round of moves was abandoned as a result.
     disk_is_full: bool,
     has_given_up: bool,
-    /// How long the disk worked for the last step.
+    /// Time that the last step spent syncing and truncating the file.
     pub disk_time: Duration,
-    /// Whether each phase waits until the pages that the one before it has left are free.
+    /// Whether each phase waits until the pages released by the previous phase are free.
     awaits_views: bool,
-    /// The views of states before this transaction must end first.
+    /// The next step waits until all views older than this transaction are closed.
     awaited: Option<u64>,
     is_waiting: bool,
 }
 
 impl Defragmentation {
-    /// A defragmentation whose steps do nothing while views of older states hold pages.
+    /// Creates a defragmentation that waits for readers: its steps do nothing while views of older states pin pages.
     #[doc(alias = "wait_for_readers")]
     pub fn patient() -> Self {
         Defragmentation {
@@ -79,7 +83,7 @@ impl Defragmentation {
         }
     }
 
-    /// Keeps the file below `limit` bytes. A file that is at the limit already may grow by a few pages, or by one leaf.
+    /// Keeps the file below `limit` bytes. A file that is already at the limit may grow by a few pages or by one leaf.
     #[must_use]
     pub fn below(self, limit: u64) -> Self {
         Defragmentation {
@@ -88,18 +92,18 @@ impl Defragmentation {
         }
     }
 
-    /// Packs no leaves, and so reads only the pages that it moves.
+    /// Disables leaf repacking, so that only the pages being moved are read.
     #[doc(hidden)]
     pub fn skip_packing(&mut self) {
         self.waste = Waste::none();
     }
 
-    /// Whether the last step did nothing, because a view of an older state holds pages.
+    /// Returns whether the last step did nothing because a view of an older state pins pages.
     pub fn waits_for_readers(&self) -> bool {
         self.is_waiting
     }
 
-    /// Chooses the next round. `is_read` says that a view of an older state holds pages.
+    /// Chooses the next round. `is_read` is true if a view of an older state pins pages.
     fn choose(&mut self, database: &Database, is_read: bool) -> Phase {
         let Usage { end, used, free } = database.usage();
         let (rounds, slack) = (&mut self.rounds, slack(used));
@@ -109,14 +113,14 @@ impl Defragmentation {
         }
         let dense = (used + slack / 2).min(self.began_with.max(used + SLACK_PAGES / 4));
         let has_grown = end > self.began_with && used + SLACK_PAGES / 2 < self.began_with;
-        // The first packing comes before all moves, which would otherwise move its leaves twice.
+        // Pack once before moving anything. Otherwise the repacked leaves would be moved twice.
         let moves = rounds.packings > 0 || self.waste.is_empty();
         if moves && rounds.lowerings < LOWERINGS_MAX && end > dense {
             rounds.lowerings += 1;
             Phase::Lower(dense..end)
         } else if moves && rounds.slides < SLIDES_MAX && !is_read && (free > slack || has_grown) {
             (rounds.slides, rounds.lowerings) = (rounds.slides + 1, 0);
-            // A dense beginning stays in its place.
+            // If the start of the file is already dense, leave it in place.
             let from = database.writer.lock().space.after_free_pages(slack / 4);
             Phase::Slide(from..end)
         } else if !self.waste.is_empty() && rounds.packings < PACKINGS_MAX {
@@ -127,7 +131,8 @@ impl Defragmentation {
         }
     }
 
-    /// Most pages that the file may have meanwhile. Half of the room below the limit is left to other writers.
+    /// Returns the maximum file length in pages during defragmentation. Half of the space below the limit is left for
+    /// other writers.
     fn ceiling(&self, database: &Database) -> u64 {
         let Usage { end, used, .. } = database.usage();
         let base = self.began_with.max(used);
@@ -145,7 +150,7 @@ impl Defragmentation {
     }
 }
 
-/// The rounds of each kind so far.
+/// The number of rounds of each type so far.
 #[derive(Clone, Debug, Default)]
 struct Rounds {
     packings: u32,
@@ -158,23 +163,23 @@ enum Phase {
     #[default]
     Begin,
     Survey,
-    /// Frees the pages that the last round has left, and then chooses the next.
+    /// Frees the pages released by the last round, and then chooses the next round.
     Settle {
         commits: u32,
     },
     Pack,
-    /// Moves those of these pages for which an earlier place is free.
+    /// Moves each page in this range to an earlier free location, if there is one.
     Lower(Range<u64>),
-    /// Moves all of these pages. Their old places join the free runs between them.
+    /// Moves all pages in this range. Their old locations merge with the free runs between them.
     Slide(Range<u64>),
-    /// Lets both metas have the final length.
+    /// Commits once more, so that both meta pages record the final length.
     Close,
     Truncate,
-    /// Erases the free ones of these pages.
+    /// Zeroes the free pages in this range.
     Erase(Range<u64>),
 }
 
-/// The pages of a file. Those that are neither used nor free are pending.
+/// Page counts of a file. Pages that are neither used nor free are pending.
 struct Usage {
     end: u64,
     used: u64,
@@ -186,10 +191,12 @@ fn slack(used: u64) -> u64 {
 }
 
 impl Database {
-    /// Does one step of a defragmentation, at most one commit. Returns true when it is complete.
+    /// Runs one step of a defragmentation, which makes at most one commit. Returns `true` when the defragmentation is
+    /// complete.
     ///
     /// # Errors
-    /// [`BoltError::Full`] at the end, if the disk had no space for a page that had to move. The rest is done then.
+    /// The last step returns [`BoltError::Full`] if a page could not be moved because the disk was full. All other work
+    /// has been completed at that point.
     pub fn defragment(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
         progress.is_waiting = self.must_wait(progress);
         if progress.is_waiting {
@@ -207,7 +214,7 @@ impl Database {
     fn must_wait(&self, progress: &Defragmentation) -> bool {
         let mut writer = self.writer.lock();
         let (newest, readers) = self.readers.now();
-        // Beside a view that holds much, each step would only use up the free pages that other commits need.
+        // While a view pins many pages, each step would only use up free pages that other commits need.
         let rewrites = matches!(
             progress.phase,
             Phase::Pack | Phase::Lower(_) | Phase::Slide(_)
@@ -217,7 +224,7 @@ impl Database {
                 || (rewrites && writer.is_held(&self.file, newest.txid + 1, &readers)))
     }
 
-    /// Whether a state before this transaction has a view.
+    /// Returns whether a view is open on a state older than `txid`.
     fn is_read(&self, txid: u64) -> bool {
         let (_, readers) = self.readers.now();
         readers.first().is_some_and(|oldest| *oldest < txid)
@@ -259,7 +266,8 @@ impl Database {
             Phase::Pack => self.pack_some(progress)?,
             Phase::Lower(pages) => self.move_some(progress, pages, Blocked::Skip)?,
             Phase::Slide(pages) => {
-                // The free run before the next page grows until the pages of the last commit have joined it.
+                // The free run in front of the next page keeps growing until the pages released by the last commit are
+                // free.
                 let blocked = match self.is_settled(progress) {
                     true => Blocked::Evacuate(progress.ceiling(self)),
                     false => Blocked::Stop,
@@ -273,7 +281,7 @@ impl Database {
             Phase::Truncate => {
                 let mut writer = self.working_writer()?;
                 if writer.truncate(&self.file, TRUNCATE_BYTES)? {
-                    // Pages 0 and 1 are the metas.
+                    // Pages 0 and 1 are the meta pages.
                     progress.phase = Phase::Erase(2..writer.reserved_pages(self.file.page_size));
                 }
             }
@@ -287,12 +295,12 @@ impl Database {
         Ok(false)
     }
 
-    /// Whether the next transaction can use all pages that this defragmentation has left.
+    /// Returns whether the next transaction can reuse all pages that this defragmentation has released.
     fn is_settled(&self, progress: &Defragmentation) -> bool {
         self.newest() > progress.wrote && !self.is_read(progress.wrote)
     }
 
-    /// Does a step towards [`Self::is_settled`]. A round that cannot wait for a view ends.
+    /// Makes progress towards [`Self::is_settled`]. If a view is in the way and waiting is disabled, ends the round.
     fn settle(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
         if self.newest() == progress.wrote {
             return self.advance();
@@ -308,7 +316,7 @@ impl Database {
         let rounds = &mut progress.rounds;
         match (&progress.phase, std::mem::take(&mut progress.has_written)) {
             (Phase::Pack, true) => (rounds.lowerings, rounds.slides) = (0, 0),
-            // The moves before this round have made no room either.
+            // The moves before this round did not free enough space either, so stop packing.
             (Phase::Pack, false) if rounds.packings > 1 => rounds.packings = PACKINGS_MAX,
             (Phase::Lower(_), false) => rounds.lowerings = LOWERINGS_MAX,
             _ => {}
@@ -355,7 +363,7 @@ impl Database {
         Ok(())
     }
 
-    /// Moves the first of these pages.
+    /// Moves the next batch of pages from the start of `pages`.
     fn move_some(
         &self,
         progress: &mut Defragmentation,
@@ -366,7 +374,7 @@ impl Database {
         match self.transact(|txn, before| relocate(txn, before, &mut rest, blocked)) {
             Ok(Some(txid)) => (progress.wrote, progress.has_written) = (txid, true),
             Ok(None) => {}
-            // The next try moves less.
+            // The next attempt moves fewer pages.
             Err(BoltError::Full) if !std::mem::replace(&mut progress.disk_is_full, true) => {
                 return Ok(());
             }

@@ -1,4 +1,4 @@
-//! The file operations of the engine as a trait, so that tests can simulate crashes and errors.
+//! The storage engine's file operations, behind a trait so that tests can simulate crashes and I/O errors.
 //!
 //! Invariant: a read sees every earlier write. A write survives a power loss after the next [`Disk::sync`].
 
@@ -20,12 +20,12 @@ use crate::files::uninterrupted;
 
 /// etcd's file mode: readable and writable by the owner only.
 const FILE_MODE: u32 = 0o600;
-/// Size of the writes of zeros where the file system cannot reserve space.
+/// Size of each write when filling the file with zeros, on file systems that cannot preallocate space.
 const ZERO_STEP_BYTES: usize = 1 << 20;
 
-/// A file that only the engine changes.
+/// A file that only the storage engine modifies.
 pub trait Disk: Send + Sync + 'static {
-    /// The length in bytes.
+    /// Returns the file length in bytes.
     fn size(&self) -> io::Result<u64>;
 
     /// Fills `buffer` with the bytes from offset `at`.
@@ -37,16 +37,17 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes all writes and the length of the file durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Grows the file to `len` bytes with allocated space, so that later writes do not fail with a full disk.
+    /// Grows the file to `len` bytes and allocates the space, so that later writes cannot fail because the disk is
+    /// full.
     fn reserve(&self, len: u64) -> io::Result<()>;
 
     /// Shortens the file to `len` bytes.
     fn truncate(&self, len: u64) -> io::Result<()>;
 }
 
-/// A database file on the file system, locked against other processes and a second opening in this one.
+/// A database file on the file system. It is locked, so neither another process nor this one can open it again.
 ///
-/// The lock is that of bbolt (bolt_unix.go, `flock`): a running etcd and this server exclude each other.
+/// It takes the same lock as bbolt (bolt_unix.go, `flock`), so etcd and `node-bin` cannot use a file at the same time.
 pub struct DatabaseFile(File);
 
 impl DatabaseFile {
@@ -78,8 +79,8 @@ impl DatabaseFile {
     }
 }
 
-/// Closing is not enough: a process that another thread is just starting shares the open file, and so its lock, until
-/// it calls `exec`. The next opening would be refused.
+/// Unlocks explicitly, because closing the file is not enough. A child process that another thread is spawning shares
+/// the open file, and therefore its lock, until it calls `exec`. Reopening the file would fail during that window.
 impl Drop for DatabaseFile {
     fn drop(&mut self) {
         let _ = lock(&self.0, FlockOperation::Unlock);
@@ -88,7 +89,7 @@ impl Drop for DatabaseFile {
 
 fn lock(file: &File, operation: FlockOperation) -> Result<(), BoltError> {
     retry_on_intr(|| flock(file, operation)).map_err(|error| match error {
-        // On NFS and SMB it is a record lock, which may fail with either.
+        // NFS and SMB implement `flock` as a record lock, which can fail with either error.
         Errno::WOULDBLOCK | Errno::ACCESS => BoltError::Locked,
         error => io::Error::from(error).into(),
     })
@@ -138,12 +139,12 @@ fn write_zeros(disk: &impl Disk, mut from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// A file in memory, for tests and examples.
+/// An in-memory file for tests and examples.
 #[derive(Default)]
 pub struct MemoryDisk(RwLock<Vec<u8>>);
 
 impl MemoryDisk {
-    /// A file that holds `content`.
+    /// Creates an in-memory file with the given content.
     pub fn new(content: Vec<u8>) -> Self {
         MemoryDisk(RwLock::new(content))
     }

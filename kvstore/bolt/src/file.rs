@@ -1,4 +1,4 @@
-//! Reads pages of the open file, for readers and for the writer.
+//! Reads pages from the open database file, on behalf of both readers and the writer.
 //!
 //! Branches are cached. Leaves are not: the row cache above needs less memory for the same rows. Scans read several
 //! neighbouring leaves at once.
@@ -21,11 +21,11 @@ use super::{
 };
 use crate::cache::Cache;
 
-/// Most pages that a long scan reads at once.
+/// Maximum number of pages that a long scan fetches in one read.
 const AHEAD_PAGES_MAX: u64 = 64;
-/// Leaves are read together if their numbers differ by at most this.
+/// Leaves are fetched in one read if their page numbers differ by at most this much.
 const GAP_PAGES_MAX: u64 = 4;
-/// Most levels of a tree. With two children per branch, that is more pages than a disk holds.
+/// Maximum tree depth. Even with only two children per branch, a deeper tree would not fit on any disk.
 pub(super) const DEPTH_MAX: usize = 40;
 
 /// The pages of a database file.
@@ -36,7 +36,7 @@ pub(super) struct PageFile {
 }
 
 impl PageFile {
-    /// `cache_bytes` limits the pages kept in memory.
+    /// Opens the file. `cache_bytes` limits the size of the page cache.
     pub(crate) fn new(disk: impl Disk, cache_bytes: usize) -> Result<PageFile, BoltError> {
         let (newest, _) = read_metas(|at, buffer| disk.read(at, buffer))?;
         Ok(PageFile {
@@ -60,7 +60,7 @@ impl PageFile {
 
     /// Reads a page from the disk.
     pub(crate) fn load(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
-        // Pages 0 and 1 are the metas.
+        // Pages 0 and 1 are the meta pages.
         if number < 2 || number >= high_water {
             return Err(damaged(number, "the page does not exist"));
         }
@@ -69,7 +69,7 @@ impl PageFile {
         self.disk.read(at, &mut bytes)?;
         let header = Header::parse(number, &bytes, self.page_size, high_water)?;
         if header.pages > 1 {
-            // `Header::parse` has limited the length.
+            // `Header::parse` has already bounded the length.
             bytes.resize(header.pages as usize * self.page_size, 0);
             let (first, rest) = (at + self.page_size as u64, &mut bytes[self.page_size..]);
             self.disk.read(first, rest)?;
@@ -77,7 +77,7 @@ impl PageFile {
         Page::parse(number, header, bytes.into())
     }
 
-    /// Reads the first of the children at `places`, and those after it that lie within `ahead` pages, in one read.
+    /// Loads the first child in `places`, and any following children within `ahead` pages of it, in a single read.
     pub(crate) fn load_children(
         &self,
         branch: &Page,
@@ -118,23 +118,23 @@ impl PageFile {
     }
 }
 
-/// The leaves of a tree in ascending order.
+/// A cursor over the leaves of a tree, in ascending key order.
 pub(super) struct Leaves<'f> {
     file: &'f PageFile,
     high_water: u64,
-    /// The branches above the current leaf, each with the place of the next child.
+    /// The branches above the current leaf, each with the index of its next child.
     branches: Vec<(Page, usize)>,
     /// Number of branches above a leaf.
     height: usize,
     ready: VecDeque<Page>,
     ahead: u64,
-    /// No leaf after the one that could hold this key is read ahead.
+    /// Read-ahead stops at the leaf that covers this key.
     last: Option<&'f [u8]>,
 }
 
 impl<'f> Leaves<'f> {
-    /// The leaves of the tree with root page `root`, from the leaf on that could hold the key `from`. The caller needs
-    /// none after the key `last`.
+    /// Creates a cursor over the tree rooted at page `root`, starting at the leaf that covers the key `from`. `last` is
+    /// the last key that the caller needs.
     pub(crate) fn new(
         file: &'f PageFile,
         root: u64,
@@ -166,7 +166,7 @@ impl<'f> Leaves<'f> {
         })
     }
 
-    /// The next leaf.
+    /// Returns the next leaf.
     pub(crate) fn next(&mut self) -> Result<Option<Page>, BoltError> {
         if let Some(page) = self.ready.pop_front() {
             return Ok(Some(page));
@@ -186,7 +186,7 @@ impl<'f> Leaves<'f> {
                 self.branches.push((child, 0));
                 continue;
             }
-            // Reads twice as far each time, so that a short scan reads little more than it needs.
+            // Double the read-ahead each time, so that a short scan reads little more than it needs.
             self.ahead = (self.ahead * 2).min(AHEAD_PAGES_MAX);
             let end = self
                 .last

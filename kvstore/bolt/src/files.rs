@@ -1,4 +1,4 @@
-//! Helpers for files: temporary names, permissions, durable names.
+//! File system helpers for temporary names, permissions and durable renames.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The path with `suffix` appended to its file name.
+/// Returns `path` with `suffix` appended to its file name.
 pub fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
@@ -22,8 +22,8 @@ pub fn create_private(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Repeats a call that a signal has interrupted. On network file systems and FUSE, that can happen to any call. The
-/// standard library repeats only some: open, sync, truncate, and complete reads and writes.
+/// Retries a system call that was interrupted by a signal (`EINTR`). On network file systems and FUSE this can happen
+/// to any call, but the standard library only retries open, sync, truncate, `read_exact` and `write_all`.
 pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
@@ -48,7 +48,7 @@ pub fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Syncs the directory of `path`, which makes the file's name durable. Syncing the file itself does not.
+/// Syncs the parent directory of `path` to make its directory entry durable. Syncing the file itself does not do that.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, Unsupported};
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());

@@ -1,8 +1,9 @@
-//! Reads one state as a file of its own, for backups and for snapshots to other members.
+//! Database images. An image presents one committed state as a standalone file, for backups and for snapshots sent to
+//! other members.
 //!
-//! The branches say where the pages of the state begin. The leaves are read only once, in the order of the file.
+//! The branch pages are used to find where each page of the state starts. The leaves are read only once, in file order.
 //!
-//! Invariant: each byte after the metas belongs to a page of the state that has passed its checks, or is zero.
+//! Invariant: every byte after the meta pages is either zero or part of a validated page of the state.
 
 use std::{collections::VecDeque, io, sync::OnceLock};
 
@@ -17,20 +18,21 @@ use super::{
     tree::Root,
 };
 
-/// Most pages that are kept between two reads. Each reader of the image needs one.
+/// Maximum number of pages cached between reads. Each concurrent reader of the image needs one.
 const UNFINISHED_MAX: usize = 4;
 
-/// What the reads of one state's image share.
+/// State shared by all reads of one image.
 #[derive(Default)]
 pub(super) struct Image {
-    /// Ascending. They take a 512th of the file at most.
+    /// The start of every page, in ascending order. The list is at most 1/512 of the file size.
     starts: OnceLock<Vec<Start>>,
-    /// Pages that go on after the end of a read. Without them, a long leaf would be checked again for each piece.
+    /// Pages that extend past the end of a read. Without this cache, a long leaf would be validated again for every
+    /// chunk.
     unfinished: Mutex<VecDeque<Page>>,
 }
 
-/// The number of a leaf or branch, followed by 16 bits of a hash of its first key. A write that the disk has lost leaves an
-/// older page with a valid checksum, and only that key shows it.
+/// The page number of a leaf or branch, followed by a 16-bit hash of its first key. If the disk loses a write, an older
+/// page with a valid checksum remains, and only the first key reveals that it is stale.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Start(u64);
 
@@ -49,7 +51,7 @@ impl Start {
 }
 
 impl Image {
-    /// Fills `buffer` from offset `at`, which lies after the metas.
+    /// Fills `buffer` from offset `at`, which must be past the meta pages.
     pub(crate) fn read(
         &self,
         file: &PageFile,
@@ -67,7 +69,7 @@ impl Image {
         let (page_size, end) = (file.page_size as u64, at + buffer.len() as u64);
         let offset = |start: &Start| start.number() * page_size;
         let first = starts.partition_point(|start| offset(start) < at);
-        // The bytes before the first start are free, or the rest of a page that is read as a whole below.
+        // The bytes before the first page start are either free or the tail of a page that is loaded in full below.
         if let Some(from) = starts.get(first).map(offset).filter(|from| *from < end) {
             read_or_zeros(file, from, &mut buffer[(from - at) as usize..])?;
         }
@@ -103,7 +105,7 @@ impl Image {
             let bytes = bytes.ok_or(damaged(number, "it has changed"))?;
             checked = buffer.len().min(place + bytes.len());
             if !is_in_place {
-                // These are the bytes that were checked, not those of the first read.
+                // Return the bytes that were validated, not those from the first read.
                 buffer[place..checked].copy_from_slice(&bytes[..checked - place]);
             }
         }
@@ -111,7 +113,7 @@ impl Image {
         Ok(())
     }
 
-    /// Reads a page that lies only partly within a buffer. `goes_on` says that the next read needs it, too.
+    /// Loads a page that only partly overlaps the buffer. `goes_on` is true if the next read will need the page too.
     fn load(
         &self,
         file: &PageFile,
@@ -134,7 +136,7 @@ impl Image {
     }
 }
 
-/// Finds all leaves and branches of a state. It reads the branches, and one leaf of each tree.
+/// Finds all leaves and branches of a state. Reads every branch, but only one leaf per tree.
 fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
     let roots = state.buckets.iter().filter_map(|bucket| match bucket.root {
         Root::Tree(root) => Some(root),
@@ -172,7 +174,8 @@ fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
     Ok(starts)
 }
 
-/// Reads from the file. It may have been truncated since the state was the newest; only free pages were after its end.
+/// Reads from the file, returning zeros past its end. The file may have been truncated since this state was committed,
+/// but truncation only removes free pages.
 fn read_or_zeros(file: &PageFile, at: u64, buffer: &mut [u8]) -> io::Result<()> {
     loop {
         let len = file.disk.size()?.saturating_sub(at);
@@ -182,7 +185,7 @@ fn read_or_zeros(file: &PageFile, at: u64, buffer: &mut [u8]) -> io::Result<()> 
             return Ok(());
         }
         match file.disk.read(at, there) {
-            // It was truncated after `size` was read: try again.
+            // The file was truncated after its size was read, so try again.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             read => return read,
         }

@@ -1,11 +1,11 @@
 #![doc = include_str!("../README.md")]
-//! # The format
+//! # File format
 //!
-//! A file consists of pages: two metas, and B+ trees of branches and leaves (go.etcd.io/bbolt: page.go, node.go,
-//! bucket.go). The current meta points to the bucket list, a tree whose rows point to the tree of each bucket. A small
-//! bucket lies within its row of the list ("inline"). All numbers are little-endian.
+//! A file consists of two meta pages, followed by the branch and leaf pages of B+ trees (go.etcd.io/bbolt: page.go,
+//! node.go, bucket.go). The current meta page points to the bucket list, a tree with one row per bucket that points to
+//! that bucket's tree. A small bucket is stored *inline*, within its row in the list. All integers are little-endian.
 //!
-//! Invariant: this crate does not know what the rows mean.
+//! Invariant: this crate never interprets the contents of rows.
 
 #![forbid(unsafe_code)]
 
@@ -43,19 +43,20 @@ mod tests;
 
 use std::{io, ops::ControlFlow};
 
-/// The first number of every meta.
+/// The magic number at the start of every meta page.
 const MAGIC: u32 = 0xED0C_DAED;
-/// The format version in every meta; there is no other.
+/// The format version in every meta page. No other version is supported.
 const VERSION: u32 = 2;
-/// Bytes of a page before its elements.
+/// Size of the page header in bytes.
 const PAGE_HEADER: usize = 16;
-/// Bytes of one element of a leaf or branch.
+/// Size in bytes of an element header in a leaf or branch.
 const ELEMENT: usize = 16;
-/// Bytes of a meta after the page header.
+/// Size in bytes of the meta record that follows the page header.
 const META: usize = 64;
-/// Bytes of a meta that are covered by its checksum.
+/// Number of bytes of the meta record that its checksum covers.
 const META_CHECKED: usize = 56;
-/// Bytes before the page of an inline bucket: its root, which is 0, and a sequence number that etcd does not use.
+/// Size of the header in front of an inline bucket's page. It holds the root page number, which is 0, and a sequence
+/// number that etcd does not use.
 const BUCKET_HEADER: usize = 16;
 
 const BRANCH: u16 = 1;
@@ -63,20 +64,20 @@ const LEAF: u16 = 2;
 const META_PAGE: u16 = 4;
 const FREELIST: u16 = 0x10;
 
-/// Flag of a leaf element that holds a bucket.
+/// The flag that marks a leaf element as a bucket.
 const IS_BUCKET: u32 = 1;
-/// The freelist page in the meta if etcd did not store the freelist.
+/// The freelist page number recorded in the meta page when the freelist is not stored.
 const NO_FREELIST: u64 = u64::MAX;
 
-/// Longest key in bytes.
+/// Maximum key length in bytes.
 pub const KEY_BYTES_MAX: usize = 32_768;
-/// Longest value in bytes. No log entry is that long. bbolt allows four times as much.
+/// Maximum value length in bytes, which is more than any raft log entry holds. bbolt allows four times as much.
 pub const VALUE_BYTES_MAX: usize = 512 << 20;
 
-/// The callback of a scan, with the key and the value of each row.
+/// A scan callback, which receives the key and value of each row.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Why a database file could not be read or written.
+/// An error from reading or writing a database file.
 #[derive(Debug, thiserror::Error)]
 pub enum BoltError {
     /// An I/O error.
@@ -85,24 +86,24 @@ pub enum BoltError {
     /// The file is in use by another process, or was opened twice in this one.
     #[error("the database file is in use by another process")]
     Locked,
-    /// The disk is full. Nothing has changed; the commit may be repeated.
+    /// The disk is full. The database is unchanged, and the commit can be retried.
     #[error("no space left for the database file")]
     Full,
     /// An earlier write failed. The file must be opened again.
     #[error("an earlier write to the database file failed")]
     Failed,
-    /// A row is not allowed in a database file. Nothing has changed.
+    /// A key is empty or too long, or a value is too long. The database is unchanged.
     #[error("a key is empty or too long, or a value is too long")]
     Row,
     /// Both meta pages are invalid.
     #[error("this is not a database file: both meta pages are invalid")]
     NoMeta,
-    /// The file is shorter than its meta says.
+    /// The file is shorter than the length recorded in its meta page.
     #[error("the database file is truncated: it has {len} of {expected} bytes")]
     Short {
         /// The actual length in bytes.
         len: u64,
-        /// The length according to the meta, in bytes.
+        /// The length recorded in the meta page, in bytes.
         expected: u64,
     },
     /// A page is invalid.
@@ -110,7 +111,7 @@ pub enum BoltError {
     Damaged {
         /// The page's number.
         page: u64,
-        /// What is wrong.
+        /// A description of the problem.
         reason: &'static str,
     },
 }
@@ -119,14 +120,14 @@ fn damaged(page: u64, reason: &'static str) -> BoltError {
     BoltError::Damaged { page, reason }
 }
 
-/// FNV-1a with 64 bits, the checksum of a meta.
+/// Computes the 64-bit FNV-1a hash, which meta pages use as their checksum.
 fn fnv1a64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// `N` bytes at an offset, if there are so many.
+/// Returns the `N` bytes at offset `at`, or `None` if they are out of bounds.
 fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }

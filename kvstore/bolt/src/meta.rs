@@ -1,6 +1,6 @@
-//! The two meta pages at the beginning of a file. They point to its bucket list.
+//! The two meta pages at the start of a file, which point to the bucket list.
 //!
-//! Transaction T writes its meta to page T mod 2. The valid meta with the greater transaction is the current one.
+//! Transaction T writes meta page T mod 2. The valid meta page with the higher transaction ID is the current one.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use super::{
 /// Valid page sizes as exponents of 2: 1 KiB to 64 KiB.
 const PAGE_SIZE_EXPONENTS: std::ops::RangeInclusive<u32> = 10..=16;
 
-/// The content of a valid meta.
+/// The contents of a valid meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub page_size: u32,
@@ -26,7 +26,7 @@ pub(super) struct Meta {
 }
 
 impl Meta {
-    /// Parses the bytes after the page header. `None` if the meta is invalid.
+    /// Parses the bytes after the page header. Returns `None` if they are invalid.
     fn parse(meta: &[u8]) -> Option<Meta> {
         let page_size = u32_at(meta, 8)?;
         let mut sizes = PAGE_SIZE_EXPONENTS.map(|exponent| 1u32 << exponent);
@@ -44,7 +44,7 @@ impl Meta {
         .filter(|_| valid)
     }
 
-    /// The meta as page `number`, without padding.
+    /// Serializes this record as meta page `number`, without padding.
     pub(crate) fn render(&self, number: u64) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_HEADER + META);
         header(&mut page, number, META_PAGE, 0, 0);
@@ -58,7 +58,8 @@ impl Meta {
         page
     }
 
-    /// Both meta pages of a file with a single state, padded. The next transaction is `txid + 1`.
+    /// Serializes both meta pages, with padding, for a file that holds a single state. The next transaction is
+    /// `txid + 1`.
     pub(crate) fn render_both(&self) -> Vec<u8> {
         let mut pages = Vec::new();
         for (number, txid) in [(0, self.txid), (1, self.txid.saturating_sub(1))] {
@@ -79,7 +80,7 @@ impl Meta {
     }
 }
 
-/// Reads the valid metas, the newest first. `read` fills a buffer from an offset of the file.
+/// Reads the valid meta pages, newest first. `read` fills a buffer from the given file offset.
 pub(super) fn read_metas(
     read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
 ) -> Result<(Meta, Option<Meta>), BoltError> {
@@ -92,7 +93,7 @@ pub(super) fn read_metas(
         }
     };
     let first = at(0)?;
-    // The second meta follows after one page. If the first one is invalid, every page size is tried.
+    // The offset of the second meta page is the page size. If the first one is invalid, try every page size.
     let mut second = None;
     for exponent in PAGE_SIZE_EXPONENTS {
         let size = 1u32 << exponent;
@@ -108,7 +109,7 @@ pub(super) fn read_metas(
     }
 }
 
-/// A meta without a stored freelist.
+/// Creates a meta record without a stored freelist.
 pub(super) fn meta(page_size: usize, root: u64, high_water: u64, txid: u64) -> Meta {
     Meta {
         page_size: page_size as u32,

@@ -1,36 +1,43 @@
-//! Pages that are being built: the elements of a leaf or branch are collected, packed and rendered.
+//! Pages under construction. This module collects the elements of leaves and branches, packs them into nodes, and
+//! serializes the nodes.
 //!
-//! Our pages end with a marker and a CRC-32C of the bytes before, which bbolt ignores. They also have a gap between their
-//! elements and their first key. The gap shows in the first 32 bytes, so a disk cannot lose it without the header. Flags
-//! cannot serve: bbolt refuses unknown flags of a page, and copies those of a row into its own pages.
+//! Pages written by this crate end with a marker and a CRC-32C of the preceding bytes, both of which bbolt ignores.
+//! They also have a gap between the element headers and the first key, which signals that a checksum is present. The
+//! gap is visible in the first 32 bytes, so a disk cannot lose it without also losing the page header. A flag would not
+//! work: bbolt rejects unknown page flags, and copies row flags into the pages that it writes.
 //!
-//! Invariant: the elements of a node ascend. A [`Packer`] returns a branch with a single child only if it got no other.
+//! Invariant: a node's elements are in ascending key order. A [`Packer`] only returns a branch with a single child if
+//! that child was its only input.
 
 use super::{BRANCH, ELEMENT, IS_BUCKET, LEAF, PAGE_HEADER};
 
-/// Bytes at the end of a page: a marker and the checksum of everything before it.
+/// Size of the page trailer, which holds a marker and the checksum of all preceding bytes.
 pub(super) const TRAILER: usize = 8;
-/// Shows that a checksum follows. In pages of Go, these bytes are zeros or part of a row.
+/// Indicates that a checksum follows. In pages written by bbolt, these bytes are zeros or part of a row.
 pub(super) const MARKER: u32 = u32::from_le_bytes(*b"c32c");
-/// Bytes between the elements and the first key of a page with a checksum. bbolt reads over a gap, and never writes one.
+/// Size of the gap between the element headers and the first key in a checksummed page. bbolt tolerates such a gap, but
+/// never writes one.
 pub(super) const GAP: usize = 1;
 
-/// Most pages of a wide leaf. Large rows are packed into wide leaves, because they would waste much of a single page.
+/// Maximum number of pages in a wide (multi-page) leaf. Large rows are packed into wide leaves, because they would
+/// leave much of a single page unused.
 const WIDE_PAGES: usize = 4;
-/// Leaves become wide if the average row is larger than this share of a page.
+/// Wide leaves are used if the average row is larger than the page size divided by this number.
 const WIDE_SHARE: usize = 6;
-/// A leaf may leave this share of a page empty for each row. That is bbolt's average with two large rows in a leaf.
+/// A leaf may waste the page size divided by this number for each row. That matches bbolt's average for a leaf with two
+/// large rows.
 const ROW_WASTE_SHARE: usize = 4;
-/// A leaf may always leave this share of itself empty.
+/// A leaf may always waste its own size divided by this number.
 const LEAF_WASTE_SHARE: usize = 32;
-/// A row of so many pages has a leaf of its own. It wastes little, and a read of a neighbour need not load it.
+/// A row of at least this many pages gets its own leaf. That wastes little space, and reads of adjacent rows do not
+/// have to load it.
 const ALONE_PAGES: usize = 48;
 
 /// An element of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Element<'a> {
     pub key: &'a [u8],
-    /// Empty for a child.
+    /// Empty for a branch element.
     pub value: &'a [u8],
     pub kind: Kind,
 }
@@ -45,7 +52,7 @@ pub(super) enum Kind {
     Child(u64),
 }
 
-/// The elements of a page that is not written yet: rows or children, never both.
+/// The elements of a page that has not been written yet. They are either all rows or all children.
 #[derive(Debug, Default)]
 pub(super) struct Node {
     heads: Vec<Head>,
@@ -71,17 +78,17 @@ impl Node {
         self.heads.is_empty()
     }
 
-    /// Bytes of the page up to the end of its last element.
+    /// Returns the size of the page in bytes, up to the end of its last element.
     pub(crate) fn bytes(&self) -> usize {
         PAGE_HEADER + self.heads.len() * ELEMENT + self.data.len()
     }
 
-    /// Number of pages of `page_size` that the node needs.
+    /// Returns the number of pages of `page_size` that the node needs.
     pub(crate) fn pages(&self, page_size: usize) -> usize {
         (self.bytes() + GAP + TRAILER).div_ceil(page_size)
     }
 
-    /// Whether the end of its last page is so empty that the node should take another row.
+    /// Returns whether so much of the last page is unused that the node should take another row.
     fn is_wasteful(&self, page_size: usize) -> bool {
         let all = self.pages(page_size) * page_size;
         let waste = all - self.bytes();
@@ -93,8 +100,8 @@ impl Node {
         first.is_some_and(|head| matches!(head.kind, Kind::Child(_)))
     }
 
-    /// Whether a bucket with this root is stored inline, within the bucket list. As in bbolt, that is so up to a
-    /// quarter of a page (bucket.go, `inlineable`).
+    /// Returns whether a bucket with this root is stored inline in the bucket list. As in bbolt, this applies to
+    /// buckets of up to a quarter of a page (bucket.go, `inlineable`).
     pub(crate) fn is_inline(&self, page_size: usize) -> bool {
         !self.is_branch() && self.bytes() <= page_size / 4
     }
@@ -126,7 +133,7 @@ impl Node {
         (0..self.len()).map(|place| self.element(place))
     }
 
-    /// The first key; empty if there is none.
+    /// Returns the first key, or an empty slice if the node is empty.
     pub(crate) fn first_key(&self) -> &[u8] {
         self.heads
             .first()
@@ -138,7 +145,7 @@ impl Node {
         other.elements().for_each(|element| self.push(element));
     }
 
-    /// Removes the elements from `place` on and returns them.
+    /// Removes and returns the elements from index `place` onwards.
     fn split_off(&mut self, place: usize) -> Node {
         let mut rest = Node::default();
         (place..self.len()).for_each(|place| rest.push(self.element(place)));
@@ -149,7 +156,7 @@ impl Node {
         rest
     }
 
-    /// The page of an inline bucket. The checksum of the page around it covers it.
+    /// Serializes the page of an inline bucket. It is covered by the checksum of the enclosing page.
     pub(crate) fn render_inline(&self) -> Vec<u8> {
         let mut image = Vec::new();
         self.render(0, 0, 0, &mut image);
@@ -159,7 +166,7 @@ impl Node {
     /// Appends the rendered page to `out`, without padding. A node without elements is a leaf.
     fn render(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
         let kind = if self.is_branch() { BRANCH } else { LEAF };
-        // The packer limits both numbers.
+        // The packer ensures that both numbers fit.
         header(out, number, kind, self.len() as u16, overflow as u32);
         let elements = self.len() * ELEMENT;
         for (place, head) in self.heads.iter().enumerate() {
@@ -203,8 +210,8 @@ pub(super) fn header(page: &mut Vec<u8>, number: u64, kind: u16, count: u16, ove
     page.extend(overflow.to_le_bytes());
 }
 
-/// Distributes ascending elements over nodes that each fill a page. Large rows share several pages, until little of the
-/// last one is empty. That takes five rows at most.
+/// Packs sorted elements into nodes that each fill a page. A node with large rows grows over several pages until its
+/// last page is nearly full, which takes at most five rows.
 #[derive(Debug)]
 pub(super) struct Packer {
     page_size: usize,
@@ -222,8 +229,8 @@ impl Packer {
         }
     }
 
-    /// Adds an element. Returns a node when it is complete. `may_grow` says whether a leaf may grow from one number of
-    /// pages to another.
+    /// Adds an element, and returns a node if one is complete. `may_grow(from, to)` decides whether a leaf may grow
+    /// from `from` pages to `to` pages.
     pub(crate) fn push(
         &mut self,
         element: Element<'_>,
@@ -264,13 +271,13 @@ impl Packer {
         grown == pages || ((is_wide || node.is_wasteful(page_size)) && may_grow(pages, grown))
     }
 
-    /// The remaining nodes, at most two. They are balanced, unless `grows` says that more rows will soon follow the
-    /// last one.
+    /// Returns the remaining nodes, of which there are at most two. They are balanced against each other unless `grows`
+    /// indicates that more rows will soon be appended.
     pub(crate) fn finish(mut self, grows: bool) -> impl Iterator<Item = Node> {
         if let Some(full) = &mut self.full {
             let is_branch = full.is_branch();
             let is_lonely = is_branch && self.filling.len() == 1;
-            // The halves of a wide leaf could need more pages.
+            // Splitting a wide leaf in half could increase the number of pages.
             let may_balance = !grows && (is_branch || full.pages(self.page_size) == 1);
             if is_lonely || (may_balance && self.filling.bytes() * 2 < full.bytes()) {
                 full.append(&self.filling);

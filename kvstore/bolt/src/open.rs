@@ -1,6 +1,7 @@
-//! Opens a file: reads and checks all of it once. Pages that no state contains are free.
+//! Opens a database file by reading and validating all of it once. Pages that belong to no state are free.
 //!
-//! Invariant: if a file opens, our writer and Go's can continue with it. Opening changes and repairs nothing.
+//! Invariant: both this crate and bbolt can safely write to any file that opens successfully. Opening never modifies or
+//! repairs the file.
 
 use super::{
     BoltError, NO_FREELIST,
@@ -15,12 +16,12 @@ use super::{
     tree::Root,
 };
 
-/// Most pages of neighbouring leaves per read.
+/// Maximum number of pages per read when reading adjacent leaves.
 const AHEAD_PAGES: u64 = 64;
-/// Most buckets of a file. etcd has ten.
+/// Maximum number of buckets in a file. etcd uses ten.
 const BUCKETS_MAX: usize = 1024;
 
-/// Reads the newest state of a file, and what the writer needs to know about its pages.
+/// Reads the newest state of a file and rebuilds the writer's page bookkeeping.
 pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     let (newest, older) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     let reserved = file.disk.size()?;
@@ -33,7 +34,7 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     }
     let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
     let mut writer = Writer::new(walk.list, reserved, ends);
-    // The freelist that Go stored belongs to this meta, which may become the newest again after a crash.
+    // A freelist stored by bbolt must be preserved, because its meta page may become current again after a crash.
     let (mut space, mut pending) = (walk.space, Vec::new());
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
@@ -50,7 +51,7 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
             found: Vec::new(),
         };
         if let Err(error) = older_pages.state(&older) {
-            // The older state matters only if the newest one is lost. It is then checked again, and refused.
+            // The older state only matters if the newest one is lost. In that case it is validated again and rejected.
             tracing::debug!(%error, "the state before the last commit is damaged");
         }
         space = older_pages.space;
@@ -65,7 +66,7 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     Ok((state, writer))
 }
 
-/// Reads the newest state of a file, but checks only the list of its buckets.
+/// Reads the newest state of a file, but validates only the bucket list.
 pub(super) fn peek(file: &PageFile) -> Result<State, BoltError> {
     let (newest, _) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     Walk::new(file, &newest, file.disk.size()?)?.state(&newest)
@@ -111,7 +112,7 @@ impl<'f> Walk<'f> {
     fn new(file: &'f PageFile, meta: &Meta, length: u64) -> Result<Self, BoltError> {
         meta.check_length(length)?;
         let mut space = Space::vacant(meta.high_water);
-        // The metas.
+        // The meta pages.
         space.occupy(0, meta.high_water.min(2));
         Ok(Walk {
             file,
@@ -121,7 +122,7 @@ impl<'f> Walk<'f> {
         })
     }
 
-    /// Checks the list of buckets, with the buckets that are stored in it.
+    /// Validates the bucket list, including its inline buckets.
     fn state(&mut self, meta: &Meta) -> Result<State, BoltError> {
         let mut list = Tree {
             list: Some(Vec::new()),
@@ -148,7 +149,8 @@ impl<'f> Walk<'f> {
     }
 
     fn load(&self, number: u64) -> Result<Page, BoltError> {
-        // Checked before the page is read: if pages overlapped, each of them could cost as much as the whole file.
+        // Check this before reading the page. If pages could overlap, each one could be as expensive as the entire
+        // file.
         if number < self.high_water && !self.space.is_free(number) {
             return Err(damaged(number, "it is used twice"));
         }
@@ -219,7 +221,7 @@ impl<'f> Walk<'f> {
     }
 }
 
-/// Checks that a leaf holds what its tree allows, and collects the buckets.
+/// Checks that a leaf's elements have the right type for its tree, and collects any buckets.
 fn rows_of(page: &Page, tree: &mut Tree) -> Result<(), BoltError> {
     let wrong = |reason| Err(damaged(page.number, reason));
     for (place, row) in page.elements().enumerate() {

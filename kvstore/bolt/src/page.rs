@@ -1,8 +1,8 @@
-//! A page as it was written: a leaf or branch with its overflow pages, in one allocation.
+//! A page as stored on disk: a leaf or branch together with its overflow pages, held in one allocation.
 //!
-//! A page is checked once, when it is read from disk. After that its elements are slices of it.
+//! A page is validated once, when it is read from disk. After that, its elements are accessed as slices of the page.
 //!
-//! Invariant: the elements of a [`Page`] lie within it in order, do not overlap, and have ascending keys.
+//! Invariant: the elements of a [`Page`] are within its bounds, do not overlap, and are stored in ascending key order.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use super::{
     u16_at, u32_at, u64_at,
 };
 
-/// Longest page in bytes: all elements it can have, and one of the longest rows.
+/// Maximum page length in bytes: enough for the maximum number of elements plus one row of the maximum size.
 const BYTES_MAX: u64 = VALUE_BYTES_MAX as u64 + (4 << 20);
 
 /// A leaf or branch with its overflow pages.
@@ -83,9 +83,9 @@ impl Page {
         page.checked()
     }
 
-    /// The page of an inline bucket, which lies within an element of page `number`.
+    /// Parses the page of an inline bucket, which is embedded in an element of page `number`.
     pub(crate) fn inline(number: u64, image: Bytes) -> Result<Page, BoltError> {
-        // Its own number means nothing, and it has no overflow.
+        // An inline page has no meaningful page number and no overflow pages.
         let (Some(LEAF), Some(count)) = (u16_at(&image, 8), u16_at(&image, 10)) else {
             return Err(damaged(number, "an inline bucket is not a leaf"));
         };
@@ -98,7 +98,8 @@ impl Page {
         page.checked()
     }
 
-    /// Checks the checksum. Go's pages have none. Earlier versions of this crate wrote the marker without the gap.
+    /// Verifies the checksum, if any. bbolt writes none, and earlier versions of this crate wrote the marker without
+    /// the gap.
     fn check_sum(&self) -> Result<(), BoltError> {
         let Some(at) = self.bytes.len().checked_sub(TRAILER) else {
             return Ok(());
@@ -147,7 +148,7 @@ impl Page {
         Ok(self)
     }
 
-    /// Offset of an element's key, length of the key, and length of the value. All are below 2^33.
+    /// Returns an element's key offset, key length and value length. All three are below 2^33.
     fn extent(&self, place: usize) -> (usize, usize, usize) {
         let at = PAGE_HEADER + place * ELEMENT;
         let field = |offset| u32_at(&self.bytes, at + offset).unwrap_or_default() as usize;
@@ -162,12 +163,12 @@ impl Page {
         self.count
     }
 
-    /// Number of pages of `page_size`.
+    /// Returns the number of pages of size `page_size` that this page spans.
     pub(crate) fn pages(&self, page_size: usize) -> u64 {
         (self.bytes.len() / page_size) as u64
     }
 
-    /// Bytes up to the end of the last element. Not limited to the page before it is checked.
+    /// Returns the end offset of the last element. Until the page has been validated, this may be out of bounds.
     fn used(&self) -> usize {
         match self.count.checked_sub(1) {
             Some(last) => {
@@ -183,36 +184,37 @@ impl Page {
         &self.bytes[from..from + key]
     }
 
-    /// The key as a slice that keeps the page in memory.
+    /// Returns the key without copying it. The result keeps the entire page in memory.
     pub(crate) fn shared_key(&self, place: usize) -> Bytes {
         let (from, key, _) = self.extent(place);
         self.bytes.slice(from..from + key)
     }
 
-    /// The value as a slice that keeps the page in memory.
+    /// Returns the value without copying it. The result keeps the entire page in memory.
     pub(crate) fn shared_value(&self, place: usize) -> Bytes {
         let (from, key, value) = self.extent(place);
         self.bytes.slice(from + key..from + key + value)
     }
 
-    /// Page number of a child.
+    /// Returns the page number of a child.
     pub(crate) fn child(&self, place: usize) -> u64 {
         u64_at(&self.bytes, PAGE_HEADER + place * ELEMENT + 8).unwrap_or_default()
     }
 
-    /// Key and value of a row.
+    /// Returns the key and value of a row.
     pub(crate) fn row(&self, place: usize) -> (&[u8], &[u8]) {
         let (from, key, value) = self.extent(place);
         self.bytes[from..from + key + value].split_at(key)
     }
 
-    /// The bytes of the page up to the end of its last element.
+    /// Returns the bytes of the page up to the end of its last element.
     pub(crate) fn image(&self) -> &[u8] {
         &self.bytes[..self.used()]
     }
 
-    /// Appends a copy of the page with another number, and with new numbers for the children at some places. The copy
-    /// is as long as the page, so a page of Go gets a checksum only if it has room for one.
+    /// Appends a copy of the page with a new page number. `children` lists the child pointers to update, as (index, new
+    /// page number). The copy has the same length, so a page written by bbolt only gains a checksum if there is space
+    /// for one.
     pub(crate) fn copy_to(&self, number: u64, children: &[(usize, u64)], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(self.image());
@@ -244,7 +246,7 @@ impl Page {
         (0..self.count).map(|place| self.element(place))
     }
 
-    /// `Ok`: the place of a key. `Err`: the place where it would be inserted.
+    /// Binary-searches for a key. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let (mut from, mut to) = (0, self.count);
         while from < to {
@@ -258,7 +260,8 @@ impl Page {
         Err(from)
     }
 
-    /// Place of the child that may hold a key. Keys before the first child belong to the first child.
+    /// Returns the index of the child that covers `key`. Keys that sort before the first child belong to the first
+    /// child.
     pub(crate) fn child_of(&self, key: &[u8]) -> usize {
         self.search(key)
             .unwrap_or_else(|place| place.saturating_sub(1))

@@ -1,8 +1,9 @@
-//! Reads what is left of a damaged file, for `etcdutl repair`.
+//! Recovers the readable parts of a corrupt file, for `etcdutl repair`.
 //!
-//! Opening a file ends at the first bad page. A [`Walk`] goes on, and notes which keys that page stood for.
+//! Opening a file normally fails at the first bad page. A [`Walk`] instead records the key range that the page covered,
+//! and continues.
 //!
-//! Invariant: nothing here writes to the file. A walk reads at most a fixed multiple of the file's length.
+//! Invariant: this module never writes to the file. A walk reads at most a fixed multiple of the file's length.
 
 mod overlay;
 mod suspicion;
@@ -27,31 +28,31 @@ use super::{
 };
 use crate::cache::Cache;
 
-/// Pages whose headers tell the page size of a file without a meta.
+/// Number of page headers sampled to infer the page size when neither meta page is valid.
 const SAMPLED_PAGES: u64 = 256;
-/// A walk reads at most this many overflow pages for each page of the file. Damaged headers may claim any number.
+/// A walk reads at most this many overflow pages per page in the file, since a corrupt header can claim any number.
 const OVERFLOW_FACTOR: u64 = 4;
 
-/// A database file that may be damaged.
+/// A database file that may be corrupt.
 #[derive(Clone)]
 pub struct Remains {
     file: Arc<PageFile>,
-    /// Complete pages in the file.
+    /// Number of complete pages in the file.
     pages: u64,
-    /// The bucket lists that the valid metas name, the newest first.
+    /// The bucket list roots from the valid meta pages, newest first.
     lists: Vec<u64>,
 }
 
-/// Rows that a bad page hides, or that it may have changed.
+/// A key range whose rows are unreadable, or may have been altered, because of a bad page.
 #[derive(Clone, Debug)]
 pub struct Gap {
-    /// The bucket; `None` for the list of buckets.
+    /// The bucket, or `None` for the bucket list.
     pub bucket: Option<Bytes>,
-    /// The first key; `None` for the beginning.
+    /// The first key in the range, or `None` if the range has no lower bound.
     pub from: Option<Bytes>,
-    /// The first key after the gap; `None` for the end.
+    /// The first key after the range, or `None` if the range has no upper bound.
     pub to: Option<Bytes>,
-    /// The page.
+    /// The number of the bad page.
     pub page: u64,
     /// Why the page is bad.
     pub reason: String,
@@ -60,13 +61,13 @@ pub struct Gap {
 /// Receives the bucket, the key and the value of a row.
 pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) + 'a;
 
-/// Receives the page, the bucket, the key and the value of a row. The bucket is known only within a bucket list.
+/// Receives the page number, bucket, key and value of an unreachable row. The bucket is only known for inline buckets.
 pub type VisitStray<'a> = dyn FnMut(u64, Option<&[u8]>, &[u8], &[u8]) + 'a;
 
 impl Remains {
-    /// Reads the metas. Without any, the headers of other pages tell the page size.
+    /// Reads the meta pages. If neither is valid, infers the page size from the headers of other pages.
     pub fn on(disk: impl Disk) -> Result<Remains, BoltError> {
-        // A meta on a bad sector counts as invalid.
+        // Treat a meta page on an unreadable sector as invalid.
         let metas = read_metas(|at, buffer| {
             disk.read(at, buffer).or_else(|_| {
                 buffer.fill(0);
@@ -91,12 +92,12 @@ impl Remains {
         })
     }
 
-    /// The first page of the state of each valid meta, the newest first.
+    /// Returns the root page of the bucket list for each valid meta page, newest first.
     pub fn lists(&self) -> &[u64] {
         &self.lists
     }
 
-    /// A walk that has reached no page yet.
+    /// Starts a new walk, with no pages visited yet.
     pub fn walk(&self) -> Walk {
         let mut unreached = Space::vacant(self.pages);
         unreached.occupy(0, self.pages.min(2));
@@ -115,7 +116,7 @@ impl Remains {
     }
 }
 
-/// The size with which most pages begin with their own number.
+/// Infers the page size by finding the size at which the most pages start with their own page number.
 fn page_size_by_headers(disk: &impl Disk) -> Option<u64> {
     let matches = |size: u64| {
         let is_numbered = |number: &u64| {
@@ -129,7 +130,7 @@ fn page_size_by_headers(disk: &impl Disk) -> Option<u64> {
     (count > 0).then_some(size)
 }
 
-/// The pages of one state, as far as they can be read.
+/// A traversal of one state that visits every page that is still readable.
 pub struct Walk {
     remains: Remains,
     list: u64,
@@ -137,14 +138,14 @@ pub struct Walk {
     overflow_left: u64,
     /// The names of the buckets that were found.
     pub buckets: Vec<Bytes>,
-    /// Rows that cannot be read. Those of one bucket ascend.
+    /// The unreadable key ranges, in ascending order within each bucket.
     pub gaps: Vec<Gap>,
-    /// Rows that were visited although their page, which has no checksum, looks damaged.
+    /// Key ranges that were visited even though their page has no checksum and looks corrupt.
     pub doubts: Vec<Gap>,
-    /// They count only in a file that has no sound page of Go.
+    /// Weak signs of corruption. They are only reported if the file has no intact page written by bbolt.
     faint_doubts: Vec<Gap>,
     checked_pages: u64,
-    /// Leaves and branches without a checksum. Go writes none.
+    /// Number of leaves and branches without a checksum. bbolt does not write checksums.
     pub unchecked_pages: u64,
 }
 
@@ -157,7 +158,7 @@ struct Tree<'t> {
     visit: &'t mut dyn FnMut(&Page),
 }
 
-/// The first key of a page and the first key after it, as its branch names them.
+/// A page's first key and the first key after the page, according to its parent branch.
 type Bounds = (Option<Bytes>, Option<Bytes>);
 
 impl Tree<'_> {
@@ -178,7 +179,7 @@ impl Walk {
         self.list = list;
         let mut buckets = Vec::new();
         self.tree(None, list, &mut |page| buckets.extend(buckets_of(page)));
-        // `check` has refused the leaves with other results.
+        // `check` has already rejected any leaf with a bucket that fails to parse.
         for Bucket { name, root, .. } in buckets.into_iter().flatten() {
             let mut rows = |page: &Page| {
                 for row in page.elements() {
@@ -197,7 +198,7 @@ impl Walk {
         }
     }
 
-    /// Visits the rows of the leaves that the walk has not reached. A lost branch may have named them, or they are free.
+    /// Visits the rows of leaves that the walk did not reach. Such leaves are either free or children of a lost branch.
     pub fn strays(mut self, visit: &mut VisitStray<'_>) {
         self.overflow_left = self.remains.pages * OVERFLOW_FACTOR;
         let page_size = self.remains.file.page_size;
@@ -224,7 +225,8 @@ impl Walk {
         }
     }
 
-    /// A file with only the state that was walked, which must have no gap. Changes to it go to `scratch`.
+    /// Returns a file containing only the walked state, which must have no gaps. Writes to it are redirected to
+    /// `scratch`.
     pub fn overlay(&self, scratch: Box<dyn Disk>) -> Result<Overlay, BoltError> {
         let (file, unreached) = (self.remains.file.clone(), self.unreached.clone());
         Ok(Overlay::over(file, unreached, self.list, scratch)?)
@@ -295,7 +297,7 @@ impl Walk {
         let header = Header::parse(number, &bytes, file.page_size, *pages)?;
         let left = self.overflow_left.checked_sub(header.pages - 1);
         self.overflow_left = left.ok_or(damaged(number, "too many pages overlap"))?;
-        // `Header::parse` has limited the length.
+        // `Header::parse` has already bounded the length.
         bytes.resize(header.pages as usize * file.page_size, 0);
         let (second, rest) = (at + file.page_size as u64, &mut bytes[file.page_size..]);
         file.disk.read(second, rest)?;
@@ -303,7 +305,7 @@ impl Walk {
     }
 }
 
-/// Checks that the page belongs at its place in the tree, by the rules of opening a file.
+/// Checks that the page fits its position in the tree, using the same rules as opening a file.
 fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<(), &'static str> {
     let Some(last) = page.len().checked_sub(1) else {
         let is_root = page.is_leaf && depth == 0;

@@ -1,8 +1,8 @@
 //! The freelist: the free pages of a file, as a bitmap.
 //!
-//! A run of pages goes to the first place that is long enough (first fit). A rollback returns everything the commit took.
+//! Runs of pages are allocated first-fit. A rollback releases everything that the commit allocated.
 //!
-//! Invariant: no page is handed out twice. Between commits the last page before the high-water mark is in use.
+//! Invariant: no page is allocated twice. Between commits, the last page below the high-water mark is in use.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -16,18 +16,18 @@ pub(super) struct Space {
     free_pages: u64,
     /// Length of the file in pages; greater page numbers are unused.
     high_water: u64,
-    /// One bit per page, set if a leaf or branch of the newest state begins there.
+    /// One bit per page, set if a leaf or branch of the newest state starts there.
     starts: Vec<u64>,
-    /// For lengths that this commit has searched: no free run of that length begins before this page.
+    /// Search hints for the current commit: for each run length, the page before which no such free run starts.
     searched: BTreeMap<u64, u64>,
-    /// Runs of pages taken since [`Self::begin`].
+    /// Runs of pages allocated since [`Self::begin`].
     taken: Vec<(u64, u64)>,
     /// `high_water` at [`Self::begin`].
     high_water_before: u64,
 }
 
 impl Space {
-    /// A file of `high_water` pages, all in use.
+    /// Creates the freelist for a file of `high_water` pages that are all in use.
     pub(crate) fn full(high_water: u64) -> Self {
         Space {
             free: vec![0; high_water.div_ceil(WORD) as usize],
@@ -38,7 +38,7 @@ impl Space {
         }
     }
 
-    /// A file of `high_water` pages, all free.
+    /// Creates the freelist for a file of `high_water` pages that are all free.
     pub(crate) fn vacant(high_water: u64) -> Self {
         let mut space = Space::full(high_water);
         space.release(0, high_water);
@@ -55,24 +55,24 @@ impl Space {
         is_free
     }
 
-    /// Length of the file in pages.
+    /// Returns the length of the file in pages.
     pub(crate) fn high_water(&self) -> u64 {
         self.high_water
     }
 
-    /// Number of free pages.
+    /// Returns the number of free pages.
     pub(crate) fn free_pages(&self) -> u64 {
         self.free_pages
     }
 
-    /// Begins a commit.
+    /// Starts tracking the allocations of a new commit.
     pub(crate) fn begin(&mut self) {
         self.searched.clear();
         self.taken.clear();
         self.high_water_before = self.high_water;
     }
 
-    /// Releases everything taken since [`Self::begin`].
+    /// Releases everything allocated since [`Self::begin`].
     pub(crate) fn roll_back(&mut self) {
         for (page, pages) in std::mem::take(&mut self.taken) {
             self.release(page, pages);
@@ -80,12 +80,12 @@ impl Space {
         self.set_high_water(self.high_water_before);
     }
 
-    /// Runs of pages taken since [`Self::begin`].
+    /// Returns the runs of pages allocated since [`Self::begin`].
     pub(crate) fn taken(&self) -> &[(u64, u64)] {
         &self.taken
     }
 
-    /// Takes a run of pages and returns the first. The file grows if no such run is free.
+    /// Allocates a run of pages and returns its first page. Grows the file if no free run is long enough.
     pub(crate) fn take(&mut self, pages: u64) -> u64 {
         let page = self.place_for(pages);
         if page < self.high_water {
@@ -98,7 +98,7 @@ impl Space {
         page
     }
 
-    /// The page that [`Self::take`] would return. It is the high-water mark if no such run is free.
+    /// Returns the page that [`Self::take`] would allocate, which is the high-water mark if no free run is long enough.
     pub(crate) fn place_for(&mut self, pages: u64) -> u64 {
         let shorter = self.searched.range(..=pages).map(|(_, from)| *from);
         let mut from = shorter.max().unwrap_or(0);
@@ -115,18 +115,18 @@ impl Space {
         place
     }
 
-    /// The first page from `from` on that is free, or with `free` false, in use.
+    /// Returns the first page at or after `from` that is free, or that is in use if `free` is false.
     fn next(&self, from: u64, free: bool) -> Option<u64> {
         first_bit(&self.free, from, free).filter(|page| *page < self.high_water)
     }
 
-    /// The first page from `from` on at which a leaf or branch of the newest state begins.
+    /// Returns the first page at or after `from` where a leaf or branch of the newest state starts.
     pub(crate) fn next_start(&self, from: u64) -> Option<u64> {
         first_bit(&self.starts, from, true)
     }
 
-    /// A page before which at most `count` pages are free, and a few more soon after it. If no more are free at all,
-    /// it is the high-water mark.
+    /// Skips roughly the first `count` free pages (never more), and returns the next free page. Returns the high-water
+    /// mark if at most `count` pages are free in total.
     pub(crate) fn after_free_pages(&self, count: u64) -> u64 {
         let mut seen = 0;
         let word = self.free.iter().position(|word| {
@@ -137,7 +137,7 @@ impl Space {
         page.unwrap_or(self.high_water)
     }
 
-    /// The first run of pages from `from` on that are free or lie after the high-water mark.
+    /// Returns the first run of pages at or after `from` that are free or above the high-water mark.
     pub(crate) fn unused_run(&self, from: u64) -> Range<u64> {
         let start = self.next(from, true).unwrap_or(from.max(self.high_water));
         start..self.next(start, false).unwrap_or(u64::MAX)
@@ -148,7 +148,7 @@ impl Space {
         self.retire(page);
     }
 
-    /// Notes that the newest state no longer has the run that begins at this page.
+    /// Records that the run starting at `page` is no longer part of the newest state.
     pub(crate) fn retire(&mut self, page: u64) {
         if let Some(word) = self.starts.get_mut((page / WORD) as usize) {
             *word &= !(1 << (page % WORD));
@@ -173,7 +173,7 @@ impl Space {
         }
     }
 
-    /// Shortens the file by the free pages at its end.
+    /// Lowers the high-water mark to exclude any free pages at the end of the file.
     pub(crate) fn trim(&mut self) {
         let mut end = self.high_water;
         while end > 0 && self.is_free(end - 1) {
@@ -182,7 +182,7 @@ impl Space {
         self.set_high_water(end);
     }
 
-    /// Whether a page is free.
+    /// Returns whether a page is free.
     pub(crate) fn is_free(&self, page: u64) -> bool {
         let word = self.free.get((page / WORD) as usize);
         word.is_some_and(|word| word >> (page % WORD) & 1 == 1)
@@ -202,7 +202,7 @@ impl Space {
     }
 }
 
-/// The first bit from `from` on that has this value.
+/// Returns the index of the first bit at or after `from` that equals `is_set`.
 fn first_bit(words: &[u64], from: u64, is_set: bool) -> Option<u64> {
     let mut at = (from / WORD) as usize;
     // Ignore the bits before `from` in its word.

@@ -30,17 +30,17 @@ pub(super) struct State {
     pub buckets: Vec<Bucket>,
 }
 
-/// A row of the bucket list.
+/// A bucket's entry in the bucket list.
 #[derive(Clone, Debug)]
 pub(super) struct Bucket {
     pub name: Bytes,
-    /// bbolt's counter for users of a bucket. etcd does not use it.
+    /// bbolt's per-bucket sequence counter. etcd does not use it.
     pub sequence: u64,
     pub root: Root,
 }
 
 impl State {
-    /// The root of a bucket.
+    /// Returns the root of a bucket.
     pub(crate) fn root(&self, name: &[u8]) -> Option<&Root> {
         let found = self.buckets.binary_search_by(|b| b.name[..].cmp(name));
         found.ok().map(|place| &self.buckets[place].root)
@@ -48,7 +48,7 @@ impl State {
 }
 
 impl Bucket {
-    /// Parses a row of the bucket list. `number` is the row's page, for errors.
+    /// Parses a row of the bucket list. `number` is the page containing the row, and is used in error messages.
     pub(crate) fn parse(number: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
         let (Some(root), Some(sequence)) = (u64_at(&value, 0), u64_at(&value, 8)) else {
             return Err(damaged(number, "a bucket without a root"));
@@ -64,7 +64,7 @@ impl Bucket {
         })
     }
 
-    /// The value of the bucket's row in the list.
+    /// Returns the value of the bucket's row in the list.
     pub(crate) fn value(&self) -> Vec<u8> {
         let (root, image) = match &self.root {
             Root::Inline(page) => (0, page.image()),
@@ -77,7 +77,7 @@ impl Bucket {
         value
     }
 
-    /// The bucket's row in the list. `value` is [`Self::value`].
+    /// Returns the bucket's row in the list. `value` is [`Self::value`].
     pub(crate) fn element<'a>(&'a self, value: &'a [u8]) -> Element<'a> {
         Element {
             key: &self.name,
@@ -94,7 +94,7 @@ pub(super) struct Readers(Mutex<Reading>);
 #[derive(Debug)]
 struct Reading {
     newest: Arc<State>,
-    /// Readers of each state, by transaction.
+    /// Number of readers of each state, keyed by transaction ID.
     live: BTreeMap<u64, usize>,
 }
 
@@ -106,7 +106,7 @@ impl Readers {
         }))
     }
 
-    /// Returns the newest state and counts one more reader of it, until [`Readers::leave`].
+    /// Returns the newest state and registers a reader for it. Call [`Readers::leave`] to unregister.
     pub(crate) fn enter(&self) -> Arc<State> {
         let mut reading = self.0.lock();
         let newest = reading.newest.clone();
@@ -124,7 +124,7 @@ impl Readers {
         }
     }
 
-    /// The newest state, and the transactions whose states have readers.
+    /// Returns the newest state and the transaction IDs of all states that have readers.
     pub(crate) fn now(&self) -> (Arc<State>, BTreeSet<u64>) {
         let reading = self.0.lock();
         let live = reading.live.keys().copied().collect();

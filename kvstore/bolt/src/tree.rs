@@ -1,10 +1,10 @@
 //! Applies a sorted batch of changes to a copy-on-write B+ tree. The new tree shares all unchanged pages with the old one.
 //!
-//! Neighbouring changed leaves are packed again together, so that deletes do not leave half-empty pages. A node that
-//! becomes too small is not written until it was merged with a neighbour.
+//! Adjacent modified leaves are repacked together, so that deletes do not leave half-empty pages. A node that becomes
+//! too small is merged with a sibling before it is written.
 //!
-//! Invariants, which Go's etcd relies on: a branch's key for a child is the child's first key; every branch except the
-//! root has at least two children; all leaves have the same depth.
+//! Invariants that upstream etcd relies on: a branch's key for a child is the child's first key; every branch except
+//! the root has at least two children; all leaves have the same depth.
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use super::{
     page::Page,
 };
 
-/// A change of one row.
+/// A change to a single row.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
     /// The row's key.
@@ -24,7 +24,7 @@ pub struct Change<'a> {
     pub edit: Edit<'a>,
 }
 
-/// What a [`Change`] does with its row.
+/// The operation that a [`Change`] applies to its row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Edit<'a> {
     /// Writes this value.
@@ -38,27 +38,27 @@ pub enum Edit<'a> {
 /// The root of a bucket.
 #[derive(Clone, Debug)]
 pub(super) enum Root {
-    /// The bucket is inline: its only page lies within the bucket list.
+    /// The bucket is inline: its only page is embedded in the bucket list.
     Inline(Page),
     /// The root page of the bucket's tree.
     Tree(u64),
 }
 
 impl Root {
-    /// The root of a bucket that has only the rows of `leaf`.
+    /// Creates the root of an inline bucket that contains the rows of `leaf`.
     pub(crate) fn inline(leaf: &Node) -> Result<Root, BoltError> {
         Page::inline(0, leaf.render_inline().into()).map(Root::Inline)
     }
 }
 
-/// A child of a branch that is being built. Only `Written` children are on a page already.
+/// A child of a branch that is being built. Only `Written` children have been assigned a page.
 enum Child {
     Written { key: Bytes, page: u64 },
     Leaf(Node),
     Branch(Vec<Child>),
 }
 
-/// Applies changes with ascending keys to a tree. Returns its new root.
+/// Applies changes, sorted by key, to a tree and returns the new root.
 pub(super) fn update(
     txn: &mut Transaction<'_>,
     root: &Root,
@@ -71,7 +71,7 @@ pub(super) fn update(
     let children = if page.is_leaf {
         let mut run = Run::new(txn);
         run.leaf(txn, &page, changes)?;
-        // The root may be as small as it likes.
+        // The root has no minimum size.
         run.may_shrink = true;
         run.finish(txn, true)?
     } else {
@@ -84,7 +84,7 @@ pub(super) fn update(
     }
 }
 
-/// Writes ascending rows as a new tree and returns its root page.
+/// Builds a new tree from sorted rows and returns its root page.
 pub(super) fn build<'a>(
     txn: &mut Transaction<'_>,
     rows: impl Iterator<Item = Element<'a>>,
@@ -175,7 +175,7 @@ fn branch(
     join_small(txn, children)
 }
 
-/// Neighbouring changed children that are packed into new pages together.
+/// A run of adjacent modified children that are repacked into new pages together.
 struct Run {
     /// If the children are leaves: their rows, and the pages that are already written.
     packer: Packer,
@@ -233,7 +233,7 @@ impl Run {
         Ok(())
     }
 
-    /// The children that replace the old ones. `grows` says that more rows will soon follow the last one.
+    /// Returns the children that replace the old ones. `grows` indicates that more rows will soon be appended.
     fn finish(self, txn: &mut Transaction<'_>, grows: bool) -> Result<Vec<Child>, BoltError> {
         let mut children = self.written;
         if !self.grandchildren.is_empty() {
@@ -265,7 +265,8 @@ fn write(txn: &mut Transaction<'_>, node: &Node) -> Result<Child, BoltError> {
     })
 }
 
-/// Packs children into branches. A branch with a single child stays unwritten, and so does a small one if `may_shrink`.
+/// Packs children into branches. A branch with a single child is left unwritten so that it can be merged. If
+/// `may_shrink` is set, the same applies to a small branch.
 fn pack_branches(
     txn: &mut Transaction<'_>,
     children: Vec<Child>,
@@ -282,7 +283,7 @@ fn pack_branches(
     let mut packer = Packer::new(txn.page_size());
     let mut bytes = 0;
     for child in &children {
-        // Only a child without neighbours can be unwritten.
+        // Only a child without siblings can be unwritten.
         let Child::Written { key, page } = child else {
             continue;
         };
@@ -306,7 +307,7 @@ fn pack_branches(
     Ok(())
 }
 
-/// Merges unwritten children with a neighbour until all are written or only one child is left.
+/// Merges unwritten children with a sibling until all are written or only one child is left.
 fn join_small(
     txn: &mut Transaction<'_>,
     mut children: Vec<Child>,
@@ -327,7 +328,7 @@ fn join_small(
     Ok(children)
 }
 
-/// Packs two neighbours again.
+/// Repacks two adjacent siblings together.
 fn join(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, BoltError> {
     let mut run = Run::new(txn);
     run.may_shrink = true;

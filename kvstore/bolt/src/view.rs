@@ -1,6 +1,6 @@
-//! A read transaction on one state of a file: rows, ranges of rows, and the whole file as it was.
+//! Read transactions. A view reads single rows, ranges of rows, or a complete file image from one committed state.
 //!
-//! Invariant: no page of a state is overwritten while a view of it lives.
+//! Invariant: no page of a state is overwritten while a view of that state is open.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -37,20 +37,20 @@ impl Drop for FileView {
 }
 
 impl FileView {
-    /// Opens a file for reading. It is not changed, and other processes cannot write it meanwhile. `cache_bytes` limits
-    /// the pages kept in memory.
+    /// Opens a file read-only. Other processes cannot open it for writing while the view exists. `cache_bytes` limits
+    /// the size of the page cache.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<FileView, BoltError> {
         FileView::on(DatabaseFile::open_to_read(path)?, cache_bytes)
     }
 
-    /// As [`Self::open`], on any [`Disk`].
+    /// Like [`Self::open`], but on any [`Disk`].
     pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<FileView, BoltError> {
         let file = PageFile::new(disk, cache_bytes)?;
         let (state, _) = open::open(&file)?;
         Ok(FileView::new(Arc::new(file), Arc::new(Readers::new(state))))
     }
 
-    /// As [`Self::open`], for a few rows: a page is checked only when it is read.
+    /// Like [`Self::open`], but validates each page only when it is read. Use this to look up just a few rows.
     pub fn peek(path: &Path, cache_bytes: usize) -> Result<FileView, BoltError> {
         let file = PageFile::new(DatabaseFile::open_to_read(path)?, cache_bytes)?;
         let state = open::peek(&file)?;
@@ -71,12 +71,12 @@ impl FileView {
         &self.state
     }
 
-    /// The bucket names, ascending.
+    /// Returns the bucket names in ascending order.
     pub fn buckets(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.state.buckets.iter().map(|bucket| &bucket.name[..])
     }
 
-    /// The value of a row, as a slice that keeps its page in memory.
+    /// Returns the value of a row without copying it. The result keeps its entire page in memory.
     pub fn get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, BoltError> {
         let page = match self.state.root(bucket) {
             None => return Ok(None),
@@ -128,16 +128,16 @@ impl FileView {
         Ok(())
     }
 
-    /// Length of this state's file in bytes.
+    /// Returns the length in bytes of this state's file image.
     pub fn image_len(&self) -> u64 {
         self.state.high_water * self.file.page_size as u64
     }
 
-    /// Fills `buffer` from offset `at` of a file that contains only this state. Its free pages are zeros, so it holds no
-    /// row of another state.
+    /// Fills `buffer` from offset `at` of this state's image, a database file that contains only this state. Free pages
+    /// read as zeros, so the image contains no rows from other states.
     ///
     /// # Errors
-    /// [`BoltError::Damaged`] if a page that the buffer touches fails its checks.
+    /// Returns [`BoltError::Damaged`] if a page that overlaps the buffer fails validation.
     pub fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BoltError> {
         let page_size = self.file.page_size;
         let metas = 2 * page_size as u64;
@@ -146,7 +146,7 @@ impl FileView {
         if !first.is_empty() {
             let state = &self.state;
             let both = meta(page_size, state.list, state.high_water, state.txid).render_both();
-            // `head` ends where the metas end.
+            // `head` does not extend past the meta pages.
             first.copy_from_slice(&both[at as usize..][..head]);
         }
         if rest.is_empty() {

@@ -3,7 +3,7 @@
 
 #[allow(missing_docs, clippy::all)]
 mod generated;
-// For the server, the client and the proxy.
+// Internal: shared by the server, the client and the proxy.
 #[doc(hidden)]
 #[macro_use]
 pub mod method_table;

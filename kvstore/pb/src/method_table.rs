@@ -1,11 +1,13 @@
-//! The table of all gRPC methods, with the properties that the server, the client and the proxy act on.
+//! The table of all gRPC methods, with the properties that determine how the server, client and proxy handle each one.
 //!
-//! Invariant: no column has a default. The server does not serve a method without a row, and a namespace refuses it.
+//! Invariant: no column has a default. A method without a row is not served, and is rejected when a namespace is in
+//! use.
 
 /// Passes the table to the macro `$reader`.
 ///
-/// A row has the path, `Traffic`, `WhenBehind`, `AtLearner`, `Effect`, `KeysIn` and `Reserve`. Then `impl` says that the
-/// request implements `Method`. The request and the response are last. The most frequent methods come first.
+/// Each row lists the path, followed by the method's `Traffic`, `WhenBehind`, `AtLearner`, `Effect`, `KeysIn` and
+/// `Reserve`. Next comes `impl` if the request type implements `Method`, and finally the request and response types.
+/// The most frequently used methods come first.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_method_table { ($reader:ident) => { $reader! {
@@ -86,7 +88,7 @@ pub struct Properties {
 macro_rules! lookup {
     ($($path:literal $traffic:ident $behind:ident $learner:ident $effect:ident $keys:ident $reserve:ident $_impl:tt $_q:ident $_a:ident)*) => {
         impl Properties {
-            /// The row of the method with this path; `None` if there is no such method.
+            /// Looks up a method by its gRPC path. Returns `None` if there is no such method.
             #[inline]
             pub fn of(path: &str) -> Option<&'static Properties> {
                 match path {
@@ -107,70 +109,71 @@ macro_rules! lookup {
 
 with_method_table!(lookup);
 
-/// The class of a call for admission control.
+/// The admission control class of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// Keeps the cluster and its leases alive, or relieves it. Never waits behind other calls.
+    /// Keeps the cluster and its leases alive, or reduces its load. Never queued behind other requests.
     Urgent,
     /// A stream that is idle most of the time. It waits for memory when it has something to send.
     Events,
-    /// Waits for other clients, for any time. It must not keep a share that their calls need.
+    /// Waits indefinitely for other clients, as a lock does. It must not hold capacity that their requests need.
     Contest,
-    /// Any other call.
+    /// Any other RPC.
     Plain,
 }
 
 impl Traffic {
-    /// The class of a call. A call of an unknown method has no privilege while it waits for its error.
+    /// Returns the class of the method at `path`. Requests for unknown methods get no priority.
     pub fn of(path: &str) -> Traffic {
         Properties::of(path).map_or(Traffic::Plain, |method| method.traffic)
     }
 }
 
-/// What happens to a call while the member cannot follow the cluster.
+/// What happens to an RPC while the member is unable to keep up with the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WhenBehind {
-    /// It waits for changes that would not come. So it ends, and so does each new one.
+    /// The RPC waits for changes that would never arrive, so it is terminated and new ones are rejected.
     Ends,
-    /// It ends, so that its client tries another member. A new one is served, because only the leader answers it.
+    /// The RPC is terminated so that the client tries another member. New ones are served, because the response comes
+    /// from the leader anyway.
     Moves,
-    /// It needs no further change, or has a timeout of its own.
+    /// The RPC continues, because it does not depend on further changes or has its own timeout.
     Continues,
 }
 
-/// What a learner does with a call (etcd: v3rpc/util.go, `isRPCSupportedForLearner`).
+/// How a learner handles an RPC (etcd: v3rpc/util.go, `isRPCSupportedForLearner`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtLearner {
-    /// It serves each call.
+    /// The learner serves all requests.
     Serves,
-    /// It serves a unary range if that is serializable.
+    /// The learner serves a unary range request only if it is serializable.
     Serializable,
-    /// It serves no call.
+    /// The learner rejects all requests.
     Refuses,
 }
 
-/// Whether a call is idempotent, so that a client may retry it, and whether it needs a leader.
+/// Whether an RPC is idempotent, so that a client may retry it, and whether it needs a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Not idempotent; needs a leader.
     Write,
     /// Not idempotent; needs no leader.
     LocalWrite,
-    /// Idempotent; needs a leader. Renewals and logins count as reads.
+    /// Idempotent; needs a leader. Lease renewals and logins count as reads.
     Read,
     /// Idempotent; needs no leader.
     LocalRead,
-    /// A read; local if it is serializable.
+    /// `LocalRead` if the request is serializable, otherwise `Read`.
     OfRange,
-    /// A read if both branches have only ranges; local if all are serializable.
+    /// A read if both branches contain only range requests, and a local read if those are all serializable.
     OfTxn,
-    /// A read; local unless it is linearizable.
+    /// `Read` if the request is linearizable, otherwise `LocalRead`.
     OfMemberList,
     /// A read if it lists the alarms; otherwise a write.
     OfAlarm,
 }
 
-/// The messages whose keys a namespace translates. The key ranges of roles are not translated.
+/// The messages in which a namespace adds or strips its key prefix. Key ranges in role permissions are not translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum KeysIn {
@@ -180,15 +183,15 @@ pub enum KeysIn {
     Both,
 }
 
-/// The memory that the proxy reserves for a call before it knows the length of the answer.
+/// How much memory the proxy reserves for a request before it knows the size of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reserve {
-    /// The answer is short as a rule, or the call may wait for ever, as a lock does.
+    /// Reserve nothing: the response is usually small, or the request may wait indefinitely, as a lock does.
     None,
-    /// That for a long answer.
+    /// Reserve memory for a large response.
     Long,
-    /// That for a long answer, unless the range is a single key.
+    /// Reserve memory for a large response, unless the range is a single key.
     OfRange,
-    /// That for a long answer if an operation may return many keys.
+    /// Reserve memory for a large response if any operation may return many keys.
     OfTxn,
 }

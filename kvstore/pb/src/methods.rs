@@ -1,4 +1,4 @@
-//! The methods of etcd's API, by the types of their requests.
+//! Maps the request types of etcd's API to their gRPC methods.
 
 use std::fmt::Debug;
 
@@ -6,18 +6,18 @@ use prost::Message;
 
 use crate::{etcdserverpb::*, v3lockpb::*};
 
-/// A request, with its method.
+/// A request type that belongs to a gRPC method.
 pub trait Method: Message + Clone + Debug + Default + 'static {
-    /// The path of the method.
+    /// The method's gRPC path.
     const PATH: &'static str;
-    /// The response, or one of a stream.
+    /// The response type. For a streaming method, this is the type of each message.
     type Response: Message + Debug + Default + 'static;
 
-    /// The header of a response.
+    /// Returns a mutable reference to the response header.
     fn header(response: &mut Self::Response) -> &mut Option<ResponseHeader>;
 }
 
-/// Implements [`Method`] for the rows that say `impl`.
+/// Implements [`Method`] for the table rows marked `impl`.
 macro_rules! methods {
     (- $($_row:tt)*) => {};
     (impl $path:literal $request:ident $response:ident) => {

@@ -1,6 +1,6 @@
-//! Finds leaves that would need fewer pages if they were packed again, and packs them.
+//! The packing phase of defragmentation: finds leaves whose rows would fit into fewer pages, and repacks them.
 //!
-//! Invariant: a commit of this module lowers the number of pages in use.
+//! Invariant: every commit made by this module reduces the number of pages in use.
 
 use std::collections::VecDeque;
 
@@ -17,27 +17,27 @@ use crate::{
     tree::Root,
 };
 
-/// About so many pages are packed per commit.
+/// Approximate number of pages repacked per commit.
 const STRETCH_PAGES: u64 = 512;
-/// About so many pages are surveyed per step.
+/// Approximate number of pages surveyed per step.
 const SURVEY_PAGES: u64 = 4096;
-/// Most pages of neighbouring leaves per read.
+/// Maximum number of pages per read when reading adjacent leaves.
 const AHEAD_PAGES: u64 = 64;
-/// Leaves are packed again if that saves one page in so many.
+/// Leaves are repacked only if that frees at least one in this many pages.
 const GAIN_SHARE: u64 = 64;
 
 /// The leaves that are worth packing, and the progress of the search for them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Waste {
-    /// The bucket that the survey has reached, and the key in it.
+    /// The survey's current position: the bucket index, and the key within that bucket.
     bucket: usize,
     from: Bytes,
     stretches: VecDeque<Stretch>,
-    /// Pages that packing all stretches would save.
+    /// Number of pages that repacking all stretches would free.
     pub gain: u64,
 }
 
-/// Neighbouring leaves, by the first keys of the first and of the last.
+/// A range of adjacent leaves, identified by the first keys of its first and last leaf.
 #[derive(Clone, Debug)]
 struct Stretch {
     bucket: Bytes,
@@ -45,7 +45,7 @@ struct Stretch {
     last: Bytes,
 }
 
-/// Some leaves of a stretch, by their first keys.
+/// The leaves of a stretch that are repacked in one commit, identified by their first keys.
 pub(super) struct Part {
     bucket: Bytes,
     pub keys: Vec<Bytes>,
@@ -54,7 +54,7 @@ pub(super) struct Part {
 }
 
 impl Waste {
-    /// A finished survey that has found nothing.
+    /// Returns a completed survey that found nothing to repack.
     pub(super) fn none() -> Waste {
         Waste {
             bucket: usize::MAX,
@@ -66,7 +66,7 @@ impl Waste {
         self.stretches.is_empty()
     }
 
-    /// Reads some more leaves. Returns true after the last bucket.
+    /// Surveys the next batch of leaves. Returns `true` when all buckets have been surveyed.
     pub(super) fn survey(&mut self, file: &PageFile, state: &State) -> Result<bool, BoltError> {
         let mut read = 0;
         while read < SURVEY_PAGES {
@@ -94,7 +94,7 @@ impl Waste {
         Ok(false)
     }
 
-    /// The next leaves to pack, at most `leaves_max`. Writes since the survey may have changed them.
+    /// Returns the next leaves to repack, at most `leaves_max`. They may have been modified since the survey.
     pub(super) fn next_part(
         &self,
         file: &PageFile,
@@ -120,7 +120,7 @@ impl Waste {
         Ok(Some(part))
     }
 
-    /// Forgets the leaves of [`Self::next_part`].
+    /// Advances past the leaves returned by [`Self::next_part`].
     pub(super) fn pass(&mut self, part: Part) {
         match (self.stretches.front_mut(), part.next) {
             (Some(stretch), Some(next)) if next <= stretch.last => stretch.first = next,
@@ -145,8 +145,8 @@ impl Part {
     }
 }
 
-/// Reads a stretch of the leaves of a branch, from place `first` on. Returns their number, their pages, and the pages
-/// that their rows would need.
+/// Reads a stretch of a branch's leaves, starting at index `first`. Returns the number of leaves, the pages they
+/// occupy, and the pages they would occupy after repacking.
 fn measure(
     file: &PageFile,
     state: &State,
@@ -173,12 +173,12 @@ fn measure(
 /// A branch whose children are leaves.
 struct LowestBranch {
     page: Page,
-    /// The first key of the next lowest branch.
+    /// The first key of the next branch on the same level.
     next: Option<Bytes>,
 }
 
 impl LowestBranch {
-    /// Finds the lowest branch that may hold `key`. `None` if the bucket has only one leaf.
+    /// Finds the lowest-level branch that covers `key`. Returns `None` if the bucket consists of a single leaf.
     fn find(
         file: &PageFile,
         state: &State,
@@ -203,7 +203,7 @@ impl LowestBranch {
         Ok(None)
     }
 
-    /// The first key of the leaf at a place, or of the one after this branch.
+    /// Returns the first key of the leaf at index `place`, or of the next branch if the index is past the end.
     fn key_at(&self, place: usize) -> Option<Bytes> {
         match place < self.page.len() {
             true => Some(self.page.shared_key(place)),

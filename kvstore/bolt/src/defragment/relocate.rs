@@ -1,6 +1,6 @@
-//! Moves leaves and branches to other places in the file, as they are.
+//! The relocation phase of defragmentation: moves leaf and branch pages within the file without repacking them.
 //!
-//! Invariant: a move changes no row, and not the number of pages in use.
+//! Invariant: a move changes neither the rows nor the number of pages in use.
 
 use std::{collections::HashMap, ops::Range};
 
@@ -10,31 +10,33 @@ use crate::{
     BoltError, commit::Transaction, damaged, database::commit_buckets, state::State, tree::Root,
 };
 
-/// About so many pages are read per commit.
+/// Approximate number of pages read per commit.
 const STEP_PAGES: u64 = 1024;
-/// Most leaves and branches per commit. Each may need a copy of its own branch.
+/// Maximum number of leaves and branches moved per commit. Each move may also require a copy of the parent branch.
 const MOVES_MAX: usize = 256;
 
-/// What becomes of a leaf for which no place before it is free.
+/// What to do with a leaf if there is no free space for it earlier in the file.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Blocked {
     Skip,
-    /// It waits for the next commit.
+    /// Leave it for the next commit.
     Stop,
-    /// It moves to a later place, if the file stays within so many pages. The first leaf of a commit always does.
+    /// Move it to a later location if the file stays within this many pages. The first leaf of a commit is always
+    /// moved.
     Evacuate(u64),
 }
 
 /// The pages that a transaction moves.
 #[derive(Default)]
 struct Moves {
-    /// The new number of each leaf. A branch has none, because it is copied after its children.
+    /// The new page number of each leaf. Branches map to `None`, because they are copied after their children.
     targets: HashMap<u64, Option<u64>>,
-    /// The first key of each. It leads from the root to the page.
+    /// The first key of each moved page, used to find the page from the root.
     keys: Vec<Bytes>,
 }
 
-/// Moves the first pages of a range, each to the first place that is free, and commits. Leaves the rest in `pages`.
+/// Moves pages from the start of `pages` to the first free locations, and commits. Leaves the remaining range in
+/// `pages`.
 pub(super) fn relocate(
     txn: &mut Transaction<'_>,
     before: &State,
@@ -45,7 +47,7 @@ pub(super) fn relocate(
     while read < STEP_PAGES && moves.targets.len() < MOVES_MAX {
         pages.start = txn.space().next_start(pages.start).unwrap_or(pages.end);
         let number = pages.start;
-        // No branch points to a new copy yet.
+        // Stop at a copy made by this transaction, because no branch points to it yet.
         if pages.is_empty() || moves.targets.values().any(|new| *new == Some(number)) {
             break;
         }
@@ -88,8 +90,8 @@ pub(super) fn relocate(
     commit_buckets(txn, buckets).map(Some)
 }
 
-/// Copies the branches below page `number` that lead to moved pages, and removes those from `targets`. Returns the
-/// page's new number. `keys` may also belong to other buckets.
+/// Copies the branches under page `number` that lead to moved pages, and removes those pages from `targets`. Returns
+/// the page's new number. `keys` may include keys from other buckets.
 fn relink(
     txn: &mut Transaction<'_>,
     number: u64,

@@ -1,4 +1,4 @@
-//! A file that can be changed although its source is only read: changed pages go to a scratch file.
+//! A writable, copy-on-write overlay over a read-only file. Modified pages are stored in a scratch file.
 
 use std::{collections::HashMap, io, ops::Range, sync::Arc};
 
@@ -6,12 +6,12 @@ use parking_lot::RwLock;
 
 use crate::{disk::Disk, file::PageFile, meta::meta, space::Space};
 
-/// The unit of copying if there is no source.
+/// The block size if there is no underlying file.
 const BLOCK_BYTES: usize = 4096;
 
-/// A [`Disk`] for a short time: nothing on it is durable.
+/// A temporary [`Disk`]. Nothing written to it is durable.
 pub struct Overlay {
-    /// The file below, and the pages of it that read as zeros.
+    /// The underlying file and its free pages, which read as zeros.
     source: Option<(Arc<PageFile>, Space)>,
     scratch: Box<dyn Disk>,
     block_bytes: usize,
@@ -26,7 +26,7 @@ struct Changes {
 }
 
 impl Overlay {
-    /// An empty file.
+    /// Creates an empty overlay with no underlying file.
     pub fn empty(scratch: Box<dyn Disk>) -> Overlay {
         Overlay {
             source: None,
@@ -36,7 +36,8 @@ impl Overlay {
         }
     }
 
-    /// The state of `file` whose bucket list is at page `list`, and which uses all pages but the `free` ones.
+    /// Creates an overlay over the state of `file` whose bucket list is at page `list`. That state uses all pages
+    /// except those in `free`.
     pub(super) fn over(
         file: Arc<PageFile>,
         mut free: Space,
@@ -45,7 +46,7 @@ impl Overlay {
     ) -> io::Result<Overlay> {
         let used = (0..free.high_water()).rfind(|page| !free.is_free(*page));
         let (pages, block_bytes) = (used.map_or(0, |last| last + 1), file.page_size);
-        // The old metas may be on bad sectors.
+        // Never read the old meta pages, which may be on bad sectors.
         free.release(0, free.high_water().min(2));
         let overlay = Overlay {
             source: Some((file, free)),
@@ -57,7 +58,8 @@ impl Overlay {
         Ok(overlay)
     }
 
-    /// Splits `len` bytes at offset `at` by blocks: the block, the offset in it, and the place among the bytes.
+    /// Splits `len` bytes at offset `at` on block boundaries. Yields the block, the offset within it, and the buffer
+    /// range.
     fn pieces(&self, at: u64, len: usize) -> impl Iterator<Item = (u64, u64, Range<usize>)> {
         let (size, mut done) = (self.block_bytes as u64, 0);
         std::iter::from_fn(move || {
@@ -127,14 +129,15 @@ impl Disk for Overlay {
         Ok(())
     }
 
-    /// The engine writes a page before it reads it, so the blocks after the end can stay.
+    /// Blocks past the new end need not be discarded, because the engine always writes a page before reading it.
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.changes.write().len = len;
         Ok(())
     }
 }
 
-/// Hides the kind of an error. A store would wait for space on a full disk, but a tool must end.
+/// Erases the error kind. Otherwise the store would wait for space on a full disk, whereas a command-line tool must
+/// exit.
 fn final_error(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot write the scratch file: {error}"))
 }

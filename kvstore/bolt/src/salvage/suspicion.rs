@@ -1,7 +1,8 @@
-//! Signs of damage in a page without a checksum.
+//! Heuristics for detecting corruption in pages that have no checksum.
 //!
-//! Only the first page of a long leaf has a header. If a later one is lost, the leaf still parses, with other bytes in a
-//! value. That hits Go's leaves, and those of earlier versions of this crate, which lose their checksum with their last page.
+//! Only the first page of a multi-page leaf has a header. If a later page is lost, the leaf still parses, but a value
+//! contains the wrong bytes. This affects leaves written by bbolt. It also affects leaves written by earlier versions
+//! of this crate, which appear to have no checksum if their last page is lost.
 
 use crate::{
     BRANCH, FREELIST, LEAF, META_PAGE,
@@ -12,7 +13,7 @@ use crate::{
 
 /// The unit in which a disk loses data.
 const SECTOR_BYTES: usize = 512;
-/// Values often end in a few zeros. Fewer than these in a sector of their own are only a faint sign.
+/// Values often end in a few zeros, so an all-zero final sector shorter than this is only weak evidence of corruption.
 const ZEROS_MIN: usize = 16;
 
 /// How far the rows of a page can be trusted.
@@ -20,15 +21,15 @@ const ZEROS_MIN: usize = 16;
 pub(super) enum Trust {
     /// The checksum matches.
     Checked,
-    /// There is no checksum, and no sign of damage.
+    /// The page has no checksum and shows no sign of corruption.
     Unchecked,
-    /// A sound page of Go may well look like this.
+    /// Weak evidence of corruption: an intact page written by bbolt could easily look like this.
     FaintDoubt(&'static str),
-    /// A sound page looks like this only if a client has stored such bytes.
+    /// Strong evidence of corruption: an intact page only looks like this if a client stored such bytes.
     Doubt(&'static str),
 }
 
-/// Judges a page that has parsed.
+/// Assesses a page that parsed successfully.
 pub(super) fn judge(page: &Page, page_size: usize) -> Trust {
     let (rows, bytes) = (page.image(), page.as_ref());
     let padding = &bytes[rows.len()..];
@@ -37,7 +38,7 @@ pub(super) fn judge(page: &Page, page_size: usize) -> Trust {
         return Trust::Checked;
     }
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    // Go clears its buffers.
+    // bbolt zeroes its buffers, so the padding should be all zeros.
     if !is_zero(padding) {
         return Trust::Doubt("it has foreign bytes after its rows");
     }
