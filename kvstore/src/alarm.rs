@@ -1,4 +1,4 @@
-//! The alarms that members have raised. They are replicated and restrict which requests are applied (etcd:
+//! Cluster alarms, such as NOSPACE and CORRUPT. Alarms are replicated, and restrict which requests are applied (etcd:
 //! server/etcdserver/api/v3alarm).
 
 use std::{collections::BTreeSet, ops::ControlFlow};
@@ -16,16 +16,16 @@ use crate::{
 /// The active alarms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
-    /// (type, member). The type may be unknown to this version.
+    /// Pairs of alarm type and member ID. The type may be unknown to this version.
     active: BTreeSet<(i32, u64)>,
 }
 
 impl Alarms {
-    /// Reads bucket `alarm`.
+    /// Loads the alarms from the `alarm` bucket.
     pub(crate) fn load(view: &dyn View) -> Result<Self, BackendError> {
         let mut alarms = Alarms::default();
         view.scan(Bucket::Alarm, WHOLE, &mut |key, _| {
-            // Ignored, because no request can clear such an alarm. etcd refuses to start in this case.
+            // Skip a corrupt row, because no request could clear that alarm. etcd refuses to start in this case.
             match AlarmMember::decode(key) {
                 Ok(alarm) => drop(alarms.active.insert((alarm.alarm, alarm.member_id))),
                 Err(error) => tracing::warn!(?key, %error, "ignoring a damaged alarm row"),
@@ -35,7 +35,7 @@ impl Alarms {
         Ok(alarms)
     }
 
-    /// The active alarms of one type, or all for `AlarmType::None`, by type and member.
+    /// Lists the active alarms of one type, or of all types for `AlarmType::None`, sorted by type and member ID.
     pub fn list(&self, alarm: i32) -> Vec<AlarmMember> {
         self.active
             .iter()
@@ -47,7 +47,7 @@ impl Alarms {
             .collect()
     }
 
-    /// Whether any member has raised this alarm.
+    /// Returns whether any member has raised this alarm.
     pub fn is_active(&self, alarm: AlarmType) -> bool {
         let alarm = alarm as i32;
         self.active

@@ -1,10 +1,10 @@
 //! The deterministic state machine: applies entries of the raft log to the replicated state.
 //!
-//! [`Machine`] holds that state. It has no threads, clock or files. It returns a response for each entry and collects the
-//! rows for the backend in `batch`.
+//! [`Machine`] holds that state, and uses no threads, wall clock or files. It returns a response for each entry and
+//! collects the rows to write to the backend in `batch`.
 //!
-//! Invariant: members that apply the same entries to the same state reach the same state. Time, local limits (quota)
-//! and disk speed do not matter.
+//! Invariant: members that apply the same entries to the same state reach the same state, regardless of timing, disk
+//! speed and local limits such as the quota.
 
 mod decode;
 mod dispatch;
@@ -47,17 +47,18 @@ use crate::{
     version::{Version, storage_version},
 };
 
-/// Bytes of records that an entry reads for a caller who waits, if reads may be deferred. That takes about 0.1 ms.
+/// Maximum number of record bytes that an entry reads inline for a waiting client when deferred reads are enabled.
+/// Reading this much takes about 0.1 ms.
 const READ_BYTES_MAX: usize = 128 << 10;
 
-/// Tells by its request id whether a caller at this member waits for the response of an entry.
+/// Given a request ID, returns whether a client of this member is waiting for the response.
 pub(crate) type IsAwaited = dyn Fn(u64) -> bool + Send + Sync;
 
-/// The replicated state, as readers see it. Keys and leases advance in place; the rest is copied before it changes.
+/// The replicated state, as readers see it. Keys and leases are updated in place; everything else is copy-on-write.
 #[derive(Clone)]
 pub(crate) struct State {
     pub keyspace: Arc<Keyspace>,
-    /// The same keys, for answers that are sent in pieces.
+    /// The same keyspace, as used by responses that are streamed in chunks.
     pub answered: Arc<SharedKeyspace>,
     pub leases: Arc<RwLock<Leases>>,
     pub auth: Arc<AuthStore>,
@@ -79,8 +80,8 @@ impl State {
     }
 }
 
-/// Measures how long each entry takes, for metrics and the log. An entry begins when the one before it in its batch has
-/// ended, so that the clock is read once per entry.
+/// Measures how long each entry takes to apply, for metrics and logging. Within a batch, the end time of one entry
+/// serves as the start time of the next, so the clock is read only once per entry.
 #[derive(Default)]
 pub(crate) struct Clock {
     last: Option<Instant>,
@@ -88,13 +89,13 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// An entry begins.
+    /// Marks the start of an entry.
     fn begin(&mut self) {
         self.last.get_or_insert_with(Instant::now);
         self.took = Duration::ZERO;
     }
 
-    /// The entry has ended. Returns how long it took.
+    /// Marks the end of an entry and returns how long it took.
     fn end(&mut self) -> Duration {
         let now = Instant::now();
         self.took = self
@@ -104,27 +105,27 @@ impl Clock {
         self.took
     }
 
-    /// The batch has ended.
+    /// Marks the end of a batch.
     pub(crate) fn pause(&mut self) {
         self.last = None;
     }
 }
 
-/// What an entry has done to the replicated state. Unlike its response, this is the same on all members.
+/// The effect of an entry on the replicated state. Unlike the response, it is the same on all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EntryOutcome {
     /// The store's revision after the entry.
     pub revision: i64,
-    /// Whether the request was refused. One that only exceeds this member's quota is executed.
+    /// Whether the request was rejected. A request that merely exceeds this member's quota is still executed.
     pub is_refused: bool,
-    /// Number of keys that it has deleted.
+    /// Number of keys that the entry deleted.
     pub deleted: u32,
-    /// For a transaction and then each nested one that ran: whether its compares held.
+    /// Whether the comparisons succeeded, for the top-level transaction and then for each nested transaction that ran.
     pub branches: Vec<bool>,
 }
 
 impl EntryOutcome {
-    /// Describes an entry that has changed no key.
+    /// Resets the outcome to that of an entry that changed no keys.
     pub(crate) fn reset(&mut self, revision: i64, is_refused: bool) {
         (self.revision, self.is_refused, self.deleted) = (revision, is_refused, 0);
         self.branches.clear();
@@ -137,21 +138,22 @@ pub(crate) struct Machine {
     pub writer: Writer,
     pub quota: Quota,
     metrics: Arc<StoreMetrics>,
-    /// Rows that must be handed over to the backend.
+    /// Rows that have not been passed to the backend yet.
     pub batch: Batch,
-    /// Compactions that must be handed over.
+    /// Compaction jobs that have not been passed to the background thread yet.
     pub jobs: Vec<Job>,
-    /// Whether auth, membership or alarms have changed since the last publication.
+    /// Whether auth, membership or alarms have changed since the state was last published.
     pub metadata_changed: bool,
-    /// Puts and deletes since the last publication, for metrics.
+    /// Puts and deletes since the state was last published, for metrics.
     pub changes: Changes,
     pub clock: Clock,
-    /// That of the last entry.
+    /// The outcome of the last entry.
     pub outcome: EntryOutcome,
-    /// How many bytes of records the current entry reads for its response; it defers the rest. `None`: all.
+    /// Maximum number of record bytes that the current entry reads for its response before deferring the rest. `None`
+    /// means no limit.
     read_bytes_max: Option<usize>,
     persist_checkpoints: bool,
-    /// Whether data of a v2 client was dropped since the start.
+    /// Whether any data written by a v2 client has been dropped since startup.
     v2_data_dropped: bool,
 }
 
@@ -168,7 +170,7 @@ impl Machine {
         let mut auth = AuthStore::load(&*view)?;
         auth.ensure_initialised(&mut batch);
         let membership = Membership::load(&*view)?;
-        // Go's members store it later than the cluster version.
+        // The row may be out of date, because etcd writes the storage version later than the cluster version.
         let stored = view.get(Bucket::Meta, STORAGE_VERSION)?;
         let due = schema_row(membership.cluster_version());
         if stored != due {
@@ -176,7 +178,7 @@ impl Machine {
         }
         let mut jobs = Vec::new();
         if restored.compacted > restored.finished {
-            // It was decided, but not finished before the store was closed.
+            // A compaction was applied, but did not finish before the store was closed.
             jobs.push(Job {
                 at: restored.compacted,
                 previous: restored.finished.max(NEVER_COMPACTED),
@@ -217,7 +219,8 @@ impl Machine {
         })
     }
 
-    /// Applies a normal entry. With `is_awaited`, large reads are deferred, and all those that no caller waits for.
+    /// Applies a normal entry. If `is_awaited` is given, large reads are deferred, as are all reads for which no client
+    /// is waiting.
     pub(crate) fn apply(
         &mut self,
         index: u64,
@@ -258,7 +261,7 @@ impl Machine {
     }
 }
 
-/// Checks that [`Machine::load`] accepts a view. Does not read the rows of the keys.
+/// Checks that [`Machine::load`] would accept a view, without reading the key rows.
 pub(crate) fn check_rows(view: &dyn View) -> Result<(), RestoreError> {
     Leases::load(view, 0)?;
     AuthStore::load(view)?;
@@ -270,7 +273,7 @@ pub(crate) fn check_rows(view: &dyn View) -> Result<(), RestoreError> {
 /// Key of the row with the storage version, which etcd's tools read.
 pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-/// The value of that row for a cluster version; `None` if there must be no such row.
+/// Returns the storage version row for a cluster version, or `None` if the row must be absent.
 pub(crate) fn schema_row(cluster_version: Option<Version>) -> Option<Vec<u8>> {
     storage_version(cluster_version).map(|version| version.to_string().into_bytes())
 }

@@ -1,12 +1,14 @@
 //! Role-based access control (RBAC): users, roles and permissions, as replicated state.
 //!
-//! This module holds the state and its rows. `apply` changes it, `check` decides what a request needs, `ranges`
-//! computes with key ranges, [`password`] hashes passwords. Tokens are not replicated and not stored here.
+//! This module holds the state and its backend rows. `apply` modifies the state, `check` authorizes requests, `ranges`
+//! implements key range arithmetic, and [`password`] hashes passwords. Tokens are not replicated and are not stored
+//! here.
 //!
-//! Names are bytes, not text: members up to 3.6 accept and log any bytes.
+//! User and role names are byte strings, because etcd up to 3.6 accepts arbitrary bytes and writes them to the raft
+//! log.
 //!
-//! Invariant: the state changes only by applied requests. Every change raises the revision, except enabling auth. All
-//! members return the same results (etcd: server/auth/store.go).
+//! Invariant: the state only changes when a request is applied. Every change except enabling auth increments the auth
+//! revision. All members return the same results (etcd: server/auth/store.go).
 
 mod apply;
 mod check;
@@ -36,7 +38,7 @@ const ROOT_ROLE: &str = "root";
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
 
-/// The auth state. Clones share their data until one of them changes.
+/// The replicated auth state. Clones share their data and copy it on write.
 #[derive(Clone, Debug, Default)]
 pub struct AuthStore {
     enabled: bool,
@@ -48,7 +50,7 @@ pub struct AuthStore {
 }
 
 impl AuthStore {
-    /// Reads the buckets `auth`, `authUsers` and `authRoles`.
+    /// Loads the state from the `auth`, `authUsers` and `authRoles` buckets.
     pub fn load(view: &dyn View) -> Result<AuthStore, BackendError> {
         let mut store = AuthStore {
             enabled: view.get(Bucket::Auth, ENABLED)?.as_deref() == Some(&[1]),
@@ -66,29 +68,29 @@ impl AuthStore {
         Ok(store)
     }
 
-    /// Sets the first revision of a new store, as every member does when it starts.
+    /// Initializes the auth revision of a new store. Every member does this at startup.
     pub fn ensure_initialised(&mut self, batch: &mut Batch) {
         if self.revision == 0 {
             self.commit_revision(batch);
         }
     }
 
-    /// Whether auth is enabled.
+    /// Returns whether auth is enabled.
     pub fn enabled(&self) -> bool {
         self.enabled
     }
 
-    /// The number of changes. A request that was authenticated at an older revision is refused.
+    /// Returns the auth revision, which counts changes. Requests authenticated at an older revision are rejected.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The user with this name.
+    /// Looks up a user by name.
     pub fn user(&self, name: impl AsRef<[u8]>) -> Option<&User> {
         self.users.get(name.as_ref())
     }
 
-    /// The role with this name.
+    /// Looks up a role by name.
     pub fn role(&self, name: impl AsRef<[u8]>) -> Option<&Role> {
         self.roles.get(name.as_ref())
     }
@@ -127,7 +129,7 @@ impl AuthStore {
     }
 }
 
-/// Whether a user can authenticate only with a certificate.
+/// Returns whether a user can authenticate only with a certificate.
 pub fn has_no_password(user: &User) -> bool {
     user.options.is_some_and(|options| options.no_password)
 }

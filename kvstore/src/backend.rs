@@ -1,10 +1,11 @@
-//! The storage interface of the state machine: buckets of sorted rows, atomic batches, consistent views.
+//! The state machine's storage interface: buckets of sorted key-value pairs (*rows*), atomic batches and consistent
+//! views.
 //!
-//! Buckets, keys and values are byte for byte those of etcd's database file. [`bolt`] stores them in such a file,
-//! [`memory`] in a file in memory. Nothing here knows what a row means.
+//! Buckets, keys and values are byte-for-byte identical to those in etcd's database file. [`bolt`] stores them in such
+//! a file on disk, and [`memory`] in an in-memory file. This layer does not interpret rows.
 //!
-//! Invariant: [`Backend::commit`] is atomic, and durable when it returns. A [`View`] never changes; it is the state
-//! after some commit.
+//! Invariant: [`Backend::commit`] is atomic, and is durable when it returns. A [`View`] is immutable and shows the
+//! state after some commit.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -21,10 +22,10 @@ pub use crate::bolt::{Defragmentation, Fit, Visit};
 pub mod bolt;
 pub mod memory;
 
-/// A bucket of the database file. The order is that of the names.
+/// A bucket of the database file. Buckets are ordered by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Bucket {
-    /// Raised alarms.
+    /// Active alarms.
     Alarm,
     /// Whether auth is enabled, and the auth revision.
     Auth,
@@ -32,7 +33,7 @@ pub enum Bucket {
     AuthRoles,
     /// Auth users.
     AuthUsers,
-    /// Cluster version, and a downgrade in progress.
+    /// The cluster version and any downgrade in progress.
     Cluster,
     /// The history of all keys, by revision.
     Key,
@@ -40,9 +41,9 @@ pub enum Bucket {
     Lease,
     /// Members of the cluster.
     Members,
-    /// Ids of removed members.
+    /// IDs of removed members.
     MembersRemoved,
-    /// Consistent index, term, raft configuration, compactions, schema version.
+    /// The consistent index, term, raft configuration, compaction revisions and storage version.
     Meta,
 }
 
@@ -75,12 +76,12 @@ impl Bucket {
         "meta",
     ];
 
-    /// The bucket's name in the file (etcd: server/storage/schema/bucket.go).
+    /// Returns the bucket's name in the file (etcd: server/storage/schema/bucket.go).
     pub const fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
 
-    /// The bucket with this name.
+    /// Looks up a bucket by name.
     pub fn from_name(name: &[u8]) -> Option<Bucket> {
         Self::ALL
             .into_iter()
@@ -88,10 +89,10 @@ impl Bucket {
     }
 }
 
-/// A change of one row.
+/// A change to a single row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Writes a row. Replaces the row with the same key.
+    /// Writes a row, replacing any existing row with the same key.
     Put {
         /// The bucket of the row.
         bucket: Bucket,
@@ -112,34 +113,34 @@ pub enum Op {
 /// Changes that are committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The changes in order. If a row changes twice, the later change counts.
+    /// The changes, in order. If a row is changed twice, the later change wins.
     pub ops: Vec<Op>,
 }
 
 impl Batch {
-    /// Adds the write of a row.
+    /// Adds a put to the batch.
     pub fn put(&mut self, bucket: Bucket, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let (key, value) = (key.into(), value.into());
         self.ops.push(Op::Put { bucket, key, value });
     }
 
-    /// Adds the deletion of a row.
+    /// Adds a delete to the batch.
     pub fn delete(&mut self, bucket: Bucket, key: impl Into<Bytes>) {
         let key = key.into();
         self.ops.push(Op::Delete { bucket, key });
     }
 
-    /// Number of changes.
+    /// Returns the number of changes.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether there are no changes.
+    /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Bytes of the keys and values.
+    /// Returns the total size of the keys and values in bytes.
     pub fn bytes(&self) -> usize {
         let bytes = |op: &Op| match op {
             Op::Put { key, value, .. } => key.len() + value.len(),
@@ -149,58 +150,57 @@ impl Batch {
     }
 }
 
-/// Why a backend call failed. After a failed commit the content of the disk is unknown, and the backend must be opened
-/// again.
+/// An error from the backend. After a failed commit, the on-disk state is unknown and the backend must be reopened.
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
     /// The file is in use by another process.
     #[error("the file is in use by another process")]
     Locked,
-    /// The disk is full. Nothing has changed; the commit may be repeated.
+    /// The disk is full. The database is unchanged, and the commit can be retried.
     #[error("no space left for the database")]
     Full,
-    /// The file is damaged.
+    /// The file is corrupt.
     #[error("the file is damaged: {0}")]
     Damaged(String),
     /// An I/O error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// Any other error of the engine.
+    /// Any other storage engine error.
     #[error("{0}")]
     Other(String),
 }
 
-/// Stores rows for one writer and any number of readers.
+/// A row store with a single writer and any number of readers.
 pub trait Backend: Send + Sync + 'static {
-    /// Applies all changes or none. They are durable when it returns.
+    /// Applies the changes atomically. They are durable when this method returns.
     fn commit(&self, batch: &Batch) -> Result<(), BackendError>;
 
-    /// As [`commit`](Self::commit), for changes that can wait or be split. It refuses them if they would bring the
-    /// [`size`](Self::size) too near to `limit` bytes. The default refuses nothing.
+    /// Like [`commit`](Self::commit), but for changes that can be postponed or split. The commit is declined if it
+    /// would bring the [`size`](Self::size) too close to `limit` bytes. The default implementation always commits.
     fn commit_below(&self, batch: &Batch, _limit: u64) -> Result<Fit, BackendError> {
         self.commit(batch).map(|()| Fit::Committed)
     }
 
-    /// The state after the last commit. Copies nothing. While the view lives, its rows stay on disk and the file stays
-    /// open.
+    /// Returns a view of the most recently committed state, without copying any data. As long as the view exists, its
+    /// rows stay on disk and the file stays open.
     fn view(&self) -> Result<Arc<dyn View>, BackendError>;
 
-    /// Bytes of the file up to its last page in use. etcd reports this as the size of the database.
+    /// Returns the file size in bytes, up to the last page in use. etcd reports this as the database size.
     fn size(&self) -> u64;
 
-    /// Bytes of the pages that the newest state uses.
+    /// Returns the total size in bytes of the pages that the newest state uses.
     fn size_in_use(&self) -> u64;
 
-    /// Does one step of a defragmentation, at most one commit that changes no row. Returns true when it is complete.
-    /// The default is complete at once.
+    /// Runs one step of a defragmentation, which makes at most one commit and changes no rows. Returns `true` when the
+    /// defragmentation is complete. The default implementation completes immediately.
     fn defragment(&self, _progress: &mut Defragmentation) -> Result<bool, BackendError> {
         Ok(true)
     }
 }
 
-/// A consistent state of a backend.
+/// A consistent, read-only view of a backend.
 pub trait View: Send + Sync {
-    /// The value of a row.
+    /// Returns the value of a row, or `None` if it does not exist.
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, BackendError>;
 
     /// Visits the rows of a range in ascending order until `visit` breaks.
@@ -211,16 +211,16 @@ pub trait View: Send + Sync {
         visit: &mut Visit<'_>,
     ) -> Result<(), BackendError>;
 
-    /// Length in bytes of a database file that contains only this state.
+    /// Returns the length in bytes of this view's image, a database file that contains only this state.
     fn image_len(&self) -> u64;
 
-    /// Fills `buffer` with the bytes of that file from offset `at`. They must all lie within its length. Its pages
-    /// are checked, and its free pages are zeros.
+    /// Fills `buffer` from offset `at` of the image. The entire range must be within the image's length. Pages are
+    /// validated as they are read, and free pages read as zeros.
     fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BackendError>;
 }
 
 impl dyn View + '_ {
-    /// Visits the rows of a range in ascending order. Ends with the first error of `visit` and returns it.
+    /// Visits the rows of a range in ascending order. Stops at the first error from `visit` and returns it.
     pub(crate) fn each_row<E: From<BackendError>>(
         &self,
         bucket: Bucket,
@@ -239,7 +239,7 @@ impl dyn View + '_ {
     }
 }
 
-/// Size of a backend after its last commit. The quota check of every put reads it, which must not take a lock.
+/// The backend's size as of its last commit. Every put reads this for the quota check, so reading must be lock-free.
 #[derive(Default)]
 pub(crate) struct Sizes {
     total: AtomicU64,
@@ -255,18 +255,18 @@ impl Sizes {
         self.in_use.store(backend.size_in_use(), Relaxed);
     }
 
-    /// Size of the backend in bytes.
+    /// Returns the size of the backend in bytes.
     pub(crate) fn total(&self) -> u64 {
         self.total.load(Relaxed)
     }
 
-    /// Bytes of the backend that are in use.
+    /// Returns the number of bytes in use in the backend.
     pub(crate) fn in_use(&self) -> u64 {
         self.in_use.load(Relaxed)
     }
 }
 
-/// The range of all rows of a bucket.
+/// The range that covers all rows of a bucket.
 pub const WHOLE: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Unbounded);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Cancellation of long reads, e.g. because their client has gone or they would return too much.
+//! Cancellation of long-running reads, for example when the client has disconnected or the result would be too large.
 //!
 //! Invariant: an interrupted read returns no partial result.
 
@@ -9,8 +9,9 @@ use std::sync::{
 
 use crate::error::ApplyError;
 
-/// Cancels a long read. The read regularly calls the function with the number of bytes read since the last call. If it
-/// returns false, the read fails with [`ApplyError::Interrupted`]. The default never interrupts.
+/// A cancellation hook for long-running reads. The read periodically invokes a callback with the number of bytes read
+/// since the previous invocation. If the callback returns `false`, the read fails with [`ApplyError::Interrupted`]. The
+/// default value never cancels.
 #[derive(Clone, Default)]
 #[doc(alias = "Cancellation")]
 pub struct Pace {
@@ -18,20 +19,20 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Cancels a read when `goes_on` returns false. It must return quickly.
+    /// Creates a hook that cancels the read when `goes_on` returns `false`. The callback must return quickly.
     pub fn new(goes_on: impl Fn(usize) -> bool + Send + Sync + 'static) -> Pace {
         Pace {
             goes_on: Some(Arc::new(goes_on)),
         }
     }
 
-    /// Cancels all reads once they have read more than `bytes_max` together.
+    /// Creates a hook that cancels its reads once they have read more than `bytes_max` in total.
     pub(crate) fn within(bytes_max: usize) -> Pace {
         let seen = AtomicUsize::new(0);
         Pace::new(move |bytes| seen.fetch_add(bytes, Relaxed) + bytes <= bytes_max)
     }
 
-    /// Reports progress. Long reads call it regularly.
+    /// Reports progress and checks for cancellation. Long-running reads call this periodically.
     pub(crate) fn advance(&self, bytes: usize) -> Result<(), ApplyError> {
         match &self.goes_on {
             Some(goes_on) if !goes_on(bytes) => Err(ApplyError::Interrupted),

@@ -1,10 +1,10 @@
 //! MVCC compaction: the thread that deletes compacted rows from the backend.
 //!
-//! A compaction begins after the batch with its decision is in the backend, so its rows are there to be deleted. After a
-//! restart, an unfinished one is repeated.
+//! A compaction starts only after the batch that schedules it has been committed, so the rows to delete are already in
+//! the backend. An unfinished compaction is run again after a restart.
 //!
-//! Invariant: no row is removed that a pinned reader needs. Compactions run in the order of their revisions. Near the
-//! quota they delete in smaller batches, or wait for a backup, so that they do not fill the file.
+//! Invariant: compaction never removes a row that a pinned reader needs, and compactions run in revision order. Near
+//! the quota, they use smaller batches or wait for a running backup, so that they do not fill up the file.
 
 use std::time::{Duration, Instant};
 
@@ -22,16 +22,16 @@ use crate::{
     },
 };
 
-/// Delay before the next attempt while a reader has pinned a lower revision.
+/// Retry interval while a reader has pinned an older revision.
 const READER_POLL: Duration = Duration::from_millis(10);
-/// Delay before deletes are tried again while a backup holds the pages that they need.
+/// Retry interval while a backup pins the pages that the deletes need.
 const ROOM_POLL: Duration = Duration::from_millis(250);
-/// Polls before the first warning, and between two.
+/// Number of retries before the first warning, and between subsequent warnings.
 const ROOM_POLLS_QUIET: u64 = 20;
 const POLLS_PER_WARNING: u64 = 240;
 
 impl Background {
-    /// Carries out compactions until the backlog is closed or the backend fails.
+    /// Runs compactions until the backlog is closed or the backend fails.
     pub(crate) fn compact(&self) -> Result<(), FatalError> {
         let backlog = self.backlog.clone();
         let until_closed = Pace::new(move |_| !backlog.is_closing());
@@ -39,7 +39,7 @@ impl Background {
             let began = Instant::now();
             match self.carry_out(job, &until_closed) {
                 Ok(()) => {}
-                // The store is closing, or the flush thread has failed and reports it.
+                // Either the store is closing, or the flush thread has failed and will report the error itself.
                 Err(ApplyError::Interrupted) => return Ok(()),
                 Err(error) => return Err(FatalError::Read(error.to_string())),
             }
@@ -91,7 +91,7 @@ impl Background {
         compact(&self.keyspace, job.at, rows_per_batch, until_closed, delete)
     }
 
-    /// Commits the deletes, in as many parts as the room below the quota requires.
+    /// Commits the deletes, splitting them into smaller batches if there is little space left below the quota.
     fn delete(&self, batch: &Batch, finished: Option<i64>) -> Result<(), ApplyError> {
         let (mut rest, mut rows_max, mut polls) = (&batch.ops[..], batch.len(), 0);
         while !rest.is_empty() {
@@ -121,7 +121,7 @@ impl Background {
         Ok(())
     }
 
-    /// Tells a defragmentation what the compaction waits for.
+    /// Records what the compaction is waiting for, so that a defragmentation can report it.
     fn note(&self, obstacle: Option<Obstacle>) {
         *self.backlog.obstacles.of_compaction.lock() = obstacle;
     }

@@ -1,4 +1,4 @@
-//! The settings of a store.
+//! Store configuration.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -6,66 +6,71 @@ use transport_core::{MemberId, metrics::SharedRecorder};
 
 use crate::error::FatalError;
 
-/// Default time between two commits. Each writes at least five pages, and syncs the disk that the log may be on; a put at
-/// that moment takes several times as long. A crash loses nothing, because the log has the rest. But people restore the
-/// database file alone, so it is at most about a second old.
+/// Default interval between backend commits. Each commit writes at least five pages and syncs a disk that may also hold
+/// the WAL, so a concurrent put takes several times as long as usual. A longer interval would lose nothing in a crash,
+/// because the WAL has the remaining entries. However, operators do restore from the database file alone, so it is kept
+/// at most about a second out of date.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// By default, a commit begins as soon as this many changes wait. They stay in memory until then, and so do their entries
-/// in the raft log.
+/// Default number of pending changes that triggers a commit. Until they are committed, both the changes and their raft
+/// entries stay in memory.
 const FLUSH_ROWS: usize = 5000;
 
-/// The default caches and backlog are for a process that may use this much memory or more.
+/// The default cache and backlog sizes assume a memory limit of at least this much.
 const AMPLE_MEMORY_BYTES: u64 = 2 << 30;
-/// The caches are smallest at this memory limit.
+/// The memory limit below which the caches stop shrinking.
 const SCARCE_MEMORY_BYTES: u64 = 64 << 20;
 
-/// Settings of a [`Store`](crate::Store). Begin with [`StoreConfig::new`] and change what you need.
+/// Configuration for a [`Store`](crate::Store). Start with [`StoreConfig::new`] and override the fields you need.
 #[derive(Clone)]
 pub struct StoreConfig {
     /// The database file. It is created if it does not exist.
     pub path: PathBuf,
-    /// The id of this member, for metrics.
+    /// This member's ID, used in metrics.
     pub member_id: MemberId,
-    /// Bytes of database pages kept in memory.
+    /// Size in bytes of the cache for database pages.
     pub backend_cache_bytes: usize,
-    /// Bytes of recently read or written rows kept in memory.
+    /// Size in bytes of the cache for recently read or written rows.
     pub row_cache_bytes: usize,
-    /// `--quota-backend-bytes`: 0 for the default of 2 GiB, negative for no quota.
+    /// The space quota (`--quota-backend-bytes`). 0 selects the default of 2 GiB, and a negative value disables the
+    /// quota.
     pub quota_bytes: i64,
-    /// `--max-learners`. It decides whether a replicated change is valid, so it must be equal on all members.
+    /// Maximum number of learners (`--max-learners`). It determines whether a replicated membership change is valid, so
+    /// it must be the same on all members.
     pub max_learners: usize,
-    /// Shortest TTL of a lease in seconds: 1.5 election timeouts, rounded up. TTLs are replicated, so it must be equal
-    /// on all members.
+    /// Minimum lease TTL in seconds, which is 1.5 election timeouts, rounded up. TTLs are replicated, so this must be
+    /// the same on all members.
     pub min_lease_ttl_s: i64,
-    /// Whether checkpoints of leases are stored even if the cluster version is below 3.6.
+    /// Whether lease checkpoints are persisted even if the cluster version is below 3.6.
     pub persist_lease_checkpoints: bool,
-    /// Time between two commits of the backend, and so the longest delay of a change; `--backend-batch-interval`. After
-    /// a longer pause, a change waits 100 ms, or a tenth of this time if that is longer.
+    /// Interval between backend commits (`--backend-batch-interval`), which is also the longest that a change waits to
+    /// be committed. The first change after an idle period waits 100 ms or a tenth of this interval, whichever is
+    /// longer.
     pub flush_interval: Duration,
-    /// Changes of this many bytes are written at once.
+    /// A commit starts immediately once the pending changes reach this many bytes.
     pub flush_bytes: usize,
-    /// This many changes are written at once; `--backend-batch-limit`.
+    /// A commit starts immediately once this many changes are pending (`--backend-batch-limit`).
     pub flush_rows: usize,
-    /// Apply waits while changes of more than this many bytes are not in the backend yet.
+    /// Applying entries blocks while more than this many bytes of changes are waiting to be committed.
     pub backlog_bytes_max: usize,
-    /// Rows that a compaction deletes per batch; `--compaction-batch-limit`.
+    /// Number of rows that a compaction deletes per batch (`--compaction-batch-limit`).
     pub compaction_batch_rows: usize,
-    /// Pause after each such batch; `--compaction-sleep-interval`.
+    /// Pause between compaction batches (`--compaction-sleep-interval`).
     pub compaction_pause: Duration,
-    /// Whether each compaction keeps the hash of the history at its revision: `HashKV` then returns the same hash before
-    /// and after it, and members can compare it. This reads all rows up to its revision, in the background.
+    /// Whether each compaction records the hash of the history at its revision. `HashKV` then returns the same hash
+    /// before and after the compaction, so members can compare it. Computing the hash reads all rows up to that
+    /// revision in the background.
     pub hash_compactions: bool,
-    /// Entries that take longer to apply are counted as slow; `--warning-apply-duration`.
+    /// Entries that take longer than this to apply are counted as slow (`--warning-apply-duration`).
     pub slow_apply: Duration,
     /// Where metrics are registered. By default this is the global recorder of the `metrics` crate, if there is one.
     pub recorder: SharedRecorder,
-    /// Called when a background thread has failed. The process must end.
+    /// Called when a background thread fails. The process must then exit.
     pub on_fatal: Arc<dyn Fn(FatalError) + Send + Sync>,
 }
 
 impl StoreConfig {
-    /// The defaults for the file at `path`. They are etcd's where etcd has such a setting. Fatal errors are
-    /// logged.
+    /// Returns the default configuration for the database file at `path`. Settings that etcd also has use etcd's
+    /// defaults, except for `flush_interval` and `flush_rows`. Fatal errors are logged.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         StoreConfig {
             path: path.into(),
@@ -89,8 +94,8 @@ impl StoreConfig {
         }
     }
 
-    /// Shrinks the caches and the backlog in proportion to a memory limit below 2 GiB. The defaults then take at most
-    /// a ninth of it.
+    /// Scales the caches and the backlog down in proportion to a memory limit below 2 GiB. With the default sizes, they
+    /// then use at most a ninth of that limit.
     pub fn fit_into(&mut self, memory_bytes: u64) {
         let memory = memory_bytes.clamp(SCARCE_MEMORY_BYTES, AMPLE_MEMORY_BYTES);
         let shrink = |bytes: &mut usize| {
@@ -100,7 +105,7 @@ impl StoreConfig {
         shrink(&mut self.backend_cache_bytes);
         shrink(&mut self.row_cache_bytes);
         shrink(&mut self.backlog_bytes_max);
-        // One batch is written while the next ones fill.
+        // Leave room for further batches to fill while one is being written.
         self.flush_bytes = self.flush_bytes.min(self.backlog_bytes_max / 4);
     }
 }

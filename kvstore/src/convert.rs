@@ -1,7 +1,7 @@
-//! Converts `store.redb`, the former file of this server, to etcd's database file.
+//! Converts `store.redb`, the database file of earlier `node-bin` versions, to etcd's database format.
 //!
-//! Invariant: the old file is removed only after the new one is complete and durable. An interrupted conversion starts
-//! again.
+//! Invariant: the old file is removed only after the new one is complete and durable. An interrupted conversion
+//! restarts from the beginning.
 
 use std::{
     io,
@@ -17,16 +17,16 @@ use crate::{
     files::{beside, exists, remove_if_there, rename, sync_parent},
 };
 
-/// Pages of each file kept in memory. The rows are copied in order, so few pages are needed twice.
+/// Page cache size for each of the two files. Rows are copied in order, so few pages are needed twice.
 const CACHE_BYTES: usize = 32 << 20;
-/// Bytes of rows per commit.
+/// Number of bytes of rows written per commit.
 const BATCH_BYTES: usize = 16 << 20;
 
-/// Copies the rows of the old file `from` to a new database file `to` and removes `from`. If `to` exists, only removes
-/// `from`. If `from` does not exist, does nothing.
+/// Copies the rows of the old file `from` to a new database file `to`, and then removes `from`. If `to` already exists,
+/// this only removes `from`. If `from` does not exist, it does nothing.
 ///
 /// # Errors
-/// Both files are unchanged.
+/// If the conversion fails, both files are left unchanged.
 pub fn convert_store(from: &Path, to: &Path) -> io::Result<()> {
     if !exists(from)? {
         return Ok(());
@@ -35,7 +35,7 @@ pub fn convert_store(from: &Path, to: &Path) -> io::Result<()> {
         tracing::info!(from = %from.display(), to = %to.display(), "converting the store to etcd's format");
         let unfinished = beside(to, ".tmp.converted");
         remove_if_there(&unfinished)?;
-        // redb panics on some damaged files. Its state is not used afterwards.
+        // redb panics on some corrupt files. Catching the panic is safe, because its state is not used afterwards.
         catch_unwind(AssertUnwindSafe(|| copy(from, &unfinished)))
             .unwrap_or_else(|_| Err(io::Error::other("the store is damaged")))?;
         rename(&unfinished, to)?;

@@ -1,7 +1,7 @@
-//! Remembers that the database has failed one of its checks.
+//! A flag that records whether the database has failed an integrity check.
 //!
-//! [`ApplyError`] and [`FatalError`](crate::FatalError) keep their cause only as text, so the place that has the typed
-//! cause sets a flag. Invariant: an I/O error never sets it.
+//! [`ApplyError`] and [`FatalError`](crate::FatalError) store their cause only as a string, so the flag is set where
+//! the typed error is still available. Invariant: an I/O error never sets the flag.
 
 use std::{
     fmt::Display,
@@ -13,7 +13,7 @@ use std::{
 
 use crate::{backend::BackendError, error::ApplyError};
 
-/// The flag of one database. Clones share it.
+/// The corruption flag for one database. Clones share the same flag.
 #[derive(Clone, Default)]
 pub(crate) struct Corruption(Arc<AtomicBool>);
 
@@ -28,7 +28,7 @@ impl Corruption {
         }
     }
 
-    /// Passes an error of the backend on, and sets the flag if the error shows damage.
+    /// Sets the flag if the backend error indicates corruption, and returns the error unchanged.
     pub(crate) fn note(&self, error: BackendError) -> BackendError {
         if matches!(error, BackendError::Damaged(_)) {
             self.set(&error);

@@ -1,14 +1,14 @@
-//! The errors of the crate: [`ApplyError`] is a response to a request, [`FatalError`] must end the process,
-//! [`OpenError`] means that a store cannot be opened.
+//! The crate's error types. [`ApplyError`] is returned to the client that sent a request, [`FatalError`] requires the
+//! process to exit, and [`OpenError`] means that a store could not be opened.
 //!
-//! The texts of [`ApplyError`] are byte for byte those of etcd, because clients compare them (etcd:
+//! [`ApplyError`] messages match etcd's byte for byte, because clients compare them (etcd:
 //! api/v3rpc/rpctypes/error.go).
 
 use std::path::PathBuf;
 
 use crate::backend::{BackendError, Bucket};
 
-/// The gRPC status code of an [`ApplyError`], with its standard number.
+/// The gRPC status code for an [`ApplyError`]. The discriminants are the standard numeric codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Code {
@@ -16,48 +16,49 @@ pub enum Code {
     Cancelled = 1,
     /// Any other error.
     Unknown = 2,
-    /// The request is invalid in any state.
+    /// The request is invalid regardless of the current state.
     InvalidArgument = 3,
-    /// Something that the request names does not exist.
+    /// The request refers to something that does not exist.
     NotFound = 5,
-    /// The user lacks the permission.
+    /// The user does not have the required permission.
     PermissionDenied = 7,
     /// A limit was reached.
     ResourceExhausted = 8,
-    /// The request is not possible in the current state.
+    /// The request cannot be executed in the current state.
     FailedPrecondition = 9,
     /// A number is out of range.
     OutOfRange = 11,
     /// The member cannot serve the request now.
     Unavailable = 14,
-    /// Data is damaged.
+    /// Data is corrupt.
     DataLoss = 15,
     /// The client is not authenticated.
     Unauthenticated = 16,
 }
 
-/// Why a request failed. It has changed nothing, unless the variant says otherwise. Its entry still counts as applied.
+/// The reason that a request failed. A failed request has no effect unless the variant says otherwise, but its raft
+/// entry still counts as applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// A range, put or delete has no key.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// `ignore_value` or `ignore_lease` for a key that does not exist.
+    /// `ignore_value` or `ignore_lease` was set for a key that does not exist.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// `ignore_value` together with a value.
+    /// A value was provided although `ignore_value` is set.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// `ignore_lease` together with a lease.
+    /// A lease was provided although `ignore_lease` is set.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
     /// A transaction has too many operations.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// A transaction writes one key twice.
+    /// A transaction writes the same key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
-    /// The sort order or target does not exist.
+    /// The sort order or sort target is invalid.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
     /// The URLs of a member are invalid.
@@ -69,13 +70,13 @@ pub enum ApplyError {
     /// The role name is missing.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
-    /// The user or the password is wrong.
+    /// The user name or password is incorrect.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
     /// A password was given for a user without one.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPasswordUser,
-    /// A permission is missing in the request.
+    /// The request does not specify a permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
     /// The request would leave auth without an administrator.
@@ -84,7 +85,7 @@ pub enum ApplyError {
     /// The client authenticated at an older auth revision.
     #[error("etcdserver: revision of auth store is old")]
     AuthOldRevision,
-    /// The downgrade target is not a version.
+    /// The downgrade target is not a valid version string.
     #[error("etcdserver: wrong downgrade target version format")]
     WrongDowngradeVersionFormat,
     /// The cluster cannot be downgraded to the target.
@@ -96,25 +97,25 @@ pub enum ApplyError {
     /// The member does not exist.
     #[error("etcdserver: member not found")]
     MemberNotFound,
-    /// The revision is below the last compaction.
+    /// The requested revision has been compacted.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
     /// The revision does not exist yet.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// The TTL is longer than 9 000 000 000 s.
+    /// The TTL exceeds 9,000,000,000 seconds.
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
-    /// The caller has stopped the read. The text is grpc-go's.
+    /// The caller canceled the read. The message matches grpc-go's.
     #[error("context canceled")]
     Interrupted,
     /// The space quota is exceeded.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// A lease with this id exists.
+    /// A lease with this ID already exists.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// A member with this id exists or was removed.
+    /// A member with this ID already exists or has been removed.
     #[error("etcdserver: member ID already exist")]
     MemberExists,
     /// Another member has one of the peer URLs.
@@ -123,13 +124,13 @@ pub enum ApplyError {
     /// The member to promote is not a learner.
     #[error("etcdserver: can only promote a learner member")]
     MemberNotLearner,
-    /// There are already as many learners as allowed.
+    /// The cluster already has the maximum number of learners.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
     /// Auth cannot be enabled without the user `root`.
     #[error("etcdserver: root user does not exist")]
     RootUserNotExist,
-    /// Auth cannot be enabled while the user `root` lacks the role `root`.
+    /// Auth cannot be enabled unless the `root` user has the `root` role.
     #[error("etcdserver: root user does not have root role")]
     RootRoleNotExist,
     /// A user with this name exists.
@@ -159,7 +160,7 @@ pub enum ApplyError {
     /// No downgrade is in progress.
     #[error("etcdserver: no inflight downgrade job")]
     NoInflightDowngrade,
-    /// The user lacks the permission.
+    /// The user does not have the required permission.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
     /// The token is unknown or has expired.
@@ -168,7 +169,7 @@ pub enum ApplyError {
     /// A corruption alarm is active.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// The transaction was applied, but its ranges could not be read for this reason.
+    /// The transaction's writes were applied, but its range requests failed with the enclosed error.
     #[error("etcdserver: the transaction was applied, but its reads failed: {0}")]
     AppliedUnread(Box<ApplyError>),
     /// The store could not be read. The member is about to stop.
@@ -177,7 +178,7 @@ pub enum ApplyError {
 }
 
 impl ApplyError {
-    /// The status code that etcd returns with this error.
+    /// Returns the status code that etcd returns with this error.
     pub fn code(&self) -> Code {
         use ApplyError::*;
         match self {
@@ -219,30 +220,30 @@ impl From<BackendError> for ApplyError {
     }
 }
 
-/// Why a member cannot continue. Otherwise its state would differ from that of the others, or acknowledged writes would
-/// be lost. The owner of the store must end the process.
+/// An error after which the member cannot continue, because its state would diverge from the other members' or
+/// acknowledged writes would be lost. The store's owner must exit the process.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FatalError {
-    /// This version does not know the request in the entry.
+    /// The entry contains a request that this version does not recognize.
     #[error("entry {index} cannot be applied: {reason}; a newer member may have written it")]
     UnknownRequest {
         /// Index of the entry.
         index: u64,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The request in the entry is impossible in the replicated state.
+    /// The entry's request contradicts the replicated state.
     #[error("entry {index} contradicts the replicated state: {reason}")]
     Impossible {
         /// Index of the entry.
         index: u64,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// A write to the backend failed. It is not repeated, because the content of the disk is unknown.
+    /// A write to the backend failed. It is not retried, because the on-disk state is unknown.
     #[error("writing the backend failed: {0}")]
     Commit(String),
-    /// A read of the backend failed, or returned damaged data.
+    /// A backend read failed or returned corrupt data.
     #[error("reading the backend failed: {0}")]
     Read(String),
     /// A background thread of the store panicked.
@@ -250,7 +251,7 @@ pub enum FatalError {
     Panicked {
         /// The name of the thread.
         thread: &'static str,
-        /// The message of the panic.
+        /// The panic message.
         message: String,
     },
     /// The store was closed.
@@ -258,14 +259,14 @@ pub enum FatalError {
     Closed,
 }
 
-/// Why the data of an entry is no request that can be applied.
+/// The reason that an entry's payload is not a valid request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
     #[error("it is not a protobuf message")]
     NotProtobuf,
     #[error(transparent)]
     Decode(#[from] prost::DecodeError),
-    /// Neither prost nor the decoder for deep transactions can read it.
+    /// Neither prost nor the decoder for deeply nested transactions could decode the payload.
     #[error("{0} ({1})")]
     Nested(prost::DecodeError, Box<EntryError>),
     #[error("it has more than {0} levels of transactions")]
@@ -282,7 +283,7 @@ pub(crate) enum EntryError {
     Attributes(u64, serde_json::Error),
 }
 
-/// Why a store cannot be opened, or a snapshot cannot be installed.
+/// An error from opening a store or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The backend cannot be opened or read.
@@ -290,7 +291,7 @@ pub enum OpenError {
     Backend {
         /// The database file.
         path: PathBuf,
-        /// The error.
+        /// The underlying error.
         source: BackendError,
     },
     /// A row is malformed.
@@ -301,10 +302,10 @@ pub enum OpenError {
         /// What is wrong with the row.
         reason: String,
     },
-    /// The database does not belong to its snapshot.
+    /// The database's consistent index does not match the snapshot that it came with.
     #[error("the database is at index {found}, its snapshot at {expected}")]
     IndexMismatch {
-        /// Index of the snapshot's metadata.
+        /// The index in the snapshot's metadata.
         expected: u64,
         /// Consistent index of the database.
         found: u64,
@@ -312,9 +313,9 @@ pub enum OpenError {
     /// An I/O error.
     #[error("{doing}: {source}")]
     Io {
-        /// The failed operation and its file.
+        /// The operation that failed, and the file involved.
         doing: String,
-        /// The error of the system.
+        /// The underlying operating system error.
         source: std::io::Error,
     },
     /// The store failed right after it was opened.
@@ -325,10 +326,10 @@ pub enum OpenError {
     Thread(&'static str, std::io::Error),
 }
 
-/// Why there is no snapshot of the backend.
+/// An error from taking a snapshot of the backend.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// No entry was written to the backend yet.
+    /// No entry has been committed to the backend yet.
     #[error("the backend holds no entry yet")]
     Empty,
     /// The backend could not be read.
@@ -339,7 +340,7 @@ pub enum ImageError {
     Damaged(String),
 }
 
-/// Why the state could not be read from a backend.
+/// An error from restoring the state from a backend.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
     #[error(transparent)]
@@ -349,7 +350,7 @@ pub(crate) enum RestoreError {
 }
 
 impl RestoreError {
-    /// The value of this row is malformed.
+    /// Creates the error for a row whose value is malformed.
     pub(crate) fn row(bucket: Bucket, name: &str, row: &[u8]) -> RestoreError {
         let reason = format!("{name} is {row:02x?}");
         RestoreError::Damaged { bucket, reason }

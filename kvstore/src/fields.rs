@@ -1,7 +1,8 @@
-//! Reads the fields of a protobuf message without decoding all of it, and measures them.
+//! A minimal protobuf reader that iterates over a message's fields without decoding them, and computes encoded field
+//! lengths.
 //!
-//! Invariant: any bytes yield fields and at most one error, in time proportional to their length. Values are slices of
-//! the data.
+//! Invariant: any input yields a sequence of fields and at most one error, in time proportional to its length. Values
+//! borrow from the input.
 
 use prost::encoding::{decode_varint, encoded_len_varint};
 
@@ -10,7 +11,7 @@ use prost::encoding::{decode_varint, encoded_len_varint};
 pub(crate) enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
-    /// A number of fixed size. No request has one.
+    /// A fixed-width number. No request type has such a field.
     Fixed,
 }
 
@@ -26,7 +27,7 @@ pub(crate) struct Field<'a> {
 #[derive(Debug)]
 pub(crate) struct Malformed;
 
-/// Iterates over the top-level fields of `data`. Ends after the first error.
+/// Iterates over the top-level fields of `data`. Stops after the first error.
 pub(crate) fn fields(data: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Malformed>> {
     let mut rest = data;
     std::iter::from_fn(move || {
@@ -46,7 +47,7 @@ pub(crate) fn fields(data: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Malf
     })
 }
 
-/// Takes the next field and returns its number and its value; `None` if it is malformed.
+/// Consumes the next field and returns its number and value, or `None` if it is malformed.
 #[inline]
 pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let tag = decode_varint(rest).ok()?;
@@ -69,7 +70,7 @@ pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     Some((tag >> 3, value))
 }
 
-/// Length of a field that holds `len` bytes, with a tag of one byte.
+/// Returns the encoded length of a field with a one-byte tag and `len` bytes of payload.
 pub(crate) fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }

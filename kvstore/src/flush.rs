@@ -1,12 +1,12 @@
 //! Batched backend commits (write-behind): the thread that writes applied changes to the backend.
 //!
-//! Apply hands its changes over to the [`Backlog`], which is limited in bytes. The thread commits them in batches and
-//! publishes the new views. A batch ends between two entries and stores the [`Position`](crate::position::Position).
-//! After a crash, exactly the entries after that position must be applied again.
+//! The apply thread adds its changes to the [`Backlog`], whose size in bytes is bounded. The flush thread commits them
+//! in batches and publishes a new view after each commit. A batch always ends on an entry boundary and records that
+//! [`Position`](crate::position::Position). After a crash, exactly the entries after that position must be reapplied.
 //!
-//! Invariant: batches are committed in order, and `durable` rises to a batch's index only after its commit. A commit is
-//! repeated only if the disk was full, which changes nothing. After any other error the content of the disk is unknown,
-//! so the thread stops and reports it.
+//! Invariant: batches are committed in order, and `durable` only advances to a batch's index after the batch has been
+//! committed. A commit is retried only if the disk was full, which leaves the database unchanged. After any other error
+//! the on-disk state is unknown, so the thread stops and reports the error.
 
 mod backlog;
 mod commit;
@@ -39,12 +39,12 @@ use crate::{
     quota::Quota,
 };
 
-/// Delay before a commit is repeated on a full disk.
+/// Interval between commit attempts while the disk is full.
 const SPACE_POLL: Duration = Duration::from_secs(1);
 /// A full disk is logged once a minute.
 const TRIES_PER_REPORT: u32 = 60;
 
-/// What the background threads of a store work on.
+/// The state shared by a store's background threads.
 pub(crate) struct Background {
     pub config: Arc<StoreConfig>,
     pub backend: Arc<dyn Backend>,
@@ -107,17 +107,18 @@ impl Background {
         Ok(())
     }
 
-    /// Whether a read has met damage. Work that reads all rows would meet it too, and end the store.
+    /// Returns whether a read has detected corruption. Background work that reads all rows would hit it too, which
+    /// would be fatal for the store.
     pub(crate) fn is_damaged(&self) -> bool {
         self.keyspace.read_states.load().corruption.is_found()
     }
 
-    /// The quota in bytes.
+    /// Returns the quota in bytes.
     pub(crate) fn quota(&self) -> Option<u64> {
         Quota::new(self.config.quota_bytes).limit()
     }
 
-    /// Commits a batch, and the deletes of a compaction if they have room below the quota.
+    /// Commits a batch, together with a compaction's deletes if they fit below the quota.
     fn write_with(&self, batch: &mut Batch, deletes: &mut Batch) -> Result<Fit, FatalError> {
         let applied = batch.len();
         batch.ops.append(&mut deletes.ops);
@@ -125,14 +126,14 @@ impl Background {
         if fit == Fit::Committed || applied == 0 {
             return Ok(fit);
         }
-        // Applied changes cannot wait. They must not keep the deletes out either.
+        // The applied changes cannot wait, but they must not starve the deletes either, so commit the two separately.
         deletes.ops = batch.ops.split_off(applied);
         self.write(batch, None, false)?;
         self.write(deletes, self.quota(), deletes.len() > 1)
     }
 
-    /// Commits a batch, unless it lacks room below `limit`. Waits while the disk is full, unless the caller `may_split`
-    /// the batch: a few deletes may fit, and free the pages for the next.
+    /// Commits a batch if it fits below `limit`. If the disk is full, waits for free space, unless `may_split` says
+    /// that the caller can split the batch. A few deletes may still fit, and free up pages for the next ones.
     fn write(&self, batch: &Batch, limit: Option<u64>, may_split: bool) -> Result<Fit, FatalError> {
         let mut tries = 0u32;
         loop {
@@ -156,14 +157,14 @@ impl Background {
                 );
             }
             tries += 1;
-            // If the store is closed meanwhile, the missing entries are in the log.
+            // It is safe to give up if the store closes, because the uncommitted entries are in the raft log.
             if !self.backlog.pause(SPACE_POLL) {
                 return Err(FatalError::Closed);
             }
         }
     }
 
-    /// Publishes a view of the newest state. It holds every row up to main revision `revision`.
+    /// Publishes a view of the newest state, which contains every row up to main revision `revision`.
     fn publish(&self, revision: i64) -> Result<(), FatalError> {
         failpoint!("beforeStartDBTxn");
         let view = self.backend.view().map_err(|error| self.failure(error))?;

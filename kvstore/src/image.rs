@@ -1,6 +1,8 @@
-//! The database of a raft snapshot: a consistent state of the backend, to be sent to a member that lags behind.
+//! Database images for raft snapshots. An image is a consistent state of the backend that can be sent to a lagging
+//! member.
 //!
-//! Invariant: index, term, configuration, membership and rows come from the same view, that of the last commit.
+//! Invariant: the index, term, configuration, membership and rows all come from the same view, taken at the last
+//! commit.
 
 use std::{
     io::{self, Write},
@@ -23,11 +25,11 @@ use crate::{
 /// Bytes per read.
 const COPY_BYTES: usize = 256 << 10;
 
-/// The raft part of a snapshot of `view`: index, term and configuration. Its data is the membership as v2store JSON,
-/// which members up to 3.7 need.
+/// Builds the raft snapshot message for `view`, with its index, term and configuration. The data field holds the
+/// membership as v2store JSON, which etcd up to 3.7 requires.
 ///
 /// # Errors
-/// [`ImageError::Empty`] if no entry was applied.
+/// Returns [`ImageError::Empty`] if no entry has been applied.
 pub(crate) fn snapshot_of(view: &dyn View) -> Result<Snapshot, ImageError> {
     let position = Position::read(view)?;
     if position.index == 0 {
@@ -36,7 +38,7 @@ pub(crate) fn snapshot_of(view: &dyn View) -> Result<Snapshot, ImageError> {
     Ok(snapshot_at(&position, &Membership::load(view)?))
 }
 
-/// The raft part of a snapshot at this position.
+/// Builds the raft snapshot message for the given position.
 pub(crate) fn snapshot_at(position: &Position, membership: &Membership) -> Snapshot {
     Snapshot {
         data: v2store::render(membership).into(),
@@ -48,8 +50,8 @@ pub(crate) fn snapshot_at(position: &Position, membership: &Membership) -> Snaps
     }
 }
 
-/// A state of the store as a database file. The store continues while it is read. The pages of this state stay on disk
-/// until the image is dropped.
+/// A point-in-time snapshot of the store, readable as a database file. The store keeps running while the image is read.
+/// The image's pages stay on disk until it is dropped.
 #[doc(alias = "Snapshot")]
 pub struct Image {
     view: Arc<dyn View>,
@@ -79,13 +81,13 @@ impl Image {
         })
     }
 
-    /// The raft part of the snapshot: index, term and configuration. Its data is the membership as v2store JSON, which
-    /// members up to 3.7 need.
+    /// Returns the raft snapshot message, with its index, term and configuration. The data field holds the membership
+    /// as v2store JSON, which etcd up to 3.7 requires.
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// Index of the last entry it contains.
+    /// Returns the index of the last entry that the image contains.
     pub fn index(&self) -> u64 {
         self.snapshot
             .metadata
@@ -93,17 +95,17 @@ impl Image {
             .map_or(0, |metadata| metadata.index)
     }
 
-    /// Length of the database file in bytes.
+    /// Returns the length of the database file in bytes.
     pub fn bytes(&self) -> u64 {
         self.view.image_len()
     }
 
-    /// Reads the database file from offset `at`. Returns the number of bytes read, which is smaller than `buffer` only
-    /// at the end of the file. Free pages are zeros.
+    /// Reads the database file from offset `at` and returns the number of bytes read. A short read only happens at the
+    /// end of the file. Free pages read as zeros.
     ///
     /// # Errors
-    /// A damaged page is never returned. The store goes on, and
-    /// [`Reader::has_found_corruption`](crate::Reader::has_found_corruption) tells of it.
+    /// Returns an error instead of a corrupt page. The store keeps running, and
+    /// [`Reader::has_found_corruption`](crate::Reader::has_found_corruption) reports the corruption.
     pub fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let left = self.bytes().saturating_sub(at);
         let len = left.min(buffer.len() as u64) as usize;

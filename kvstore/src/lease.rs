@@ -1,9 +1,10 @@
 //! The lease table: all leases with their TTLs and attached keys.
 //!
-//! The table is replicated state and has no clock. The [`Lessor`] of the leader decides when a lease has expired; the
-//! leader then proposes its revocation (etcd: server/lease/lessor.go).
+//! The table is replicated state and does not depend on a clock. The leader's [`Lessor`] decides when a lease has
+//! expired, and the leader then proposes its revocation (etcd: server/lease/lessor.go).
 //!
-//! Invariant: every attached key belongs to exactly one existing lease, and both maps agree.
+//! Invariant: every attached key belongs to exactly one existing lease, and the lease-to-key and key-to-lease maps
+//! agree.
 
 mod lessor;
 
@@ -19,7 +20,7 @@ use crate::{
     pb::leasepb,
 };
 
-/// Longest TTL of a lease in seconds (etcd: `MaxLeaseTTL`).
+/// Maximum lease TTL in seconds (etcd: `MaxLeaseTTL`).
 pub const TTL_MAX_S: i64 = 9_000_000_000;
 
 /// The lease table.
@@ -42,12 +43,12 @@ struct Lease {
 pub struct LeaseTimes {
     /// The granted TTL.
     pub granted_s: i64,
-    /// The remaining TTL at the last checkpoint; 0 if there was none or the lease was renewed after it.
+    /// The remaining TTL at the last checkpoint, or 0 if there has been none or the lease has been renewed since.
     pub checkpointed_s: i64,
 }
 
 impl LeaseTimes {
-    /// The remaining TTL for a new leader.
+    /// Returns the remaining TTL that a new leader should assume.
     pub fn remaining_s(&self) -> i64 {
         if self.checkpointed_s > 0 {
             self.checkpointed_s
@@ -58,8 +59,8 @@ impl LeaseTimes {
 }
 
 impl Leases {
-    /// Reads bucket `lease`. The keys are attached when bucket `key` is read. TTLs below `min_ttl_s` are raised to it,
-    /// so it must be equal on all members.
+    /// Loads the leases from the `lease` bucket. Keys are attached later, when the `key` bucket is read. TTLs below
+    /// `min_ttl_s` are raised to that minimum, so it must be the same on all members.
     pub fn load(view: &dyn View, min_ttl_s: i64) -> Result<Leases, BackendError> {
         let mut leases = Leases {
             min_ttl_s,
@@ -113,8 +114,8 @@ impl Leases {
         Ok(lease.keys.into_iter().collect())
     }
 
-    /// Records the remaining TTL of a lease, with `persist` also in the backend. A missing lease is not an error: it
-    /// may have been revoked after the checkpoint was proposed.
+    /// Records a lease's remaining TTL, and writes it to the backend if `persist` is set. A missing lease is not an
+    /// error, because it may have been revoked after the checkpoint was proposed.
     pub fn checkpoint(
         &mut self,
         id: i64,
@@ -165,22 +166,22 @@ impl Leases {
         }
     }
 
-    /// Whether the lease exists.
+    /// Returns whether the lease exists.
     pub fn exists(&self, id: i64) -> bool {
         self.leases.contains_key(&id)
     }
 
-    /// The lease of a key; 0 if it has none.
+    /// Returns the ID of the lease that a key is attached to, or 0 if there is none.
     pub fn lease_of(&self, key: &[u8]) -> i64 {
         self.lease_of.get(key).copied().unwrap_or(0)
     }
 
-    /// The TTLs of a lease.
+    /// Returns the TTLs of a lease.
     pub fn get(&self, id: i64) -> Option<LeaseTimes> {
         self.leases.get(&id).map(|lease| lease.times)
     }
 
-    /// The keys of a lease, ascending.
+    /// Returns the keys attached to a lease, in ascending order.
     pub fn keys(&self, id: i64) -> Vec<Bytes> {
         let keys = self
             .leases
@@ -189,17 +190,17 @@ impl Leases {
         keys.unwrap_or_default()
     }
 
-    /// All leases in any order.
+    /// Iterates over all leases in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, LeaseTimes)> {
         self.leases.iter().map(|(id, lease)| (*id, lease.times))
     }
 
-    /// Number of leases.
+    /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Whether there are no leases.
+    /// Returns whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }

@@ -1,10 +1,10 @@
 //! The cluster's membership as replicated state: members, removed members, cluster version, downgrade.
 //!
-//! Every member validates a configuration change when it applies it. For raft, a refused change is a no-op. [`json`]
-//! encodes members as they are exchanged and stored.
+//! Every member validates a configuration change when applying it. Raft treats a rejected change as a no-op. [`json`]
+//! implements the format in which members are exchanged and stored.
 //!
-//! Invariant: the id of a removed member is never used again in its cluster, no two members share a peer URL, and all members decide
-//! alike on the same entry (etcd: server/etcdserver/api/membership/cluster.go).
+//! Invariant: a removed member's ID is never reused within its cluster, no two members share a peer URL, and all
+//! members reach the same decision on an entry (etcd: server/etcdserver/api/membership/cluster.go).
 
 pub mod json;
 mod member;
@@ -29,7 +29,7 @@ const DOWNGRADE: &[u8] = b"downgrade";
 /// The value of all rows in bucket `members_removed`.
 const REMOVED: &[u8] = b"removed";
 
-/// The members of the cluster, and what was decided about them.
+/// The cluster's current and removed members, its version, and any downgrade in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     members: BTreeMap<MemberId, Member>,
@@ -39,16 +39,16 @@ pub struct Membership {
     downgrade: Option<String>,
 }
 
-/// Why a configuration change is refused. The texts are those that etcd returns to clients.
+/// The reason that a configuration change was rejected. The messages match those that etcd returns to clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The id belongs to a removed member.
+    /// The ID belongs to a removed member.
     #[error("etcdserver: member not found")]
     IdRemoved,
-    /// No member has this id.
+    /// No member has this ID.
     #[error("etcdserver: member not found")]
     IdNotFound,
-    /// A member with this id exists.
+    /// A member with this ID already exists.
     #[error("etcdserver: member ID already exist")]
     IdExists,
     /// Another member has one of the peer URLs.
@@ -57,19 +57,19 @@ pub enum MembershipError {
     /// The member to promote is not a learner.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner,
-    /// There are already as many learners as allowed.
+    /// The cluster already has the maximum number of learners.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
-    /// The member to remove is the only voter. Go's members stop at such a change, but a log may contain one.
+    /// The member to remove is the only voter. etcd crashes on such a change, but a raft log may still contain one.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     LastVoter,
-    /// The change is malformed. No member proposes such a change, and Go's members stop at it.
+    /// The change is malformed. No member proposes such a change, and etcd crashes on one.
     #[error("malformed configuration change: {0}")]
     Malformed(String),
 }
 
 impl MembershipError {
-    /// The error to return to the proposer; `None` if it is this error itself.
+    /// Returns the equivalent [`ApplyError`] for the proposer, or `None` if this error should be reported as it is.
     pub fn refusal(&self) -> Option<ApplyError> {
         Some(match self {
             MembershipError::IdRemoved | MembershipError::IdNotFound => ApplyError::MemberNotFound,
@@ -87,7 +87,7 @@ impl MembershipError {
 pub enum MembershipEvent {
     /// A member was added.
     Added {
-        /// The member's id.
+        /// The member's ID.
         id: MemberId,
         /// The member's peer URLs.
         urls: Vec<String>,
@@ -96,30 +96,31 @@ pub enum MembershipEvent {
     },
     /// A learner became a voter.
     Promoted {
-        /// The member's id.
+        /// The member's ID.
         id: MemberId,
     },
     /// The peer URLs of a member were changed.
     Updated {
-        /// The member's id.
+        /// The member's ID.
         id: MemberId,
         /// The new URLs.
         urls: Vec<String>,
     },
     /// A member was removed.
     Removed {
-        /// The member's id.
+        /// The member's ID.
         id: MemberId,
     },
 }
 
-/// A member that was never added has published its attributes. So this member's state differs from that of the others.
+/// A member that was never added has published its attributes, which means that the local state has diverged from the
+/// rest of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("member {0} has published its attributes, but was never added")]
 pub struct UnknownMember(pub MemberId);
 
 impl Membership {
-    /// Reads the buckets `members`, `members_removed` and `cluster`.
+    /// Loads the membership from the `members`, `members_removed` and `cluster` buckets.
     pub fn load(view: &dyn View) -> Result<Membership, BackendError> {
         let mut membership = Membership::default();
         each_row(view, Bucket::Members, |id, row| {
@@ -146,10 +147,10 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Combines the membership of a database with the one in a v2store document at the same entry.
+    /// Merges the membership from a database with the membership from a v2store document at the same entry.
     ///
-    /// Members decide by the document before cluster version 3.6, and by the database from then on. Promotions of
-    /// learners may be missing in the database even then (etcd: server/etcdserver/api/membership/cluster.go,
+    /// The document is authoritative before cluster version 3.6, and the database from then on. Even then, learner
+    /// promotions may be missing from the database (etcd: server/etcdserver/api/membership/cluster.go,
     /// `SyncLearnerPromotionIfNeeded`).
     pub fn merge(database: Membership, document: Option<Membership>) -> Membership {
         let Some(document) = document else {
@@ -167,12 +168,12 @@ impl Membership {
         }
         let mut merged = Membership {
             cluster_version: document.cluster_version.or(database.cluster_version),
-            // Documents have none.
+            // The v2store document does not record downgrades.
             downgrade: database.downgrade,
             ..document
         };
         for (id, member) in &mut merged.members {
-            // The document has no name of a member that was added with one, until the member publishes it.
+            // If a member was added with a name, the document only has that name once the member has published it.
             let stored = database.members.get(id);
             if let Some(stored) = stored.filter(|_| !member.has_published()) {
                 member.name.clone_from(&stored.name);
@@ -182,7 +183,7 @@ impl Membership {
         merged
     }
 
-    /// The raft configuration of these members. etcd 3.4 does not store it.
+    /// Derives the raft configuration from the members. This is needed because etcd 3.4 does not store it.
     pub(crate) fn conf_state(&self) -> ConfState {
         let of_kind = |is_learner| {
             let members = self.members.values();
@@ -196,7 +197,7 @@ impl Membership {
         }
     }
 
-    /// Makes the voters of raft's configuration voters here.
+    /// Promotes every member that the raft configuration lists as a voter.
     pub(crate) fn promote(&mut self, conf_state: &ConfState) {
         for voter in &conf_state.voters {
             if let Some(member) = self.members.get_mut(&MemberId(*voter)) {
@@ -250,7 +251,7 @@ impl Membership {
         }
     }
 
-    /// Validates a configuration change. `max_learners` must be equal on all members.
+    /// Validates a configuration change. `max_learners` must be the same on all members.
     pub fn validate(
         &self,
         change: &ConfChange,
@@ -288,7 +289,8 @@ impl Membership {
         Ok(event)
     }
 
-    /// Applies the rules in etcd's order. Returns the result of the change and the member that its context describes.
+    /// Validates a change, checking the rules in the same order as etcd. Returns the resulting event and the member
+    /// described by the change's context.
     fn decide(
         &self,
         change: &ConfChange,
@@ -348,7 +350,7 @@ impl Membership {
         self.member(id).ok_or(MembershipError::IdNotFound)
     }
 
-    /// Checks that no other member than `id` has one of the URLs.
+    /// Checks that no member other than `id` uses any of the URLs.
     fn free_urls(&self, id: MemberId, urls: &[String]) -> Result<(), MembershipError> {
         let mut others = self.members.values().filter(|member| member.id != id);
         if others.any(|member| member.peer_urls.iter().any(|url| urls.contains(url))) {
@@ -364,10 +366,10 @@ impl Membership {
         }
     }
 
-    /// Sets the attributes that a member has published. If it was removed since, does nothing.
+    /// Sets the attributes that a member has published. Does nothing if the member has since been removed.
     ///
     /// # Errors
-    /// The member was never added, so the state of this member is wrong.
+    /// Returns an error if the member was never added, which means that the local state is inconsistent.
     pub fn set_attributes(
         &mut self,
         id: MemberId,
@@ -385,7 +387,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Lets a removed member be added again. Returns whether it was removed.
+    /// Allows a removed member to be added again. Returns whether the member had been removed.
     pub(crate) fn forget_removal(&mut self, id: MemberId, batch: &mut Batch) -> bool {
         let was_removed = self.removed.remove(&id);
         if was_removed {
@@ -410,32 +412,32 @@ impl Membership {
         self.downgrade = target;
     }
 
-    /// The members, by ascending id.
+    /// Returns the members in ascending ID order.
     pub fn members(&self) -> impl ExactSizeIterator<Item = &Member> {
         self.members.values()
     }
 
-    /// The member with this id.
+    /// Looks up a member by ID.
     pub fn member(&self, id: MemberId) -> Option<&Member> {
         self.members.get(&id)
     }
 
-    /// Whether the member was removed. Its id cannot be used again.
+    /// Returns whether the member has been removed, in which case its ID cannot be reused.
     pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// The ids of removed members, ascending.
+    /// Returns the IDs of removed members in ascending order.
     pub fn removed(&self) -> impl ExactSizeIterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
-    /// The cluster version; `None` until it is set.
+    /// Returns the cluster version, or `None` until it is set.
     pub fn cluster_version(&self) -> Option<Version> {
         self.cluster_version
     }
 
-    /// The target version of a downgrade in progress.
+    /// Returns the target version of a downgrade in progress.
     pub fn downgrade(&self) -> Option<&str> {
         self.downgrade.as_deref()
     }
@@ -461,7 +463,7 @@ fn write_version(version: Version, batch: &mut Batch) {
     batch.put(Bucket::Cluster, CLUSTER_VERSION, version.to_string());
 }
 
-/// Visits the rows of a bucket whose keys are member ids.
+/// Visits the rows of a bucket whose keys are member IDs.
 fn each_row(
     view: &dyn View,
     bucket: Bucket,

@@ -1,7 +1,7 @@
-//! The metrics of the store. Most have etcd's names; our own begin with `kvstore_`.
+//! The store's metrics. Most are also exported by etcd; the rest have the prefix `kvstore_`.
 //!
-//! Each handle is created once, when the store is opened. Names, types and labels are those of etcd; the help texts are
-//! our own.
+//! Each handle is created once, when the store is opened. Names, types and labels match etcd's, but the help texts
+//! differ.
 
 pub(crate) mod declared;
 
@@ -22,10 +22,10 @@ use crate::{auth::AuthStore, backend::Sizes, membership::Membership, mvcc::write
 /// The handles of all metrics.
 pub(crate) struct StoreMetrics {
     recorder: SharedRecorder,
-    /// By operation and success. Created on first use, so that unused operations are not shown. There are only as many
-    /// as there are request types.
+    /// Apply durations by operation and success. Each histogram is created on first use, so unused operations are not
+    /// exported. Their number is bounded by the number of request types.
     apply: Mutex<Vec<((&'static str, bool), Histogram)>>,
-    /// An apply that takes longer is counted as slow.
+    /// An apply that takes longer than this is counted as slow.
     slow_after: Duration,
     slow_apply: Counter,
     range_time: [Histogram; 2],
@@ -71,7 +71,7 @@ pub(crate) struct StoreMetrics {
     watchers: Gauge,
 }
 
-/// Gauges whose labels depend on the replicated state, which also limits their number.
+/// The current label values of gauges whose labels come from the replicated state, which also bounds their cardinality.
 #[derive(Default)]
 struct GaugeLabels {
     version: Option<String>,
@@ -84,7 +84,7 @@ impl StoreMetrics {
         let counter = |metric: Metric| metric.counter(&recorder, &[]);
         let gauge = |metric: Metric| metric.gauge(&recorder, &[]);
         let histogram = |metric: Metric| metric.histogram(&recorder, &[]);
-        // Counted by other parts of the server. They exist from the start with value 0.
+        // Other parts of the server increment these. Register them here so that they are exported as 0 from startup.
         counter(LEASES_RENEWED).absolute(0);
         counter(LEASES_EXPIRED).absolute(0);
         StoreMetrics {
@@ -271,7 +271,7 @@ impl StoreMetrics {
         gauge.set(f64::from(raised));
     }
 
-    /// The members, the cluster version or auth have changed.
+    /// Updates the gauges after a change to the membership, the cluster version or auth.
     pub(crate) fn metadata(&self, local: MemberId, membership: &Membership, auth: &AuthStore) {
         self.auth_revision.set(auth.revision() as f64);
         let member = membership.member(local);

@@ -1,12 +1,12 @@
-//! Multi-version concurrency control (MVCC; etcd: server/storage/mvcc). Every write gets a revision; every revision since
-//! the last compaction can be read.
+//! Multi-version concurrency control (MVCC; etcd: server/storage/mvcc). Every write is assigned a revision, and every
+//! revision since the last compaction can be read.
 //!
-//! `keyspace` holds the state that the apply thread and readers share. Its key `index` is a lock around a `tree` of
-//! `block`s. `view` reads the keys at one revision, `write` changes them. `range`, `txn`, `hash` and `compact` are
-//! etcd's operations on top; `restore` builds the index from a backend. A large response is `deferred`: its records
-//! are read later, as an `answer` in pieces.
+//! `keyspace` holds the state shared by the apply thread and readers. Its key `index` is a `tree` of `block`s behind a
+//! lock. `view` reads the keys at one revision, and `write` modifies them. `range`, `txn`, `hash` and `compact`
+//! implement etcd's operations on top of these, and `restore` rebuilds the index from a backend. Large reads are
+//! `deferred`: their records are read later and streamed in chunks by `answer`.
 //!
-//! Invariant: one thread writes. Readers see a revision whole or not at all, and never wait for a commit.
+//! Invariant: there is a single writer thread. Readers see each revision atomically, and never wait for a commit.
 
 pub(crate) mod answer;
 pub(crate) mod answer_pins;

@@ -1,11 +1,11 @@
-//! Tools for database files that no running member uses, like `etcdutl`.
+//! Offline operations on database files that are not in use by a running member, as provided by `etcdutl`.
 //!
-//! [`SnapshotFile`] saves a snapshot, [`restore`] creates the database of a new cluster from one, [`status`] and
-//! [`hash_kv`] inspect a file, [`defragment`] frees its unused space, [`migrate`] changes its storage version. Files of
-//! Go and of this server are the same.
+//! [`SnapshotFile`] saves a snapshot, and [`restore`] creates a new cluster's database from one. [`status`] and
+//! [`hash_kv`] inspect a file, [`defragment`] frees its unused space, and [`migrate`] changes its storage version. etcd
+//! and `node-bin` use the same file format.
 //!
-//! Invariant: a file is locked while it is used, with bbolt's lock, so the file of a running member is refused.
-//! Inspecting a file does not change it.
+//! Invariant: a file is locked with bbolt's file lock while it is in use, so the file of a running member is rejected.
+//! Inspecting a file does not modify it.
 
 mod migrate;
 mod read;
@@ -36,14 +36,14 @@ use crate::{
     mvcc::{KeyValueHash, hash, keyspace::Keyspace, restore::restore as restore_keys},
 };
 
-/// Pages kept in memory. The rows are read in order, so few pages are needed twice.
+/// Size of the page cache. Rows are read in order, so few pages are needed twice.
 const CACHE_BYTES: usize = 4 << 20;
 /// Length of the SHA-256 at the end of a snapshot file.
 const CHECKSUM_BYTES: usize = 32;
-/// Database files are multiples of this size. If 32 bytes are left over, they are the checksum.
+/// A database file's length is a multiple of this size. A remainder of 32 bytes indicates a trailing checksum.
 const SECTOR_BYTES: u64 = 512;
 
-/// Why an operation on a database file failed.
+/// An error from an offline operation on a database file.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     /// An I/O error.
@@ -53,15 +53,15 @@ pub enum OfflineError {
         doing: &'static str,
         /// The file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying operating system error.
         source: io::Error,
     },
-    /// The file is not a database, is damaged, or is used by a running member.
+    /// The file is not a database, is corrupt, or is in use by a running member.
     #[error("{}: {source}", path.display())]
     Backend {
         /// The file.
         path: PathBuf,
-        /// The error.
+        /// The underlying error.
         source: BackendError,
     },
     /// A row is malformed.
@@ -75,7 +75,7 @@ pub enum OfflineError {
     /// The file has no checksum.
     #[error("sha256 checksum not found [bytes: {0}]")]
     Unsigned(u64),
-    /// The checksum is wrong: the file is incomplete or was changed.
+    /// The checksum does not match, so the file is incomplete or has been modified.
     #[error("expected sha256 {expected}, got {found}")]
     Checksum {
         /// The checksum at the end of the file.
@@ -86,7 +86,7 @@ pub enum OfflineError {
     /// The revision to hash is compacted or does not exist yet.
     #[error(transparent)]
     Hash(ApplyError),
-    /// The raised revision would be too large.
+    /// Bumping the revision would overflow.
     #[error("revision {latest} cannot be raised by {bump}")]
     Revision {
         /// The newest revision in the file.
@@ -122,7 +122,7 @@ fn damaged(path: &Path) -> impl Fn(RestoreError) -> OfflineError {
     }
 }
 
-/// The hash that members compare, at `revision` (0: the newest one).
+/// Computes a file's HashKV at `revision`, where 0 means the newest revision.
 pub fn hash_kv(path: &Path, revision: i64) -> Result<KeyValueHash, OfflineError> {
     let view = Arc::new(FileView::open(path, CACHE_BYTES).map_err(about(path))?);
     let restored = restore_keys(&*view, &mut Leases::default()).map_err(damaged(path))?;

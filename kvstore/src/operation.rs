@@ -1,7 +1,7 @@
-//! Reduces requests to what alarms and permissions depend on.
+//! A summary of a request that contains only what the alarm and permission checks need.
 //!
-//! A member checks a client's request before it proposes it. Every member checks the entry again when it applies it.
-//! Both checks work on an [`Operation`].
+//! A member checks a client's request before proposing it, and every member checks the entry again when applying it.
+//! Both checks operate on an [`Operation`].
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::{
     request::Request,
 };
 
-/// A request as alarms and permissions see it.
+/// The parts of a request that matter for alarm and permission checks.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs)]
 pub enum Operation<'a> {
@@ -20,7 +20,7 @@ pub enum Operation<'a> {
     Txn(&'a TxnRequest),
     Compaction,
     LeaseGrant,
-    /// Revokes the lease with this id.
+    /// Revokes the lease with this ID.
     LeaseRevoke(i64),
     /// Reads the user with this name.
     UserGet(&'a Bytes),

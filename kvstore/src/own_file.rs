@@ -1,6 +1,6 @@
-//! Tells whether the path of the database still names the file that the store has open.
+//! Detects whether the database file has been deleted, moved or replaced while the store has it open.
 //!
-//! Invariant: the store's own replacement of the file never counts as a loss.
+//! Invariant: the file is never reported as gone because the store itself replaced it.
 
 use std::{
     io::{self, ErrorKind},
@@ -12,19 +12,19 @@ use parking_lot::Mutex;
 
 use crate::files::{rename, uninterrupted};
 
-/// The path with its device and inode; `None` for a store without a file. No other file gets the inode while the store
-/// has this one open.
+/// The database path with its device and inode numbers, or `None` for a store without a file. The inode cannot be
+/// reused while the store has the file open.
 #[derive(Default)]
 pub(crate) struct OwnFile(Mutex<Option<(PathBuf, (u64, u64))>>);
 
 impl OwnFile {
-    /// Takes the file at `path` for the store's own.
+    /// Records the file at `path` as the store's database.
     pub(crate) fn adopt(&self, path: &Path) -> io::Result<()> {
         *self.0.lock() = Some((path.into(), identity(path)?));
         Ok(())
     }
 
-    /// Renames another file to `path`, and takes it for the store's own.
+    /// Renames `other` to `path` and records it as the store's database.
     pub(crate) fn replace(&self, other: &Path, path: &Path) -> io::Result<()> {
         let mut own = self.0.lock();
         rename(other, path)?;
@@ -32,7 +32,7 @@ impl OwnFile {
         Ok(())
     }
 
-    /// Whether it is proved that the path names no file, or another one.
+    /// Returns whether the path definitely no longer exists or refers to a different file.
     pub(crate) fn is_gone(&self) -> bool {
         let own = self.0.lock();
         own.as_ref()

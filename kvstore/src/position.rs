@@ -1,4 +1,4 @@
-//! The consistent index: the rows that say which entry of the raft log the backend has reached.
+//! The consistent index: the rows that record the last raft entry whose changes the backend contains.
 //!
 //! etcd: server/storage/schema/{cindex,confstate}.go.
 
@@ -19,7 +19,8 @@ const TERM: &str = "term";
 /// Key of the row with the raft configuration after that entry.
 const CONF_STATE: &str = "confState";
 
-/// The last entry whose changes are in the backend or in a batch. The default is the position before the first entry.
+/// Identifies the last entry whose changes are in the backend or in a batch. The default is the position before the
+/// first entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Position {
     pub index: u64,
@@ -47,7 +48,7 @@ struct Fields {
 }
 
 impl Position {
-    /// Reads the position from bucket `meta`.
+    /// Reads the position from the `meta` bucket.
     pub(crate) fn read(view: &dyn View) -> Result<Position, RestoreError> {
         let number = |name: &str| -> Result<u64, RestoreError> {
             let Some(row) = view.get(Bucket::Meta, name.as_bytes())? else {
@@ -77,14 +78,14 @@ impl Position {
         write_index(self.index, batch);
         batch.put(Bucket::Meta, TERM, self.term.to_be_bytes().to_vec());
         if let Some(state) = &self.conf_state {
-            // Numbers and booleans always serialise.
+            // Serializing numbers and booleans cannot fail.
             let json = serde_json::to_vec(&Row((**state).clone())).unwrap_or_default();
             batch.put(Bucket::Meta, CONF_STATE, json);
         }
     }
 }
 
-/// Adds the row with the index alone.
+/// Adds only the consistent index row to the batch.
 pub(crate) fn write_index(index: u64, batch: &mut Batch) {
     let row = index.to_be_bytes().to_vec();
     batch.put(Bucket::Meta, CONSISTENT_INDEX, row);

@@ -1,7 +1,7 @@
 //! The space quota and the cost of requests.
 //!
-//! Each member checks its own quota. If a request exceeds it, the member still executes the request, but responds "no
-//! space" and proposes the replicated alarm (etcd: server/storage/quota.go).
+//! Each member enforces its own quota. If a request exceeds it, the member still executes the request, but returns a
+//! "no space" error and proposes the replicated NOSPACE alarm (etcd: server/storage/quota.go).
 
 use crate::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 
@@ -19,7 +19,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// The quota for the value of `--quota-backend-bytes`: negative for none, 0 for the default.
+    /// Creates a quota from the value of `--quota-backend-bytes`. 0 selects the default, and a negative value disables
+    /// it.
     pub fn new(bytes: i64) -> Self {
         Quota {
             limit: match bytes {
@@ -30,13 +31,13 @@ impl Quota {
         }
     }
 
-    /// The limit in bytes; `None` if there is none.
+    /// Returns the limit in bytes, or `None` if there is none.
     pub fn limit(&self) -> Option<u64> {
         self.limit
     }
 
-    /// Whether a request of this cost fits into the quota when `used` bytes are in use. Requests without cost always
-    /// fit.
+    /// Returns whether a request of this cost fits within the quota when `used` bytes are in use. A request with zero
+    /// cost always fits.
     pub fn has_room(&self, used: u64, cost: u64) -> bool {
         cost == 0
             || self
@@ -45,12 +46,12 @@ impl Quota {
     }
 }
 
-/// The cost of a put in bytes.
+/// Returns the cost of a put in bytes.
 pub fn cost_of_put(put: &PutRequest) -> u64 {
     KEY_OVERHEAD + (put.key.len() + put.value.len()) as u64
 }
 
-/// The cost of a transaction in bytes: that of its more expensive branch.
+/// Returns the cost of a transaction in bytes, which is the cost of its more expensive branch.
 pub fn cost_of_txn(txn: &TxnRequest) -> u64 {
     let branch = |ops: &[RequestOp]| -> u64 {
         ops.iter()

@@ -1,7 +1,7 @@
-//! Reads while the store applies entries.
+//! Reads that run concurrently with applying entries.
 //!
-//! Readers and the apply thread do not wait for each other: locks are only held to clone a handle or to visit a limited
-//! part of the key index. Everything that was published is immutable.
+//! Readers and the apply thread do not wait for each other: locks are only held long enough to clone a handle or to
+//! visit a bounded part of the key index. Published data is immutable.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -41,15 +41,15 @@ use crate::{
     version::Version,
 };
 
-/// What the apply thread publishes.
+/// The state that the apply thread publishes to readers.
 pub(crate) struct Published {
     pub state: State,
     pub conf_state: Arc<ConfState>,
     pub backlog: Arc<Backlog>,
 }
 
-/// The place where the apply thread publishes the state. Readers on different cores write to no common memory when they
-/// load it.
+/// The slot through which the apply thread publishes its state. Loading the state writes to no shared memory, so
+/// readers on different cores do not contend.
 pub(crate) struct Shared {
     published: ArcSwap<Published>,
     pub metrics: Arc<StoreMetrics>,
@@ -65,7 +65,7 @@ impl Shared {
         }
     }
 
-    /// Publishes auth, membership and alarms of the member `local`.
+    /// Publishes a new auth, membership and alarm state. `local` is this member's ID, for metrics.
     pub(crate) fn replace(&self, published: Published, local: MemberId) {
         let state = &published.state;
         self.metrics.metadata(local, &state.membership, &state.auth);
@@ -77,8 +77,8 @@ impl Shared {
     }
 }
 
-/// A handle for reads; cheap to clone. It continues to work after a snapshot is installed. After the store is closed,
-/// it reads the last published state.
+/// A read handle that is cheap to clone. It remains valid after a snapshot is installed. After the store is closed, it
+/// reads the last published state.
 #[derive(Clone)]
 pub struct Reader {
     shared: Arc<Shared>,
@@ -93,7 +93,7 @@ impl Reader {
         }
     }
 
-    /// A handle whose ranges, transactions and hashes can be cancelled.
+    /// Returns a handle whose ranges, transactions and hashes can be cancelled through `cancellation`.
     #[doc(alias = "with_cancellation")]
     pub fn paced(&self, cancellation: Pace) -> Reader {
         Reader {
@@ -102,15 +102,15 @@ impl Reader {
         }
     }
 
-    /// Executes a range at the current revision, or at the one in the request.
+    /// Executes a range request at the requested revision, or at the current one by default.
     ///
     /// # Errors
-    /// `FutureRevision`, `Compacted`, `Interrupted`; `Backend` if the store is damaged.
+    /// Returns `FutureRevision`, `Compacted` or `Interrupted`, or `Backend` if the store is corrupt.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
         self.timed(|| self.range_in(request, |view| view))
     }
 
-    /// As [`range`](Self::range), within microseconds: `None` if that would read the backend or scan many keys.
+    /// Like [`range`](Self::range), but takes microseconds. Returns `None` if it needs disk I/O or a long key scan.
     pub fn range_in_memory(
         &self,
         request: &RangeRequest,
@@ -118,7 +118,7 @@ impl Reader {
         uninterrupted(self.timed(|| self.range_in(request, |view| view.in_memory())))
     }
 
-    /// Counts a range in the metrics.
+    /// Runs a range and records it in the metrics.
     fn timed<T>(&self, range: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
         let began = Instant::now();
         let outcome = range();
@@ -136,7 +136,7 @@ impl Reader {
     ) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         if request.range_end.is_empty() {
-            // A single lookup needs no pin, but a compaction may have overtaken it.
+            // A single lookup needs no pin. If it races with a compaction, retry with a pinned view.
             match range(&limited(published.state.keyspace.unpinned_view()), request) {
                 Err(ApplyError::Compacted) => {}
                 other => return other,
@@ -149,10 +149,10 @@ impl Reader {
         )
     }
 
-    /// Decides the revision of a range, and reads nothing yet. Continue with [`answer`](Self::answer).
+    /// Fixes the revision of a range without reading any records. Pass the result to [`answer`](Self::answer).
     ///
     /// # Errors
-    /// `FutureRevision`, `Compacted`.
+    /// Returns `FutureRevision` or `Compacted` if the requested revision cannot be read.
     pub fn defer_range(&self, request: &RangeRequest) -> Result<Deferred, ApplyError> {
         let (published, mut reads) = (self.shared.load(), Reads::within(0));
         let mut view = published.state.keyspace.view(request.revision);
@@ -163,11 +163,11 @@ impl Reader {
         Ok(reads.defer(Op::ResponseRange(response), &published.state.answered))
     }
 
-    /// As [`range`](Self::range), but stops at the limit: `count` is the number of keys visited, at most one more than
-    /// the limit. Use it to read a range in parts.
+    /// Like [`range`](Self::range), but stops at the limit, which is useful for paginating. `count` is the number of
+    /// keys visited, and is at most one more than the limit.
     ///
     /// # Errors
-    /// Those of [`range`](Self::range).
+    /// See [`range`](Self::range).
     pub fn range_part(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         let view = published.state.keyspace.view(request.revision);
@@ -177,10 +177,10 @@ impl Reader {
         )
     }
 
-    /// As [`range_part`](Self::range_part), but the part also ends with the record that makes it `bytes` long.
+    /// Like [`range_part`](Self::range_part), but also stops after the record that brings the total size to `bytes`.
     ///
     /// # Errors
-    /// Those of [`range`](Self::range).
+    /// See [`range`](Self::range).
     pub fn range_part_within(
         &self,
         request: &RangeRequest,
@@ -213,18 +213,18 @@ impl Reader {
         txn_read_only(&mut view, request, &mut Reads::at_once())
     }
 
-    /// As [`txn_read_only`](Self::txn_read_only); `None` if that would read the backend or scan many keys.
+    /// Like [`txn_read_only`](Self::txn_read_only), but returns `None` if it needs disk I/O or a long key scan.
     pub fn txn_in_memory(&self, request: &TxnRequest) -> Option<Result<TxnResponse, ApplyError>> {
         let published = self.shared.load();
         let mut view = published.state.keyspace.view(0).in_memory();
         uninterrupted(txn_read_only(&mut view, request, &mut Reads::at_once()))
     }
 
-    /// Evaluates the compares of a read-only transaction, and reads none of its ranges yet. Continue with
+    /// Evaluates the comparisons of a read-only transaction without executing its ranges. Pass the result to
     /// [`answer`](Self::answer).
     ///
     /// # Errors
-    /// Those of [`range`](Self::range).
+    /// See [`range`](Self::range).
     pub fn defer_txn(&self, request: &TxnRequest) -> Result<Deferred, ApplyError> {
         let (published, mut reads) = (self.shared.load(), Reads::within(0));
         let mut view = published
@@ -236,19 +236,19 @@ impl Reader {
         Ok(reads.defer(Op::ResponseTxn(response), &published.state.answered))
     }
 
-    /// Most bytes that [`answer`](Self::answer) needs to sort the ranges of a response; 0 if all are in key order.
+    /// Returns the maximum memory in bytes that [`answer`](Self::answer) needs for sorting, or 0 if no range is sorted.
     ///
     /// # Errors
-    /// Those of [`answer`](Self::answer).
+    /// See [`answer`](Self::answer).
     pub fn bytes_to_sort(&self, deferred: &Deferred) -> Result<usize, ApplyError> {
         Answer::bytes_to_sort(deferred, &self.cancellation)
     }
 
-    /// Finds the length of a deferred response, and prepares to read it in pieces. That needs only the key index,
-    /// unless values decide the order, or keys with leases are returned without their values.
+    /// Computes the length of a deferred response and prepares to stream it in chunks. This only needs the key index,
+    /// unless a range is sorted by value or returns leased keys with `keys_only`.
     ///
     /// # Errors
-    /// `Compacted`, `Interrupted`; `Backend` if the store is damaged.
+    /// Returns `Compacted` or `Interrupted`, or `Backend` if the store is corrupt.
     pub fn answer(&self, deferred: &Deferred) -> Result<Answer, ApplyError> {
         let plan = || Answer::plan(deferred, &self.cancellation);
         match deferred.is_range() {
@@ -257,12 +257,11 @@ impl Reader {
         }
     }
 
-    /// Checks whether a transaction could be executed now. Call it before proposing a transaction that writes and also
-    /// reads at a given revision: once it is in the log, members of different versions treat a compacted revision
-    /// differently.
+    /// Checks whether a transaction could be executed now. Call this before proposing a write transaction that reads at
+    /// a given revision, because etcd versions disagree on how to apply it if that revision has been compacted.
     ///
     /// # Errors
-    /// `FutureRevision`, `Compacted`, `KeyNotFound`, `LeaseNotFound`; `Backend` if the store is damaged.
+    /// Returns `FutureRevision`, `Compacted`, `KeyNotFound` or `LeaseNotFound`, or `Backend` if the store is corrupt.
     pub fn check_txn(&self, request: &TxnRequest) -> Result<(), ApplyError> {
         let published = self.shared.load();
         txn::check(
@@ -273,11 +272,11 @@ impl Reader {
         .map(drop)
     }
 
-    /// The hash of the history up to `revision` (0: the current one), and the current revision. All members with the
-    /// same compact revision return the same hash.
+    /// Returns the hash of the history up to `revision` (0 means the current revision), together with the current
+    /// revision. All members with the same compaction revision return the same hash.
     ///
     /// # Errors
-    /// `FutureRevision`, `Compacted`; `Backend` if the store is damaged.
+    /// Returns `FutureRevision` or `Compacted`, or `Backend` if the store is corrupt.
     pub fn hash_kv(&self, revision: i64) -> Result<(KeyValueHash, i64), ApplyError> {
         let began = Instant::now();
         let outcome = hash_kv(
@@ -289,11 +288,11 @@ impl Reader {
         outcome
     }
 
-    /// Visits each key of an interval in ascending order, with the bytes of its record. History does not count, and no
-    /// row is read. `visit` must return quickly, because it delays writes.
+    /// Visits each key in an interval in ascending order, with the size of its current record in bytes. Older revisions
+    /// are not counted, and no rows are read. `visit` must return quickly, because it blocks writes.
     ///
     /// # Errors
-    /// `Interrupted`.
+    /// Returns `Interrupted` if the read is cancelled.
     pub fn each_size(
         &self,
         interval: KeyInterval<'_>,
@@ -308,13 +307,13 @@ impl Reader {
         view.each_size(interval, visit)
     }
 
-    /// The hashes of the last compactions, newest first. Empty if
+    /// Returns the hashes recorded by recent compactions, newest first. The list is empty if
     /// [`StoreConfig::hash_compactions`](crate::StoreConfig::hash_compactions) is off.
     pub fn compaction_hashes(&self) -> Vec<KeyValueHash> {
         self.shared.load().state.keyspace.hashes.newest_first()
     }
 
-    /// The hash of the whole backend at its last commit, and the current revision. It differs between members.
+    /// Returns the hash of the backend's last commit, which can differ between members, and the current revision.
     pub fn hash(&self) -> Result<(u32, i64), ApplyError> {
         let began = Instant::now();
         let published = self.shared.load();
@@ -328,27 +327,27 @@ impl Reader {
         Ok((hash, published.state.keyspace.current()))
     }
 
-    /// The current revision. An empty store is at 1.
+    /// Returns the current revision. An empty store is at revision 1.
     pub fn revision(&self) -> i64 {
         self.shared.load().state.keyspace.current()
     }
 
-    /// Revision of the last compaction; −1 if there was none. Earlier revisions cannot be read.
+    /// Returns the revision of the last compaction, or -1 if there has been none. Earlier revisions cannot be read.
     pub fn compact_revision(&self) -> i64 {
         self.shared.load().state.keyspace.compacted()
     }
 
-    /// Revision of the last compaction whose rows are deleted; −1 if there was none.
+    /// Returns the revision of the last compaction whose rows have been deleted, or -1 if there has been none.
     pub fn finished_compaction(&self) -> i64 {
         self.shared.load().state.keyspace.finished()
     }
 
-    /// The replicated membership.
+    /// Returns the replicated membership.
     pub fn membership(&self) -> Arc<Membership> {
         self.shared.load().state.membership.clone()
     }
 
-    /// The members by ascending id.
+    /// Returns the members in ascending ID order.
     pub fn members(&self) -> Vec<Member> {
         self.shared
             .load()
@@ -359,27 +358,27 @@ impl Reader {
             .collect()
     }
 
-    /// The member with this id.
+    /// Looks up a member by ID.
     pub fn member(&self, id: MemberId) -> Option<Member> {
         self.shared.load().state.membership.member(id).cloned()
     }
 
-    /// Whether the member was removed. Its id cannot be used again.
+    /// Returns whether the member has been removed, in which case its ID cannot be reused.
     pub fn is_removed(&self, id: MemberId) -> bool {
         self.shared.load().state.membership.is_removed(id)
     }
 
-    /// The cluster version; `None` until it is set.
+    /// Returns the cluster version, or `None` until it is set.
     pub fn cluster_version(&self) -> Option<Version> {
         self.shared.load().state.membership.cluster_version()
     }
 
-    /// Whether auth is enabled. Cheaper than [`auth`](Self::auth), for checks of every request.
+    /// Returns whether auth is enabled. This is cheaper than [`auth`](Self::auth), so it suits per-request checks.
     pub fn auth_enabled(&self) -> bool {
         self.shared.load().state.auth.enabled()
     }
 
-    /// The auth state.
+    /// Returns the auth state.
     pub fn auth(&self) -> Arc<AuthStore> {
         self.shared.load().state.auth.clone()
     }
@@ -389,33 +388,33 @@ impl Reader {
         self.shared.load().state.permit(user, operation)
     }
 
-    /// The lease table. Hold its lock only briefly, because the apply thread needs it.
+    /// Returns the lease table. Hold its lock only briefly, because the apply thread needs it.
     pub fn leases(&self) -> Arc<RwLock<Leases>> {
         self.shared.load().state.leases.clone()
     }
 
-    /// The active alarms.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> Vec<AlarmMember> {
         self.shared.load().state.alarms.list(0)
     }
 
-    /// Size of the backend in bytes at its last commit.
+    /// Returns the size of the backend in bytes as of its last commit.
     pub fn size(&self) -> u64 {
         self.shared.load().state.keyspace.sizes.total()
     }
 
-    /// Bytes of the backend in use at its last commit.
+    /// Returns the number of bytes in use in the backend as of its last commit.
     pub fn size_in_use(&self) -> u64 {
         self.shared.load().state.keyspace.sizes.in_use()
     }
 
-    /// Bytes of applied changes that the database does not have yet.
+    /// Returns the size in bytes of the applied changes that have not been committed yet.
     #[doc(hidden)]
     pub fn uncommitted_bytes(&self) -> usize {
         self.shared.load().backlog.bytes()
     }
 
-    /// Whether changes cannot be stored because the disk is full.
+    /// Returns whether changes cannot be stored because the disk is full.
     pub fn disk_is_full(&self) -> bool {
         self.shared
             .load()
@@ -426,29 +425,29 @@ impl Reader {
             .load(Relaxed)
     }
 
-    /// Whether a page or a row of the database has failed its checks in a read or a commit. An I/O error does not count.
+    /// Returns whether a read or commit has found a corrupt page or row. I/O errors do not count as corruption.
     pub fn has_found_corruption(&self) -> bool {
         let read_state = self.shared.load().state.keyspace.read_states.load();
         read_state.corruption.is_found()
     }
 
-    /// Whether the database file was deleted, moved or replaced while the store had it open. Reads and commits still
-    /// work then, but no later start finds them. Blocks.
+    /// Returns whether the database file was deleted, moved or replaced while the store had it open. Reads and commits
+    /// still work in that case, but the data will be missing after a restart. This method blocks on the file system.
     pub fn file_is_gone(&self) -> bool {
         self.shared.file.is_gone()
     }
 
-    /// How long the commit in progress has taken so far; zero if there is none.
+    /// Returns how long the commit in progress has taken so far, or zero if there is none.
     pub fn commit_duration(&self) -> Duration {
         self.shared.load().backlog.commit_duration()
     }
 
-    /// The current raft configuration.
+    /// Returns the current raft configuration.
     pub fn conf_state(&self) -> Arc<ConfState> {
         self.shared.load().conf_state.clone()
     }
 
-    /// The state of the backend's last commit, to be sent to another member.
+    /// Returns an image of the backend's last commit, for sending to another member.
     pub fn image(&self) -> Result<Image, ImageError> {
         let state = self.shared.load().state.keyspace.read_states.load();
         Image::new(
@@ -458,27 +457,28 @@ impl Reader {
         )
     }
 
-    /// Begins to commit all published changes, and returns at once.
+    /// Starts committing all published changes and returns immediately.
     pub fn begin_flush(&self) -> PendingCommit {
         PendingCommit::begin(self.shared.load().backlog.clone())
     }
 
-    /// As [`image`](Self::image), but with all published changes. Blocks until they are committed, also on a full disk; see
-    /// [`begin_flush`](Self::begin_flush).
+    /// Like [`image`](Self::image), but includes all published changes. Blocks until they are committed, even if the
+    /// disk is full. Use [`begin_flush`](Self::begin_flush) to avoid blocking.
     pub fn flushed_image(&self) -> Result<Image, ImageError> {
         let flushed = self.shared.load().backlog.flush();
         flushed.map_err(|error| ImageError::Backend(BackendError::Other(error.to_string())))?;
         self.image()
     }
 
-    /// Defragments the backend while reads and writes continue. `ended` is called with the result on a thread of the
-    /// store. After a success, the file has no row that was compacted before this call. The defragmentation waits for
-    /// the last compaction. It also waits for an [`Image`] or an [`Answer`] that holds such rows, and fails after a minute.
+    /// Defragments the backend while reads and writes continue, and calls `ended` with the result on a store thread. On
+    /// success, the file contains no row that was compacted before this call. It waits for the last compaction to
+    /// finish, and for any [`Image`] or [`Answer`] that needs such rows. It fails if those readers block it for over a
+    /// minute.
     pub fn defragment(&self, ended: impl FnOnce(Result<(), FatalError>) + Send + 'static) {
         self.shared.load().backlog.defragment(Box::new(ended));
     }
 
-    /// What the running defragmentation waits for, if anything.
+    /// Returns what the running defragmentation is blocked on, if anything.
     pub fn defragmentation_obstacle(&self) -> Option<Obstacle> {
         let published = self.shared.load();
         *published.backlog.obstacles.of_defragmentation.lock()
@@ -488,7 +488,7 @@ impl Reader {
         self.shared.load().state.keyspace.clone()
     }
 
-    /// A view of the backend's last commit.
+    /// Returns a view of the backend's last commit.
     pub(crate) fn last_commit(&self) -> Arc<dyn View> {
         let published = self.shared.load();
         published.state.keyspace.read_states.load().view.clone()

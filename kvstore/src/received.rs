@@ -1,7 +1,8 @@
-//! Checks and prepares a database file that was received with a snapshot.
+//! Validates and prepares a database file that was received with a raft snapshot.
 //!
-//! Raft cannot go back once it has recorded a snapshot. Therefore everything that a store reads on opening is read here
-//! first. The file is only changed if the snapshot has a newer membership (see [`Membership::merge`]).
+//! Raft cannot roll back once it has recorded a snapshot, so everything that a store reads when it opens is validated
+//! here first. The file is only modified if the snapshot has a newer membership (see [`Membership::merge`]) or the
+//! stored consistent index lags behind the snapshot's.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -18,10 +19,10 @@ use crate::{
     version::STORAGE_VERSION_SINCE,
 };
 
-/// Pages kept in memory. The rows are read in order, so few pages are needed twice.
+/// Size of the page cache. Rows are read in order, so few pages are needed twice.
 const CACHE_BYTES: usize = 4 << 20;
 
-/// Why a received database was refused.
+/// The reason that a received database was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceivedError {
     /// The file cannot be read or written.
@@ -30,7 +31,7 @@ pub enum ReceivedError {
     /// A row is malformed.
     #[error("the received database has a damaged row: {0}")]
     Damaged(String),
-    /// The database does not belong to the snapshot.
+    /// The database's consistent index does not match the snapshot.
     #[error("the database is at index {found}, its snapshot at {expected}")]
     IndexMismatch {
         /// Index of the snapshot.
@@ -43,11 +44,11 @@ pub enum ReceivedError {
     Document(#[from] V2StoreError),
 }
 
-/// Checks the database file at `path` and updates its membership from the `snapshot` that it came with. Before cluster
-/// version 3.5 the membership in the snapshot is authoritative. Members from 3.8 on send none.
+/// Validates the database file at `path` and updates its membership from the accompanying `snapshot`. Before cluster
+/// version 3.6, the snapshot's membership is authoritative. From 3.8, snapshots no longer include a membership.
 ///
 /// # Errors
-/// A store cannot be opened on the file.
+/// Returns an error if a store could not be opened on the file.
 pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), ReceivedError> {
     let document = read_document(&snapshot.data)?;
     let backend = BoltBackend::open_existing(path, CACHE_BYTES)?;
@@ -68,7 +69,7 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
     if let (Some(stored), Some(sent)) = (&position.conf_state, sent)
         && !same_members(stored, sent)
     {
-        // Raft uses the configuration of the snapshot, and so does the store.
+        // Both raft and the store use the snapshot's configuration, so this is only a warning.
         tracing::warn!(
             ?stored,
             ?sent,
@@ -85,9 +86,10 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
     Ok(backend.commit(&batch)?)
 }
 
-/// Whether the database may contain all entries up to `expected` although it has a lower index. 3.5.3 and 3.5.4 do not
-/// count entries that write nothing, such as a list of the alarms, until the next entry that does. Members apply all
-/// entries of a snapshot before they copy the database, so none is missing.
+/// Returns whether the database may contain all entries up to `expected` despite having a lower index. etcd 3.5.3 and
+/// 3.5.4 do not persist the index for entries that write nothing, such as listing the alarms, until a later entry
+/// writes something. No entry is missing, because members apply all of a snapshot's entries before they copy the
+/// database.
 fn lags_behind(position: &Position, expected: u64, membership: &Membership) -> bool {
     let version = membership.cluster_version();
     (1..expected).contains(&position.index)

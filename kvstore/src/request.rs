@@ -1,4 +1,4 @@
-//! The requests that log entries carry.
+//! The requests carried by raft entries.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -8,12 +8,12 @@ use crate::pb::{
     membershippb,
 };
 
-/// Each row has the field of `InternalRaftRequest` with its number, the variant with its message, and the operation's name in etcd's
-/// metrics.
+/// Defines the request types. Each row gives the `InternalRaftRequest` field and its number, the enum variant and its
+/// message type, and the operation name used in etcd's metrics.
 macro_rules! requests {
     ($($field:ident = $number:literal => $variant:ident($message:ty), $name:literal;)*) => {
-        /// A v3 request, as a log entry carries it. In place of [`InternalRaftRequest`], which takes about 2 KB wherever
-        /// it is moved.
+        /// A v3 request from a raft entry. This enum is used instead of [`InternalRaftRequest`], which is about 2 KB
+        /// and therefore expensive to move.
         #[derive(Clone, Debug, PartialEq)]
         #[allow(missing_docs)]
         #[non_exhaustive]
@@ -22,7 +22,7 @@ macro_rules! requests {
         }
 
         impl Request {
-            /// The request in the message of an entry; `None` if this version does not know it.
+            /// Extracts the request from an entry's message. Returns `None` if this version does not recognize it.
             pub fn new(message: InternalRaftRequest) -> Option<Request> {
                 $(if let Some(request) = message.$field {
                     return Some(Request::$variant(request));
@@ -30,14 +30,14 @@ macro_rules! requests {
                 None
             }
 
-            /// Encodes the entry: this request and `header`, in ascending order of their fields.
+            /// Encodes this request and `header` as an entry payload, in ascending field number order.
             pub fn encode(&self, header: &RequestHeader) -> Bytes {
                 match self {
                     $(Request::$variant(request) => encode($number, request, header),)*
                 }
             }
 
-            /// The operation's name in etcd's metrics.
+            /// Returns the operation's name in etcd's metrics.
             pub(crate) fn name(&self) -> &'static str {
                 match self {
                     $(Request::$variant(_) => $name,)*
@@ -83,7 +83,7 @@ requests! {
 /// Field number of the header in `InternalRaftRequest`.
 const HEADER: u32 = 100;
 
-/// Largest size of the key and length of an embedded message, in bytes.
+/// Maximum size in bytes of an embedded message's tag and length prefix.
 const PREFIX_MAX: usize = 2 + 10;
 
 fn encode(field: u32, request: &impl Message, header: &RequestHeader) -> Bytes {
@@ -99,11 +99,11 @@ fn encode(field: u32, request: &impl Message, header: &RequestHeader) -> Bytes {
     data.freeze()
 }
 
-/// Appends a message as a field: key, length, bytes.
+/// Appends a message as a length-delimited field.
 fn embed(field: u32, message: &impl Message, length: usize, data: &mut BytesMut) {
     const LENGTH_DELIMITED: u32 = 2;
     for varint in [(field << 3 | LENGTH_DELIMITED) as usize, length] {
-        // Cannot fail: a BytesMut grows.
+        // This cannot fail, because a `BytesMut` grows as needed.
         let _ = prost::encode_length_delimiter(varint, data);
     }
     message.encode_raw(data);

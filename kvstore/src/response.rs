@@ -10,7 +10,8 @@ use crate::{error::ApplyError, mvcc::Deferred, pb::etcdserverpb as pb, version::
 #[allow(missing_docs)]
 #[non_exhaustive]
 pub enum Response {
-    /// No content: cluster version, member attributes, downgrade information, requests of the v2 API.
+    /// An empty response, used for v2 requests and for updates to the cluster version, member attributes or downgrade
+    /// information.
     Empty,
     Range(pb::RangeResponse),
     Put(pb::PutResponse),
@@ -38,8 +39,8 @@ pub enum Response {
     AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
     AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
     AuthRoleList(pb::AuthRoleListResponse),
-    /// The response of a range, a delete or a transaction whose records are not read yet; only after
-    /// [`Store::defer_reads`](crate::Store::defer_reads).
+    /// The response to a range, delete or transaction whose records have not been read yet. Only returned after
+    /// [`Store::defer_reads`](crate::Store::defer_reads) has been called.
     Deferred(Box<Deferred>),
 }
 
@@ -48,7 +49,7 @@ pub enum Response {
 pub struct Applied {
     /// Index of the entry.
     pub index: u64,
-    /// The id that the proposer waits for; `None` if no proposer waits.
+    /// The request ID that the proposer is waiting on, or `None` if the entry has none.
     pub request_id: Option<u64>,
     /// The response to the request.
     pub outcome: Result<Response, ApplyError>,
@@ -56,12 +57,12 @@ pub struct Applied {
     pub revision: i64,
     /// An action that this member must take.
     pub duty: Option<Duty>,
-    /// The change of leases, for the [`Lessor`](crate::lease::Lessor). May be set even if `outcome` is an error.
+    /// The lease change to report to the [`Lessor`](crate::lease::Lessor). May be set even if `outcome` is an error.
     pub leases: Option<LeaseChange>,
 }
 
 impl Applied {
-    /// The result of an entry that changes nothing.
+    /// Creates the result of an entry that changes nothing.
     pub(crate) fn nothing(index: u64, revision: i64) -> Applied {
         Applied {
             index,
@@ -74,30 +75,30 @@ impl Applied {
     }
 }
 
-/// How an entry has changed leases.
+/// The effect of an entry on the leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
     /// A lease was granted.
     Granted {
-        /// Its id.
+        /// The lease ID.
         id: i64,
         /// The TTL in seconds.
         ttl_s: i64,
     },
-    /// The lease with this id was revoked.
+    /// The lease with this ID was revoked.
     Revoked(i64),
     /// These checkpoints were stored.
     Checkpointed(Vec<pb::LeaseCheckpoint>),
 }
 
-/// An action that a member must take after an entry, besides responding.
+/// A side effect that the member must carry out after applying an entry, in addition to sending the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "SideEffect")]
 pub enum Duty {
-    /// Propose the "no space" alarm, because this member exceeds its quota.
+    /// Propose the NOSPACE alarm, because this member has exceeded its quota.
     RaiseNoSpace,
-    /// Only needed by clients that wait for the compaction to finish: its rows are deleted when
-    /// [`Reader::finished_compaction`](crate::Reader) reaches this revision.
+    /// A compaction was scheduled at this revision. This only matters if a client is waiting for it to finish. Its rows
+    /// have been deleted once [`Reader::finished_compaction`](crate::Reader) reaches the revision.
     Compacted(i64),
     /// Store the token of a user who has logged in.
     RememberToken {
@@ -106,10 +107,10 @@ pub enum Duty {
         /// Name of the user.
         username: Bytes,
     },
-    /// Delete the tokens of this user; `None`: of all users.
+    /// Delete this user's tokens, or all users' tokens if `None`.
     ForgetTokens(Option<Bytes>),
-    /// Check the new cluster version. A member with an older version must stop. If the version fell, take a raft
-    /// snapshot at once.
+    /// Check the new cluster version. A member that runs an older version must stop. If the cluster version was
+    /// lowered, take a raft snapshot immediately.
     ClusterVersion {
         /// The old version.
         previous: Option<Version>,

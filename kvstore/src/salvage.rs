@@ -1,9 +1,9 @@
-//! Examines the states of a database file that may be damaged, for `etcdutl repair`.
+//! Inspects the committed states of a possibly corrupt database file, for `etcdutl repair`.
 //!
-//! [`survey`] says what is wrong with each state. [`Rebuilt`] checks one against the log, continues it, and saves it.
-//! A continuous backup is replayed with it too.
+//! [`survey`] reports the problems in each state. [`Rebuilt`] checks a state against the raft log, applies further
+//! entries to it, and saves the result. It is also used to replay continuous backups.
 //!
-//! Invariant: the file is only read. A state without a [`Flaw`] passes every check of a start.
+//! Invariant: the file is never modified. A state with no [`Flaw`] passes all startup checks.
 
 mod audit;
 mod offline_disk;
@@ -47,41 +47,41 @@ pub struct Survey {
     remains: Remains,
     list: u64,
     walk: Walk,
-    /// Length of all rows.
+    /// Total size of all rows in bytes.
     bytes: u64,
-    /// The rows of all buckets but `key`, without those of a bucket that does not parse.
+    /// The rows of every bucket except `key`. Buckets that fail to parse are omitted.
     small_rows: Batch,
-    /// The last row of bucket `key` that is a put.
+    /// The last put in the `key` bucket.
     last_put: Option<KeyValue>,
-    /// Its place in the log, and its members.
+    /// The state's raft log position and membership.
     pub stored: Stored,
-    /// The newest revision that it shows.
+    /// The newest revision in the state.
     pub revision: i64,
-    /// Empty if the state is whole.
+    /// The problems found. Empty if the state is intact.
     pub flaws: Vec<Flaw>,
 }
 
-/// Damage in one state of a database file.
+/// A problem found in one state of a database file.
 #[derive(Clone, Debug)]
 pub enum Flaw {
-    /// No meta names the state. It was found among the pages, and may be old or half written.
+    /// No meta page refers to this state. It was found by scanning the pages, and may be stale or partly written.
     Unnamed,
     /// These rows cannot be read.
     Missing(Gap),
-    /// These rows may have been changed.
+    /// These rows may have been corrupted.
     Doubtful(Gap),
-    /// Revisions between these two are not compacted, and yet absent.
+    /// Changes between these two revisions are missing, although they have not been compacted.
     Skipped(i64, i64),
-    /// So many rows of bucket `key` are malformed. The first follows this revision.
+    /// The number of malformed rows in the `key` bucket, and the revision that precedes the first one.
     Malformed(u64, i64),
-    /// The list of buckets lacks this one.
+    /// This bucket is missing from the bucket list.
     Absent(Bucket),
-    /// This bucket does not parse, for this reason.
+    /// This bucket could not be parsed, for the given reason.
     Unparsed(Bucket, String),
 }
 
-/// Surveys the states that the metas name, the newest first. Without a readable one, it takes the newest that the pages
-/// show. `progress` gets the length of each row.
+/// Surveys the states that the meta pages refer to, newest first. If none is readable, it scans the pages for the
+/// newest state that it can find. `progress` is called with the length of each row.
 pub fn survey(remains: &Remains, progress: &mut dyn FnMut(u64)) -> Vec<Survey> {
     let mut lists = remains.lists().to_vec();
     lists.dedup();
@@ -95,7 +95,7 @@ pub fn survey(remains: &Remains, progress: &mut dyn FnMut(u64)) -> Vec<Survey> {
     surveys
 }
 
-/// The bucket list with the highest index; a page that does not exist if there is none.
+/// Scans for the bucket list with the highest consistent index. Returns a nonexistent page number if there is none.
 fn newest_list(remains: &Remains) -> u64 {
     let mut newest = (0, u64::MAX);
     remains.walk().strays(&mut |page, bucket, key, value| {
@@ -107,20 +107,20 @@ fn newest_list(remains: &Remains) -> u64 {
     newest.1
 }
 
-/// The revision and the record of a row of bucket `key`; `None` if they are malformed or do not fit together.
+/// Parses a row of the `key` bucket. Returns `None` if its key and value are malformed or inconsistent with each other.
 fn key_row(key: &[u8], value: &[u8]) -> Option<(RowKey, KeyValue)> {
     let at = RowKey::parse(key)?;
     row::RowHead::parse(value)?;
     let record = row::decode(Bytes::copy_from_slice(value)).ok()?;
-    // A restore that raises the revision writes an empty row.
+    // A restore that bumps the revision writes an empty row.
     let fits = value.is_empty() || at.tombstone || record.mod_revision == at.revision.main;
     fits.then_some((at, record))
 }
 
-/// What the rows of bucket `key` show.
+/// A summary of the rows in the `key` bucket.
 struct History {
     last: Revision,
-    /// The last two neighbours between which a revision is absent.
+    /// The last pair of consecutive rows with a revision missing between them.
     jump: Option<(Revision, Revision)>,
     last_put: Option<KeyValue>,
     malformed: Option<(u64, i64)>,
@@ -189,7 +189,7 @@ impl Survey {
                 Err(error) => flaws.push(Flaw::Unparsed(bucket, error.to_string())),
             }
         }
-        // Each bucket has parsed alone.
+        // Each of these buckets has already been parsed successfully on its own.
         let (position, membership) = parse(&small_rows).unwrap_or_default();
         let is_list_whole = walk.gaps.iter().all(|gap| gap.bucket.is_some());
         // Every server creates all buckets before it applies an entry.
@@ -211,23 +211,24 @@ impl Survey {
         }
     }
 
-    /// Whether no meta names it.
+    /// Returns whether no meta page refers to this state.
     pub fn is_unnamed(&self) -> bool {
         matches!(self.flaws.first(), Some(Flaw::Unnamed))
     }
 
-    /// Bytes of the rows that [`Rebuilt::open`] copies.
+    /// Returns the number of bytes of rows that [`Rebuilt::open`] will copy.
     pub fn bytes_to_copy(&self) -> u64 {
         if self.flaws.is_empty() { 0 } else { self.bytes }
     }
 
-    /// Leaves and branches without a checksum. A changed byte in one of their values cannot be seen.
+    /// Returns the number of leaves and branches without a checksum. A corrupted value in such a page cannot be
+    /// detected.
     pub fn unchecked_pages(&self) -> u64 {
         self.walk.unchecked_pages
     }
 
-    /// Whether only an entry that the state should lack has written its last put. Go's engine overwrites the state of
-    /// the older meta during a commit, and the mixture can look whole.
+    /// Returns whether the state's last put can only have been written by an entry after its consistent index. bbolt
+    /// overwrites the pages of the older meta page's state during a commit, and the resulting mix can look intact.
     pub fn is_ahead_of_its_index<'e>(&self, entries: impl Iterator<Item = &'e Entry>) -> bool {
         let Some(last) = &self.last_put else {
             return false;
@@ -244,7 +245,8 @@ impl Survey {
     }
 }
 
-/// The keys that an entry may change: for a range its first one, and for a transaction those of both branches.
+/// Returns the keys that an entry may modify. A range contributes its start key, and a transaction the keys of both
+/// branches.
 pub fn keys_of(entry: &Entry) -> Vec<Bytes> {
     fn of_txn(txn: &TxnRequest) -> Vec<Bytes> {
         let operations = txn.success.iter().chain(&txn.failure);
@@ -324,7 +326,7 @@ impl fmt::Display for Flaw {
     }
 }
 
-/// The first and the last main revision that a gap in bucket `key` may hide; `None` for an open end.
+/// Returns the first and last main revision that a gap in the `key` bucket may cover. The last is `None` if unbounded.
 fn revisions_in(gap: &Gap) -> (i64, Option<i64>) {
     let revision = |key: &Option<Bytes>| Some(RowKey::parse(key.as_ref()?)?.revision);
     let last = revision(&gap.to).map(|next| next.main - i64::from(next.sub == 0));

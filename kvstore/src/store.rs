@@ -1,10 +1,10 @@
 //! The replicated state machine with its backend.
 //!
-//! Applying an entry changes only memory. One background thread writes the changes to the backend (`flush`), another
-//! one compacts it (`compaction`).
+//! Applying an entry only modifies memory. One background thread writes the changes to the backend (`flush`), and
+//! another compacts it (`compaction`).
 //!
-//! Invariant: after a crash the backend holds exactly the state after some entry, and that entry's index. The owner
-//! applies the later entries again; earlier ones are recognised and skipped.
+//! Invariant: after a crash, the backend holds exactly the state after some entry, together with that entry's index.
+//! The store's owner reapplies the later entries. Earlier entries are detected and skipped.
 
 mod corrections;
 mod forced;
@@ -49,20 +49,20 @@ use crate::{
     watch::WatchHub,
 };
 
-/// Within a batch of entries, changes are handed over whenever so many bytes of entries were applied.
+/// Within a batch of entries, changes are passed to the flush thread each time this many bytes have been applied.
 const HAND_OVER_BYTES: usize = 1 << 20;
 
 /// The replicated state machine.
 ///
 /// Call [`Store::apply`] for each entry and [`Store::publish`] after each batch of entries. Any number of [`Reader`]s
-/// read at the same time. Dropping a store is like a crash: changes that are not in the backend yet must be applied
-/// from the log again.
+/// can read concurrently. Dropping a store without calling [`Store::close`] commits only the changes that are already
+/// queued for the backend. As after a crash, the rest must be reapplied from the raft log.
 ///
 /// ```
 /// # use std::sync::Arc;
 /// # use kvstore::{Store, StoreConfig, backend::memory::MemoryBackend};
 /// let mut store = Store::open_on(StoreConfig::new("unused"), Arc::new(MemoryBackend::default()))?;
-/// // The first entry of a leader has no request.
+/// // A new leader's first entry is empty.
 /// store.apply(1, 1, &Default::default())?;
 /// store.publish()?;
 /// assert_eq!(store.applied(), (1, 1));
@@ -78,23 +78,26 @@ pub struct Store {
     durable: Arc<AtomicU64>,
     /// The last entry applied.
     position: Position,
-    /// Index of the last entry whose changes were handed over to the flush thread.
+    /// Index of the last entry whose changes have been passed to the flush thread.
     handed_over: u64,
     pending_bytes: usize,
-    /// Changes of auth, membership or alarms in the current batch after which keys have changed again.
+    /// Intermediate states of the current batch: one for each auth, membership or alarm change that was followed by a
+    /// key change.
     steps: Vec<Step>,
-    /// Rows of a configuration change that is not complete. They must not be stored with the index of the entry before.
+    /// Rows of a configuration change that is still in progress. They must not be committed with the previous entry's
+    /// index.
     staged: Batch,
     /// The membership during a replay; see [`Store::begin_replay`].
     replayed: Membership,
     /// See [`Store::defer_reads`].
     is_awaited: Option<Box<IsAwaited>>,
-    /// The keys that the last snapshot has replaced.
+    /// The keyspace that the last snapshot replaced.
     replaced: Option<RetiredKeyspace>,
 }
 
-/// A state in the middle of a batch. Readers load keys and permissions one after the other, so [`Store::publish`] shows the
-/// states of a batch in order. Otherwise a reader could combine new keys with old permissions, or old keys with new ones.
+/// An intermediate state within a batch. Readers load keys and permissions separately, so [`Store::publish`] publishes
+/// the states of a batch in order. Otherwise a reader could combine new keys with old permissions, or old keys with new
+/// permissions.
 struct Step {
     current: i64,
     compacted: i64,
@@ -102,7 +105,7 @@ struct Step {
 }
 
 impl Store {
-    /// Opens the store at `config.path` or creates it. Reads all keys once to build the index.
+    /// Opens the store at `config.path`, creating it if necessary. This reads all keys once to build the index.
     pub fn open(config: StoreConfig) -> Result<Store, OpenError> {
         let backend = BoltBackend::open(&config.path, config.backend_cache_bytes)
             .map_err(|error| open_error(&config.path, error.into()))?;
@@ -153,39 +156,39 @@ impl Store {
         Ok(store)
     }
 
-    /// Index and term of the last entry applied.
+    /// Returns the index and term of the last applied entry.
     pub fn applied(&self) -> (u64, u64) {
         (self.position.index, self.position.term)
     }
 
-    /// The index of the last entry whose changes are durable. It rises while the store runs. A snapshot, the release of
-    /// a log segment or a compaction of the raft log must not go beyond it.
+    /// Returns a shared counter holding the index of the last entry whose changes are durable. It advances in the
+    /// background. Do not take a snapshot, release a WAL segment or compact the raft log beyond this index.
     pub fn durable(&self) -> Arc<AtomicU64> {
         self.durable.clone()
     }
 
-    /// A handle for reads.
+    /// Returns a handle for reads.
     pub fn reader(&self) -> Reader {
         Reader::new(self.shared.clone())
     }
 
-    /// The watchers of this store. The caller must drive them; see [`WatchHub`].
+    /// Returns the hub that manages this store's watchers. The caller must drive it; see [`WatchHub`].
     pub fn watch_hub(&self) -> WatchHub {
         self.watch.clone()
     }
 
-    /// Limits what [`Store::apply`] reads for a response. A range, a delete or a transaction with many records then has
-    /// a [`Response::Deferred`](crate::Response::Deferred), and so has one with any records if `is_awaited` is false for
-    /// its request id. The entry changes the store in the same way.
+    /// Limits how much [`Store::apply`] reads to build a response. A range, delete or transaction that returns many
+    /// records then produces a [`Response::Deferred`](crate::Response::Deferred). If `is_awaited` returns `false` for
+    /// the request ID, all of its reads are deferred. This does not affect how the entry modifies the store.
     pub fn defer_reads(&mut self, is_awaited: impl Fn(u64) -> bool + Send + Sync + 'static) {
         self.is_awaited = Some(Box::new(is_awaited));
     }
 
-    /// Applies a normal entry. An entry that the store already contains changes nothing and has an empty response.
-    /// Readers see the change after [`Store::publish`].
+    /// Applies a normal entry. Readers see the change after [`Store::publish`]. An entry that the store already
+    /// contains has no effect and produces an empty response.
     ///
     /// # Errors
-    /// This member cannot continue; the process must end.
+    /// Any error is fatal: the member cannot continue, and the process must exit.
     pub fn apply(&mut self, index: u64, term: u64, data: &Bytes) -> Result<Applied, FatalError> {
         if index <= self.position.index {
             return Ok(Applied::nothing(index, self.machine.writer.current));
@@ -207,7 +210,7 @@ impl Store {
         (self.position.index, self.position.term) = (index, term);
         self.pending_bytes += data.len();
         if self.pending_bytes >= HAND_OVER_BYTES {
-            // Compactions wait until readers know about them, i.e. for `publish`.
+            // Hold back compactions until `publish`, because readers must learn about them first.
             let jobs = std::mem::take(&mut self.machine.jobs);
             self.hand_over();
             self.machine.jobs = jobs;
@@ -217,19 +220,19 @@ impl Store {
         Ok(applied)
     }
 
-    /// How long the last [`Store::apply`] of a request took.
+    /// Returns how long the last [`Store::apply`] of a request took.
     pub fn took(&self) -> Duration {
         self.machine.clock.took
     }
 
-    /// What the last new entry or configuration change has done.
+    /// Returns the outcome of the last newly applied entry or configuration change.
     #[doc(hidden)]
     pub fn outcome(&self) -> &EntryOutcome {
         &self.machine.outcome
     }
 
-    /// Whether an entry with this data is applied and published within microseconds and without waiting: a put, while
-    /// the backlog of the flush thread has room.
+    /// Returns whether an entry with this payload can be applied and published within microseconds, without blocking.
+    /// This is true for a put while the flush thread's backlog has space.
     #[deprecated(note = "a put may read the database; apply entries on a thread that may wait")]
     pub fn applies_quickly(&self, data: &[u8]) -> bool {
         is_put(data)
@@ -246,8 +249,8 @@ impl Store {
         })
     }
 
-    /// Validates a configuration change and applies it to the membership. Then call [`Store::set_conf_state`], even if
-    /// the change was refused; it completes the entry.
+    /// Validates a configuration change and applies it to the membership. Call [`Store::set_conf_state`] afterwards to
+    /// complete the entry, even if the change was rejected.
     pub fn conf_change(
         &mut self,
         index: u64,
@@ -268,7 +271,7 @@ impl Store {
         verdict
     }
 
-    /// Completes the configuration change at `index` with the new configuration of raft.
+    /// Completes the configuration change at `index` by recording the new raft configuration.
     pub fn set_conf_state(
         &mut self,
         index: u64,
@@ -289,8 +292,8 @@ impl Store {
         Ok(())
     }
 
-    /// Makes applied changes visible to readers and hands them over to the flush thread. Waits while the backlog is
-    /// full. Call it after each batch of entries, before you respond to clients.
+    /// Makes applied changes visible to readers and passes them to the flush thread. Blocks while the backlog is full.
+    /// Call this after each batch of entries, before responding to clients.
     pub fn publish(&mut self) -> Result<(), FatalError> {
         let (machine, metrics) = (&mut self.machine, &self.shared.metrics);
         machine.clock.pause();
@@ -339,35 +342,35 @@ impl Store {
         Ok(())
     }
 
-    /// Writes all applied changes to the backend and waits for it.
+    /// Commits all applied changes to the backend and waits for the commit to finish.
     pub fn flush(&mut self) -> Result<(), FatalError> {
         self.publish()?;
         self.threads.backlog.flush()
     }
 
-    /// The state of the last commit, for a member that lags behind. Blocks nothing.
+    /// Returns an image of the last commit, for sending to a lagging member. This does not block other operations.
     pub fn image(&self) -> Result<Image, ImageError> {
         self.reader().image()
     }
 
-    /// The raft part of a snapshot of all applied entries; `None` if there is nothing to contain. Write it to disk only
-    /// when [`durable`](Self::durable) has reached its index.
+    /// Returns the raft snapshot message that covers all applied entries, or `None` if there is nothing to snapshot
+    /// yet. Do not write it to disk until [`durable`](Self::durable) has reached its index.
     pub fn snapshot(&self) -> Option<Snapshot> {
         let snapshot = snapshot_at(&self.position, &self.machine.state.membership);
         Some(snapshot).filter(|snapshot| snapshot.index() > 0 && has_configuration(snapshot))
     }
 
-    /// The raft part of a snapshot of the last commit; `None` if there is none yet.
+    /// Returns the raft snapshot message for the last commit, or `None` if there is none yet.
     pub fn durable_snapshot(&self) -> Result<Option<Snapshot>, ImageError> {
         match snapshot_of(&*self.reader().last_commit()) {
-            // A database of etcd 3.4 has no configuration until the first commit.
+            // A database from etcd 3.4 has no raft configuration until the first commit.
             Ok(snapshot) => Ok(Some(snapshot).filter(has_configuration)),
             Err(ImageError::Empty) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes all changes to the backend and ends the background threads.
+    /// Commits all changes to the backend and stops the background threads.
     pub fn close(mut self) -> Result<(), FatalError> {
         self.publish()?;
         self.threads.stop(false)

@@ -1,10 +1,11 @@
-//! The v2store document: the membership as JSON. Members up to 3.7 need it as the data of raft snapshots.
+//! The v2store document, a JSON encoding of the membership. etcd up to 3.7 requires it in the data field of raft
+//! snapshots.
 //!
-//! It is the key tree of etcd's v2 API, of which only members, ids of removed members and the cluster version are still
-//! used. We write the smallest document that 3.4 to 3.6 accept. When reading, all other parts are skipped (etcd:
-//! server/etcdserver/api/v2store/store.go and server/etcdserver/api/membership/store.go).
+//! The document is the key tree of etcd's v2 API. Only the members, the IDs of removed members and the cluster version
+//! are still used, and the parser skips everything else. The encoder writes the smallest document that etcd 3.4 to 3.6
+//! accepts (etcd: server/etcdserver/api/v2store/store.go and server/etcdserver/api/membership/store.go).
 //!
-//! Invariant: reading takes memory in proportion to the members and removed ids, whose numbers are limited.
+//! Invariant: parsing uses memory proportional to the number of members and removed IDs, both of which are bounded.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -22,35 +23,35 @@ use crate::{
     membership::{Member, Membership, json},
 };
 
-/// Most members in a document. Clusters have less than ten.
+/// Maximum number of members in a document. Real clusters have fewer than ten.
 const MEMBERS_MAX: usize = 1 << 10;
-/// Most removed members in a document. They are never forgotten.
+/// Maximum number of removed members in a document. Their IDs are kept forever.
 const REMOVED_MAX: usize = 1 << 20;
 
-/// Most nodes in the directory of users and roles. It has three.
+/// Maximum number of nodes in the v2 auth directory, which normally has three.
 const AUTH_MAX: usize = 1 << 10;
 
 /// The number of writes to the tree. Only watches of the v2 API used it.
 const CURRENT_INDEX: u64 = 9;
-/// The version of the document format; there is no other.
+/// The version of the document format. No other version exists.
 const CURRENT_VERSION: u64 = 2;
 
 const RAFT_ATTRIBUTES: &str = "raftAttributes";
 const ATTRIBUTES: &str = "attributes";
 
-/// Why a v2store document could not be parsed.
+/// An error from parsing a v2store document.
 #[derive(Debug, thiserror::Error)]
 pub enum V2StoreError {
-    /// It is not valid JSON, or not a v2store tree.
+    /// The document is not valid JSON, or is not a v2store tree.
     #[error("the v2store document cannot be read: {0}")]
     Json(#[from] serde_json::Error),
-    /// The name of a member's directory is not an id.
+    /// The name of a member's directory is not a valid member ID.
     #[error("the v2store document has an invalid member id {0:?}")]
     Id(String),
     /// The attributes of a member are missing or invalid.
     #[error("the v2store document has no valid {file} of member {id}")]
     Member {
-        /// The id of the member.
+        /// The member's ID.
         id: MemberId,
         /// The missing or invalid file.
         file: &'static str,
@@ -80,17 +81,18 @@ pub fn parse(document: &[u8]) -> Result<Membership, V2StoreError> {
     Ok(Membership::new(members, removed?, version))
 }
 
-/// Whether the document contains keys, users or roles that clients wrote with the v2 API. No server since 3.6 keeps them.
+/// Returns whether the document contains keys, users or roles that clients wrote through the v2 API. etcd 3.6 and later
+/// does not keep such data.
 pub fn holds_client_keys(document: &[u8]) -> Result<bool, V2StoreError> {
     let document: Document = serde_json::from_slice(document)?;
     let root = children(Some(document.root));
     let mut auth = children(root.auth).0.into_iter();
     let holds_any = |directory: Option<Node<AnyNode>>| !children(directory).0.is_empty();
-    // Go's server creates the directories of users and roles itself.
+    // etcd creates the user and role directories itself, so only their contents count.
     Ok(holds_any(root.clients) || auth.any(|(_, directory)| holds_any(Some(directory))))
 }
 
-/// Whether a log contains such data: in the snapshot that it starts from, or in the `entries` after it.
+/// Returns whether a raft log contains v2 client data, either in its initial snapshot or in the `entries` after it.
 pub fn log_holds_client_keys(
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
@@ -181,11 +183,11 @@ struct MemberFiles {
     attributes: Option<File>,
 }
 
-/// The first `MAX` children with their names. If there are more, they are an error if `ALL` are needed, and skipped
+/// The first `MAX` children of a node, with their names. Further children are an error if `ALL` is set, and are skipped
 /// otherwise.
 struct Children<T, const MAX: usize, const ALL: bool = true>(Vec<(String, T)>);
 
-/// One child, if there is any.
+/// At most one child, which is enough to tell whether a directory is empty.
 type AnyNode = Children<IgnoredAny, 1, false>;
 
 impl<T, const MAX: usize, const ALL: bool> Default for Children<T, MAX, ALL> {
@@ -280,7 +282,7 @@ struct Element {
     modified_index: u64,
     expire_time: &'static str,
     value: String,
-    /// `None` for a file. Go writes the children in the order of their names.
+    /// `None` for a file. etcd writes the children sorted by name.
     children: Option<BTreeMap<String, Element>>,
 }
 

@@ -1,28 +1,28 @@
-//! Rules about versions: the cluster version, downgrades, and the storage version.
+//! Rules for the cluster version, downgrades and the storage version.
 //!
-//! Invariant: the cluster version only falls during a downgrade, and then by one minor version.
+//! Invariant: the cluster version only decreases during a downgrade, and then by one minor version.
 
 pub use transport_core::handshake::{MIN_CLUSTER_VERSION, Version, VersionError};
 
-/// From this cluster version on, the membership in the database is authoritative; before, the v2store document is.
+/// From this cluster version, the database's membership is authoritative. Before it, the v2store document is.
 pub const BACKEND_MEMBERSHIP_SINCE: Version = Version::new(3, 6, 0);
 
-/// From this version on, a database contains its storage version.
+/// The first version whose databases record their storage version.
 pub const STORAGE_VERSION_SINCE: Version = Version::new(3, 6, 0);
 
-/// The storage version of databases that contain none.
+/// The storage version assumed for databases that do not record one.
 pub(crate) const UNVERSIONED_STORAGE: Version = Version::new(3, 5, 0);
 
 /// Members before this version crash on the entries that start and end a downgrade.
 const DOWNGRADE_SINCE: Version = Version::new(3, 5, 0);
 
-/// Whether a downgrade to `target` may begin in a cluster at `cluster_version` (etcd: etcdserver/version/version.go,
-/// `DowngradeValidate`).
+/// Returns whether a downgrade to `target` may begin in a cluster at `cluster_version` (etcd:
+/// etcdserver/version/version.go, `DowngradeValidate`).
 pub fn may_start_downgrade(cluster_version: Version, target: Version) -> bool {
     target >= DOWNGRADE_SINCE && can_downgrade(cluster_version, target)
 }
 
-/// Whether a cluster can be downgraded from one version to another (etcd: etcdserver/version/downgrade.go).
+/// Returns whether a cluster can be downgraded from one version to another (etcd: etcdserver/version/downgrade.go).
 fn can_downgrade(from: Version, to: Version) -> bool {
     from.minor > 0 && to == Version::new(from.major, from.minor - 1, 0)
 }
@@ -37,10 +37,10 @@ pub struct InvalidDowngrade {
     pub target: Version,
 }
 
-/// The cluster version that the leader should set; `None` for no change.
+/// Returns the cluster version that the leader should set, or `None` if it should stay the same.
 ///
-/// `members` contains the version of every member, learners included; `None` for a member that did not respond.
-/// `downgrade` is the target of a downgrade in progress.
+/// `members` yields the version of every member, including learners, with `None` for a member that did not respond.
+/// `downgrade` is the target version of a downgrade in progress.
 ///
 /// etcd: server/etcdserver/version/monitor.go, `decideClusterVersion`.
 pub fn decide_cluster_version(
@@ -71,7 +71,7 @@ pub fn decide_cluster_version(
     Ok(rises.then_some(lowest))
 }
 
-/// Whether a downgrade is complete, i.e. all members run the target version, and can be ended.
+/// Returns whether a downgrade can be marked as finished because all members run the target version.
 ///
 /// etcd: server/etcdserver/version/monitor.go, `versionsMatchTarget`.
 pub fn downgrade_is_done(
@@ -83,7 +83,7 @@ pub fn downgrade_is_done(
     target >= DOWNGRADE_SINCE && members.all(|version| version.is_some_and(runs_target))
 }
 
-/// The storage version of databases in a cluster at `cluster_version`; `None` if they have none.
+/// Returns the storage version of databases in a cluster at `cluster_version`, or `None` if they have none.
 ///
 /// Each member sets it locally; it is not replicated (etcd: etcdserver/version/monitor.go,
 /// `UpdateStorageVersionIfNeeded`; storage/schema/schema.go).
@@ -93,7 +93,8 @@ pub fn storage_version(cluster_version: Option<Version>) -> Option<Version> {
         .filter(|version| *version >= STORAGE_VERSION_SINCE)
 }
 
-/// The storage version that members report in a cluster at `cluster_version`; `None` while that is undecided.
+/// Returns the storage version that members report at `cluster_version`, or `None` if the cluster version is not set
+/// yet.
 ///
 /// etcd: storage/schema/schema.go, `UnsafeDetectSchemaVersion`.
 pub fn reported_storage_version(cluster_version: Option<Version>) -> Option<Version> {
@@ -125,7 +126,7 @@ pub fn detect_downgrade(own: Version, cluster_version: Option<Version>) -> Resul
     }
 }
 
-/// The lowest version; `None` if one is unknown or there are no members.
+/// Returns the lowest version, or `None` if one is unknown or there are no members.
 fn lowest(members: impl IntoIterator<Item = Option<Version>>) -> Option<Version> {
     let known: Option<Vec<Version>> = members.into_iter().collect();
     known?.into_iter().min()

@@ -1,8 +1,9 @@
-//! Watches keys: reports every change once and in order, from any revision that is not compacted.
+//! Watches. A watcher receives every change to its keys exactly once and in order, starting from any revision that has
+//! not been compacted.
 //!
-//! [`WatchHub`] knows all watchers of a store. A client has a [`WatchStream`] with any number of watchers and receives
-//! [`Notification`]s from it. A client that does not read its stream holds a bounded queue and nothing else; its
-//! watchers later read what they missed from the store (etcd: server/storage/mvcc/watchable_store.go).
+//! A [`WatchHub`] tracks all watchers of a store. Each client has a [`WatchStream`] with any number of watchers, from
+//! which it receives [`Notification`]s. A client that stops reading its stream only ties up a bounded queue. Its
+//! watchers later read the events that they missed from the store (etcd: server/storage/mvcc/watchable_store.go).
 //!
 //! ```
 //! # use std::sync::Arc;
@@ -30,8 +31,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Invariant: each watcher receives ascending revisions, each one whole, without gaps or repetitions, until it is
-//! canceled.
+//! Invariant: until it is canceled, each watcher receives complete revisions in ascending order, with no gaps or
+//! duplicates.
 
 mod catch_up;
 mod delivery;
@@ -79,19 +80,19 @@ use crate::{
 
 /// etcd's error for a watcher of an empty range.
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-/// etcd's error for a watcher whose id is in use.
+/// etcd's error for a watch ID that is already in use.
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// All watchers of a store; cheap to clone.
+/// Tracks all watchers of a store. Cloning is cheap.
 ///
-/// It has no thread and no clock. The owner of the store drives it with two loops:
+/// The hub has no thread or clock of its own. The store's owner drives it with two loops:
 ///
-/// - wait for [`published`](Self::published), then call [`deliver`](Self::deliver): steps that send new events to
-///   synced watchers. A thread that must not wait tries [`try_deliver`](Self::try_deliver) first;
-/// - wait for [`behind`](Self::behind), then call [`catch_up`](Self::catch_up): reads history for the other watchers
-///   and may wait for the disk.
+/// - Wait for [`published`](Self::published), then call [`deliver`](Self::deliver) to send new events to synced
+///   watchers, one step at a time. A thread that must not block should call [`try_deliver`](Self::try_deliver) first.
+/// - Wait for [`behind`](Self::behind), then call [`catch_up`](Self::catch_up) to read history for unsynced watchers.
+///   This may block on disk I/O.
 ///
-/// Applying entries never waits for a watcher; it only gives a signal.
+/// Applying entries never waits for a watcher; it only signals the hub.
 #[derive(Clone)]
 pub struct WatchHub {
     inner: Arc<Hub>,
@@ -124,8 +125,8 @@ impl WatchHub {
         self.inner.published.notify();
     }
 
-    /// Sets how many bytes of events all streams together hold for slow clients; by default 64 MiB. Beyond that, a stream
-    /// takes only some KiB or one revision at a time.
+    /// Sets the total number of bytes of events that all streams may buffer for slow clients. The default is 64 MiB.
+    /// Once the limit is exceeded, each stream only buffers a few KiB or a single revision at a time.
     pub fn limit_queues(&self, bytes: usize) {
         self.inner.registry.lock().limits.total_bytes = bytes;
     }
@@ -148,22 +149,22 @@ impl WatchHub {
         self.inner.published.wait().await;
     }
 
-    /// Sends published events to synced watchers. Returns whether there is more to send. May wait for the disk, and a
-    /// revision with many keys takes long. Streams can be used meanwhile.
+    /// Sends published events to synced watchers, and returns whether more remain. This may block on disk I/O, and can
+    /// take a long time for a revision with many keys. Streams remain usable in the meantime.
     ///
     /// # Errors
-    /// The store cannot be read. The hub can go on: it finds the streams that need the unreadable rows, and these
-    /// [break](WatchStream::next_or_broken).
+    /// Returns an error if the store cannot be read. The hub remains usable: it identifies the streams that need the
+    /// unreadable rows and marks only those as [broken](WatchStream::next_or_broken).
     pub fn deliver(&self) -> Result<bool, ApplyError> {
         Ok(self.follow(RowSource::Disk)?.unwrap_or(true))
     }
 
-    /// As [`deliver`](Self::deliver), if that takes well under a millisecond and needs no disk. Otherwise it does nothing
-    /// and returns `None`.
+    /// A fast path for [`deliver`](Self::deliver). If delivery needs disk I/O or would not finish in well under a
+    /// millisecond, this does nothing and returns `None`.
     ///
     /// # Errors
-    /// The store cannot be read. The hub can go on: it finds the streams that need the unreadable rows, and these
-    /// [break](WatchStream::next_or_broken).
+    /// Returns an error if the store cannot be read. The hub remains usable: it identifies the streams that need the
+    /// unreadable rows and marks only those as [broken](WatchStream::next_or_broken).
     pub fn try_deliver(&self) -> Result<Option<bool>, ApplyError> {
         self.follow(RowSource::Memory)
     }
@@ -188,12 +189,11 @@ impl WatchHub {
         self.inner.behind.wait().await;
     }
 
-    /// Reads a piece of history for watchers that are behind. Returns whether there is more to read. May wait for the
-    /// disk.
+    /// Reads one chunk of history for unsynced watchers, and returns whether more remains. This may block on disk I/O.
     ///
     /// # Errors
-    /// The store cannot be read. The hub can go on: it finds the streams that need the unreadable rows, and these
-    /// [break](WatchStream::next_or_broken).
+    /// Returns an error if the store cannot be read. The hub remains usable: it identifies the streams that need the
+    /// unreadable rows and marks only those as [broken](WatchStream::next_or_broken).
     pub fn catch_up(&self) -> Result<bool, ApplyError> {
         let round = self.inner.with(catch_up)?;
         self.inner
@@ -205,8 +205,8 @@ impl WatchHub {
 }
 
 impl Hub {
-    /// Runs `change` on the registry and the published keys. Then wakes the senders that `change` adds to the list, and
-    /// the tasks that drive the hub.
+    /// Runs `change` on the locked registry and the published keyspace. Afterwards, wakes the sender tasks that
+    /// `change` added to the list, and the tasks that drive the hub.
     fn with<T>(
         &self,
         change: impl FnOnce(&mut MutexGuard<'_, Registry>, &Arc<Keyspace>, &mut Vec<Waker>) -> T,
@@ -214,7 +214,8 @@ impl Hub {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
         let was_idle = registry.watchers.is_empty();
-        // Loaded under the lock: once a step has seen the keys of an installed snapshot, no later step sees older ones.
+        // Load the keyspace under the lock, so that once a step has seen an installed snapshot, no later step sees an
+        // older keyspace.
         let keyspace = self.shared.load().state.keyspace.clone();
         let outcome = change(&mut registry, &keyspace, &mut wakers);
         let is_idle = registry.watchers.is_empty();
@@ -248,7 +249,8 @@ pub struct WatchStream {
 
 impl WatchStream {
     /// Creates a watcher. The stream then yields [`Content::Created`], or [`Content::Refused`] with a reason.
-    /// `permitted` checks whether the client may read `key` to `range_end`; its error is the reason.
+    /// `permitted` checks whether the client may read the range from `key` to `range_end`, and its error becomes that
+    /// reason.
     pub fn create(
         &self,
         request: WatchCreateRequest,
@@ -284,7 +286,7 @@ impl WatchStream {
         });
     }
 
-    /// Cancels a watcher. Unknown ids get no response.
+    /// Cancels a watcher. An unknown ID is ignored and produces no response.
     pub fn cancel(&self, watch_id: i64) {
         self.hub.with(|registry, keyspace, wakers| {
             let stream = &mut registry.streams[self.key as usize];
@@ -297,27 +299,27 @@ impl WatchStream {
         });
     }
 
-    /// The client requests progress. The stream yields one [`Content::Progress`] for all watchers, or nothing if one of
-    /// them is behind.
+    /// Handles a client's progress request. The stream yields a single [`Content::Progress`] that covers all its
+    /// watchers, or nothing if any of them is unsynced.
     pub fn request_progress(&self) {
         self.hub.with(|registry, keyspace, wakers| {
             registry.request_progress(self.key, keyspace.current(), wakers)
         });
     }
 
-    /// Queues a progress report for each watcher that wants one and was sent nothing since the last call. Call it every
-    /// `--watch-progress-notify-interval`.
+    /// Queues a progress notification for each watcher that enabled `progress_notify` and has received no events since
+    /// the last call. Call this every `--watch-progress-notify-interval`.
     pub fn report_progress(&self) {
         self.hub
             .with(|registry, _, wakers| registry.report_progress(self.key, wakers));
     }
 
-    /// Whether the queue is full. Do not read further requests of the client then.
+    /// Returns whether the queue is full. While it is, stop reading requests from the client.
     pub fn is_full(&self) -> bool {
         self.queue.is_full()
     }
 
-    /// Whether the stream has no watchers and no notifications.
+    /// Returns whether the stream has no watchers and no notifications.
     pub fn is_idle(&self) -> bool {
         let registry = self.hub.registry.lock();
         let stream = &registry.streams[self.key as usize];
@@ -329,7 +331,8 @@ impl WatchStream {
         poll_fn(|context| self.poll_next(context)).await
     }
 
-    /// As [`Self::next`]. `None` after the last notification, if the events of one of the watchers cannot be read.
+    /// Like [`Self::next`], but returns `None` once the queue has drained if the stream is broken, meaning that the
+    /// events for one of its watchers cannot be read.
     pub async fn next_or_broken(&self) -> Option<Notification> {
         poll_fn(|context| match self.poll_next(context) {
             Poll::Pending if self.queue.is_broken() => Poll::Ready(None),
@@ -338,12 +341,12 @@ impl WatchStream {
         .await
     }
 
-    /// As [`Self::next`], for one task.
+    /// Polls for the next notification, as [`Self::next`] does. Only one task may poll a stream.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Notification> {
         (self.take(Some(context.waker()))).map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// The next notification, if there is one.
+    /// Returns the next notification, if there is one.
     pub fn try_next(&self) -> Option<Notification> {
         self.take(None)
     }
@@ -378,7 +381,7 @@ impl Drop for WatchStream {
     }
 }
 
-/// The interval of a request, or the reason to refuse it. The checks are in etcd's order.
+/// Validates a create request and returns its interval, or the reason for rejecting it. The checks run in etcd's order.
 fn watched(
     request: &WatchCreateRequest,
     permitted: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,

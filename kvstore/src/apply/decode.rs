@@ -1,10 +1,10 @@
-//! Decodes the data of an entry: nothing, a v3 request, or a v2 request as members before 3.6 write it.
+//! Decodes the payload of a raft entry. It is empty, a v3 request, or a v2 request as written by etcd before 3.6.
 //!
-//! The two kinds of requests share field numbers. Field 2 tells them apart: in a v2 request it is the method, in a v3
-//! request a message, whose encoding cannot equal a method (etcd: server/etcdserver/apply_v2.go tries one format after
-//! the other).
+//! The two request formats share field numbers, and are distinguished by field 2. In a v2 request it holds the method
+//! name. In a v3 request it holds a message, whose encoding can never equal a method name. etcd instead tries each
+//! format in turn (server/etcdserver/apply_v2.go).
 //!
-//! Invariant: decoding any bytes ends with a value or an error, in time and memory proportional to their length.
+//! Invariant: decoding arbitrary bytes returns a value or an error, using time and memory proportional to the input.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,12 +24,12 @@ use crate::{
 /// The content of an entry.
 #[derive(Debug)]
 pub(crate) enum Decoded {
-    /// The no-op of a new leader, or a configuration change that the leader refused.
+    /// A new leader's no-op entry, or a configuration change that the leader rejected.
     Empty,
-    /// A request of the v2 API, with or without the v3 message around it.
+    /// A v2 API request, either bare or wrapped in a v3 message.
     V2(V2Request),
     V3 {
-        /// The id that the proposer waits for.
+        /// The request ID that the proposer is waiting on.
         id: u64,
         user: Identity,
         request: Request,
@@ -63,13 +63,13 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
         }
     }
     if let Some(second) = second {
-        // Decode it as bytes in both cases: values of v2 clients need not be UTF-8.
+        // In both cases, decode the fields as bytes, because v2 values need not be UTF-8.
         let bare = V2_METHODS.contains(&&second[..]);
         return v2(if bare { data } else { &second }).map(Decoded::V2);
     }
     let message = match InternalRaftRequest::decode(data.clone()) {
         Ok(message) => message,
-        // It is malformed, or only nested deeper than prost allows.
+        // The message is either malformed or just nested more deeply than prost allows.
         Err(error) => nested::decode(data).map_err(|why| EntryError::Nested(error, why.into()))?,
     };
     let id = match (message.id, &message.header) {
@@ -85,8 +85,8 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
     })
 }
 
-/// Decodes the most frequent entry, a put with its header and nothing else. `InternalRaftRequest` has room for every
-/// request, and to fill and move that takes longer than the put.
+/// Fast path for the most common entry: a put with a header and no other fields. `InternalRaftRequest` has a field for
+/// every request type, so initializing and moving it takes longer than the put itself.
 fn put(data: &Bytes) -> Option<Decoded> {
     let mut fields = fields(data);
     let (put, header) = (fields.next()?.ok()?, fields.next()?.ok()?);
@@ -97,7 +97,7 @@ fn put(data: &Bytes) -> Option<Decoded> {
     ) else {
         return None;
     };
-    // If they are malformed, the general way finds the error.
+    // If either field is malformed, the general path reports the error.
     let put = PutRequest::decode(data.slice_ref(put)).ok()?;
     let header = RequestHeader::decode(data.slice_ref(header)).ok()?;
     Some(Decoded::V3 {
@@ -107,19 +107,20 @@ fn put(data: &Bytes) -> Option<Decoded> {
     })
 }
 
-/// Whether an entry's data is a put of the v3 API. Members write no field before it.
+/// Returns whether an entry's payload is a v3 put. Members always encode the put as the first field.
 pub(crate) fn is_put(data: &[u8]) -> bool {
     /// Field 4 of `InternalRaftRequest`, a message.
     const PUT: u8 = 4 << 3 | 2;
     data.first() == Some(&PUT)
 }
 
-/// The leases that an entry with this data asks to grant, revoke or checkpoint. Costs little for all other entries.
+/// Returns the IDs of the leases that an entry's payload grants, revokes or checkpoints. This is cheap for all other
+/// entries.
 pub fn changed_leases(data: &[u8]) -> Vec<i64> {
     if is_put(data) {
         return Vec::new();
     }
-    // The numbers are those of `InternalRaftRequest`.
+    // These are the field numbers in `InternalRaftRequest`.
     let found = (fields(data).flatten()).find_map(|field| match (field.number, field.value) {
         (8, Value::Bytes(grant)) => Some(vec![LeaseGrantRequest::decode(grant).ok()?.id]),
         (9, Value::Bytes(revoke)) => Some(vec![LeaseRevokeRequest::decode(revoke).ok()?.id]),
@@ -132,8 +133,8 @@ pub fn changed_leases(data: &[u8]) -> Vec<i64> {
     found.unwrap_or_default()
 }
 
-/// Whether an entry's data is a v2 request, or sets the cluster version or the attributes of a member. Costs little for
-/// all other entries.
+/// Returns whether an entry's payload is a v2 request, or sets the cluster version or a member's attributes. This is
+/// cheap for all other entries.
 pub(crate) fn concerns_cluster(data: &Bytes) -> bool {
     !is_put(data)
         && fields(data)

@@ -1,7 +1,7 @@
-//! Executes v3 requests. Before that, alarms, auth and the quota are checked, in this order.
+//! Dispatches and executes v3 requests. Each request is checked against alarms, auth and the quota, in that order.
 //!
-//! etcd: server/etcdserver/apply/{uber_applier,corrupt,capped,auth,quota,backend}.go. A request refused by alarms or
-//! auth changes nothing and uses no revision.
+//! A request that is rejected because of an alarm or by auth changes nothing and does not consume a revision (etcd:
+//! server/etcdserver/apply/{uber_applier,corrupt,capped,auth,quota,backend}.go).
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ impl Machine {
         };
         self.outcome.is_refused = match &outcome {
             Ok(_) => false,
-            // The alarm refuses a request. This member's quota only changes the response.
+            // The NOSPACE alarm rejects a request, whereas this member's local quota only changes the response.
             Err(ApplyError::NoSpace) => !is_permitted,
             Err(_) => true,
         };
@@ -79,7 +79,7 @@ impl Machine {
                 response.map(|response| self.respond(Op::ResponseRange(response), reads))
             }
             Request::Put(request) => {
-                // It returns one record at most.
+                // A put returns at most one record, so there is no need to defer the read.
                 let put = |txn: &mut WriteTxn<'_>| txn::put(txn, request, &mut Reads::at_once());
                 let outcome = self.write(put).map(Response::Put);
                 self.within_quota(entry, cost_of_put(request), outcome)
@@ -128,13 +128,13 @@ impl Machine {
         Ok(response)
     }
 
-    /// How the entry reads the records of its response.
+    /// Returns the policy that decides whether the current entry's reads run inline or are deferred.
     fn reads(&self) -> Reads {
         self.read_bytes_max
             .map_or_else(Reads::at_once, Reads::within)
     }
 
-    /// The response of an operation whose records were read, or deferred, by `reads`.
+    /// Builds the response for an operation whose records `reads` has either read or deferred.
     fn respond(&self, response: Op, reads: Reads) -> Response {
         match response {
             _ if reads.has_deferred() => {
@@ -191,7 +191,8 @@ impl Machine {
         Ok(response.map(|response| self.respond(Op::ResponseTxn(response), reads)))
     }
 
-    /// Responds "no space" if the executed request exceeded this member's quota, and requests the alarm.
+    /// If the executed request exceeded this member's quota, replaces its response with `NoSpace` and asks for the
+    /// NOSPACE alarm to be raised.
     fn within_quota(&self, entry: &mut Applied, cost: u64, outcome: Outcome) -> Outcome {
         let used = self.state.keyspace.sizes.total();
         if outcome.is_err() || self.quota.has_room(used, cost) {
@@ -246,7 +247,7 @@ impl Machine {
         }))
     }
 
-    /// Deletes the keys in one transaction, in ascending order.
+    /// Revokes a lease and deletes its keys in one transaction, in ascending order.
     fn revoke(&mut self, entry: &mut Applied, request: &pb::LeaseRevokeRequest) -> Outcome {
         let keys = self
             .state
@@ -266,8 +267,8 @@ impl Machine {
     }
 
     fn checkpoint(&mut self, entry: &mut Applied, request: &pb::LeaseCheckpointRequest) -> Outcome {
-        // Checkpoints are stored since 3.6, which has a storage version, or before that if this member is configured
-        // so.
+        // Checkpoints are always persisted from 3.6, the first version that has a storage version. Before that, they
+        // are only persisted if this member is configured to do so.
         let persist = self.persist_checkpoints
             || storage_version(self.state.membership.cluster_version()).is_some();
         let mut leases = self.state.leases.write();
@@ -315,10 +316,10 @@ impl Machine {
     }
 }
 
-/// The change of auth tokens that an auth request requires.
+/// Returns the update to this member's auth tokens that an auth request requires, if any.
 fn token_duty(request: &Request, response: &Response, was_enabled: bool) -> Option<Duty> {
     match (request, response) {
-        // A login without a prefix gets a signed token, which members need not remember.
+        // A login without a simple token prefix receives a signed token, which members do not need to store.
         (Request::Authenticate(login), Response::Authenticate(response))
             if !login.simple_token.is_empty() =>
         {

@@ -1,7 +1,7 @@
-//! Requests that announce the cluster version or the attributes of a member.
+//! Applies requests that set the cluster version or publish a member's attributes.
 //!
-//! Members of 3.4 and 3.5 write them to the log as requests of the v2 API. All other requests of that API are ignored:
-//! health checks, clock ticks of the v2 store, data of v2 clients.
+//! etcd 3.4 and 3.5 write these to the raft log as v2 API requests. All other v2 requests are ignored, including health
+//! checks, the v2 store's clock ticks, and data from v2 clients.
 
 use std::sync::Arc;
 
@@ -31,14 +31,14 @@ pub(crate) enum Effect {
         name: String,
         client_urls: Vec<String>,
     },
-    /// Writes this key of the v2 API, or a user or role of it. This server does not keep them.
+    /// Writes a v2 key, user or role at this path. The store does not keep v2 data.
     ClientData(Bytes),
-    /// Changes nothing of this kind.
+    /// Has no effect on the cluster's metadata.
     Nothing,
 }
 
 impl Decoded {
-    /// Returns the effect of the entry, or why its request is malformed.
+    /// Returns the entry's effect, or an error if its request is malformed.
     pub(crate) fn effect(&self) -> Result<Effect, EntryError> {
         match self {
             Decoded::Empty => Ok(Effect::Nothing),
@@ -67,7 +67,7 @@ impl From<&Request> for Effect {
 }
 
 impl V2Request {
-    /// Returns the effect of the request, or why it is malformed.
+    /// Returns the request's effect, or an error if it is malformed.
     pub(crate) fn effect(&self) -> Result<Effect, EntryError> {
         let writes = [&b"PUT"[..], b"POST"].contains(&&self.method[..]);
         if !writes {
@@ -86,7 +86,7 @@ impl V2Request {
                 client_urls: attributes.client_urls,
             });
         }
-        // Go's server creates the directories of users and roles itself.
+        // etcd creates the user and role directories itself, so only paths below them come from clients.
         let prefixes = [&b"/1/"[..], b"/2/users/", b"/2/roles/"];
         let by_client = prefixes.iter().any(|prefix| self.path.starts_with(prefix));
         Ok(if by_client {
@@ -127,7 +127,7 @@ impl Machine {
                     .set_attributes(member.into(), name, client_urls, &mut self.batch)
                     .map_err(|error| impossible(error.to_string()))?;
             }
-            // A client may write any number of them, so only the first is logged.
+            // Log only the first v2 write, because a client can send any number of them.
             Effect::ClientData(path) if !self.v2_data_dropped => {
                 self.v2_data_dropped = true;
                 tracing::error!(
@@ -143,7 +143,7 @@ impl Machine {
     }
 }
 
-/// The id in `/0/members/<hex id>/attributes`.
+/// Extracts the member ID from a path of the form `/0/members/<hex id>/attributes`.
 fn attributes_path(path: &[u8]) -> Option<u64> {
     let path = std::str::from_utf8(path).ok()?;
     let id = path

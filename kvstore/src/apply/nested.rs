@@ -1,10 +1,10 @@
-//! Decodes nested transactions that are too deep for prost.
+//! Decodes transactions that are nested too deeply for prost.
 //!
-//! Each level of nesting takes two messages. prost's limit of 100 messages allows 49 levels, but Go members accept up
-//! to `--max-txn-ops` levels, by default 128. Entries in the log must be applied, so these two messages are decoded
-//! here.
+//! Each level of nesting takes two messages, so prost's recursion limit of 100 allows 49 levels. etcd accepts up to
+//! `--max-txn-ops` levels, which defaults to 128. Every entry in the raft log must be applied, so this module decodes
+//! `TxnRequest` and `RequestOp` itself.
 //!
-//! Invariant: the recursion is at most [`NESTING_MAX`] deep, for any bytes.
+//! Invariant: the recursion depth never exceeds [`NESTING_MAX`], whatever the input.
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,11 +15,11 @@ use crate::{
     pb::etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op::Request},
 };
 
-/// Most levels of nested transactions, the outermost included. That is twice the default of Go members and fits into
-/// the stack of the apply thread.
+/// Maximum transaction nesting depth, including the outermost transaction. This is twice etcd's default limit, and fits
+/// on the apply thread's stack.
 pub(super) const NESTING_MAX: usize = 256;
 
-/// The field of a transaction in `InternalRaftRequest`.
+/// The field number of `txn` in `InternalRaftRequest`.
 const TXN: u64 = 6;
 
 /// Decodes a request with a deeply nested transaction.

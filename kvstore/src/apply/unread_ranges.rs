@@ -1,10 +1,13 @@
-//! Applies transactions as members do that did not receive them from the client.
+//! Compatibility with the way etcd up to 3.6 applies transactions that contain range requests.
 //!
-//! Up to 3.6, such members remove the ranges from both branches before they apply a transaction, because no client of
-//! theirs waits for the result. They therefore write even if a range would fail, e.g. for a compacted revision or a
-//! missing permission. The member that received the transaction refuses it, and its state differs from then on. Here
-//! all members behave like those that did not receive it. Ranges in nested transactions are kept and checked by all
-//! members. From 3.7 on every member checks every range (etcd: etcdserver/server.go, `removeNeedlessRangeReqs`).
+//! In those versions, a member that did not receive the transaction from the client strips the ranges from both
+//! branches before applying it, because it has no client waiting for the result. It therefore performs the writes even
+//! if a range would fail, for example because of a compacted revision or a missing permission. The member that did
+//! receive the transaction rejects it, and its state diverges from then on.
+//!
+//! To stay consistent, this store always behaves like the members that did not receive the transaction. Ranges in
+//! nested transactions are not stripped, so all members check them. From 3.7, every member checks every range (etcd:
+//! etcdserver/server.go, `removeNeedlessRangeReqs`).
 
 use crate::{
     error::ApplyError,
@@ -16,14 +19,14 @@ use crate::{
 /// From this cluster version on, all members check all ranges.
 const RANGES_CHECKED_SINCE: Version = Version::new(3, 7, 0);
 
-/// If `txn` was refused because of a read: the transaction without its ranges. `None` if it has none, if it only reads,
-/// or if all members check all ranges.
+/// Returns `txn` without its ranges, if a read may have caused its rejection. Returns `None` if the transaction has no
+/// ranges or is read-only, or if all members check all ranges at this cluster version.
 pub(super) fn without_ranges(
     txn: &TxnRequest,
     refusal: &ApplyError,
     cluster_version: Option<Version>,
 ) -> Option<TxnRequest> {
-    // Nothing was changed in these cases.
+    // These errors are raised before anything has been modified.
     let concerns_reads = matches!(
         refusal,
         ApplyError::Compacted

@@ -1,7 +1,7 @@
-//! Applies the auth requests of log entries.
+//! Applies auth requests from the raft log.
 //!
-//! etcd: server/auth/store.go, the methods of `authStore`; server/etcdserver/apply/apply.go. Permissions were checked
-//! before (`check`).
+//! Permissions have already been checked by the `check` module (etcd: the methods of `authStore` in
+//! server/auth/store.go; server/etcdserver/apply/apply.go).
 
 use bytes::Bytes;
 
@@ -21,8 +21,8 @@ use crate::{
 type Done = Result<(), ApplyError>;
 
 impl AuthStore {
-    /// Applies an auth request; ignores others. `index` is that of the entry, `id` that of the request. `revision` is the
-    /// store's, for the response header.
+    /// Applies an auth request and ignores any other request. `index` is the entry's index, `id` is the request ID, and
+    /// `revision` is the store revision for the response header.
     pub(crate) fn apply(
         &mut self,
         (index, id): (u64, u64),
@@ -87,8 +87,8 @@ impl AuthStore {
         })
     }
 
-    /// Executes an auth request that changes nothing; `None` if it is another request. A member may do so without the
-    /// log.
+    /// Executes a read-only auth request, or returns `None` for any other request. A member may call this without going
+    /// through the raft log.
     pub fn read(&self, request: &Request, revision: i64) -> Option<Result<Response, ApplyError>> {
         let header = header(revision);
         Some(match request {
@@ -125,9 +125,9 @@ impl AuthStore {
         })
     }
 
-    /// The proposer has checked the password. Here the user must only exist and be able to log in. The token is the
-    /// proposer's prefix, a dot, and the index of the previous entry. Go members use the last index that they have
-    /// finished, and the token must be equal on all members.
+    /// Issues a token. The proposer has already verified the password, so this only checks that the user exists and may
+    /// log in with one. The token consists of the proposer's prefix, a dot, and the index of the previous entry. It
+    /// must be identical on all members, and etcd uses the last index that it has finished applying.
     fn authenticate(
         &self,
         request: &pb::InternalAuthenticateRequest,
@@ -157,7 +157,7 @@ impl AuthStore {
         Ok(found.key_permission.clone())
     }
 
-    /// As in etcd, enabling auth does not raise the revision.
+    /// Enables auth. As in etcd, this does not increment the auth revision.
     fn enable(&mut self, batch: &mut Batch) -> Done {
         if self.enabled {
             return Ok(());
@@ -177,7 +177,7 @@ impl AuthStore {
         }
     }
 
-    /// Completes a change of users or roles.
+    /// Increments the auth revision and recomputes the permissions after a change to users or roles.
     fn changed(&mut self, batch: &mut Batch) -> Done {
         self.commit_revision(batch);
         self.refresh();
@@ -351,7 +351,7 @@ fn sort_permissions(permissions: &mut [Permission]) {
     permissions.sort_by(|a, b| a.key.cmp(&b.key));
 }
 
-/// The user without the role; `None` if the user did not have it.
+/// Returns a copy of the user without the role, or `None` if the user does not have that role.
 fn without_role(user: &User, role: &Bytes) -> Option<User> {
     let mut user = user.clone();
     let before = user.roles.len();

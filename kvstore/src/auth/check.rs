@@ -1,7 +1,7 @@
 //! Authorization (RBAC): checks the permissions that a request needs.
 //!
-//! Every member makes these checks when it applies an entry, based on the name and auth revision in the entry's header.
-//! So all members decide alike (etcd: server/etcdserver/apply/apply_auth.go; server/auth/store.go).
+//! Every member runs these checks when it applies an entry, using the user name and auth revision in the entry's
+//! header, so all members reach the same decision (etcd: server/etcdserver/apply/apply_auth.go; server/auth/store.go).
 
 use std::collections::HashSet;
 
@@ -29,7 +29,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The header of an entry proposed for this user.
+    /// Builds the request header for an entry proposed on behalf of this user.
     pub fn header(self, id: u64) -> RequestHeader {
         RequestHeader {
             id,
@@ -168,7 +168,8 @@ struct Check<'a> {
     auth: &'a AuthStore,
     user: &'a Identity,
     lease_keys: &'a LeaseKeys<'a>,
-    /// Leases whose keys were checked. They may be many, and a transaction may name a lease often.
+    /// Leases whose keys have already been checked. A lease can have many keys, and a transaction can refer to it many
+    /// times.
     checked_leases: HashSet<i64>,
 }
 
@@ -185,7 +186,8 @@ impl Check<'_> {
 
     fn put(&mut self, put: &PutRequest) -> Result<(), ApplyError> {
         self.write(&put.key, &ONE_KEY)?;
-        // Without this check, a user could attach a key to another user's lease, who could then no longer revoke it.
+        // Without this check, a user could attach a key to someone else's lease, and its owner could no longer revoke
+        // it.
         self.lease(put.lease)?;
         if put.prev_kv {
             self.read(&put.key, &ONE_KEY)
@@ -203,7 +205,7 @@ impl Check<'_> {
         }
     }
 
-    /// Checks both branches, because the one taken is not known yet. The decoder limits the nesting depth.
+    /// Checks both branches, because it is not yet known which one will run. The decoder limits the nesting depth.
     fn txn(&mut self, txn: &TxnRequest) -> Result<(), ApplyError> {
         for compare in &txn.compare {
             self.read(&compare.key, &compare.range_end)?;

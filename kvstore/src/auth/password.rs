@@ -1,10 +1,11 @@
-//! Password hashes. The store holds the text of a bcrypt hash.
+//! Password hashing. The store keeps each password as a bcrypt hash string.
 //!
-//! Members from 3.5 on propose the hash, and all members store it unchanged. Members of 3.4 propose the password, and
-//! every member hashes it when it applies the entry (etcd: server/auth/store.go, `selectPassword`).
+//! From etcd 3.5, the proposer hashes the password and all members store that hash unchanged. etcd 3.4 proposes the
+//! plaintext password, and each member hashes it when applying the entry (etcd: server/auth/store.go,
+//! `selectPassword`).
 //!
-//! [`hash`] and [`matches()`] take about 60 ms at the default cost, and twice as long with each step. Do not call them
-//! on a thread that runs other tasks.
+//! [`hash`] and [`matches()`] take about 60 ms at the default cost, and each increment of the cost doubles that. Do not
+//! call them on a thread that runs other tasks.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -12,14 +13,14 @@ use sha2::{Digest, Sha256};
 
 use crate::error::ApplyError;
 
-/// Lowest cost.
+/// The minimum bcrypt cost.
 pub const COST_MIN: u32 = 4;
-/// etcd's default cost.
+/// etcd's default bcrypt cost.
 pub const COST_DEFAULT: u32 = 10;
-/// Highest cost.
+/// The maximum bcrypt cost.
 pub const COST_MAX: u32 = 31;
 
-/// Bytes of a password that bcrypt uses.
+/// Maximum password length in bytes that bcrypt supports.
 const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The password is longer than bcrypt supports.
@@ -35,14 +36,14 @@ pub fn hash(password: &[u8], salt: [u8; 16], cost: u32) -> Result<String, Passwo
     Ok(text_of(password, salt, cost.clamp(COST_MIN, COST_MAX)))
 }
 
-/// Whether `stored` is a hash of this password. Compares in constant time.
+/// Returns whether `stored` is a hash of this password. Compares in constant time.
 pub fn matches(stored: &[u8], password: &[u8]) -> bool {
     let stored = std::str::from_utf8(stored).unwrap_or_default();
     bcrypt::verify(password, stored).unwrap_or(false)
 }
 
-/// The hash to store for the password of an entry. `salt_from` must be unique per request. All members of this version
-/// derive the same salt from it.
+/// Returns the hash to store for the password in an entry. `salt_from` must be unique per request. All members that run
+/// this version derive the same salt from it.
 pub(super) fn select(
     password: &[u8],
     hashed_base64: &[u8],
@@ -57,12 +58,12 @@ pub(super) fn select(
         .map_err(|_| ApplyError::NoPasswordUser)
 }
 
-/// Encodes a hash for the log.
+/// Base64-encodes a hash for use in a raft entry.
 pub fn to_entry(hash: &str) -> Bytes {
     STANDARD.encode(hash).into()
 }
 
-/// A salt must be unique, but need not be random or secret.
+/// Derives a salt deterministically. A salt must be unique, but need not be random or secret.
 fn salt((request, user): (u64, &[u8])) -> [u8; 16] {
     let digest = Sha256::new()
         .chain_update(request.to_be_bytes())
@@ -71,10 +72,10 @@ fn salt((request, user): (u64, &[u8])) -> [u8; 16] {
     std::array::from_fn(|at| digest[at])
 }
 
-/// Ignores what is longer than bcrypt supports. The cost must be valid.
+/// Returns the bcrypt hash string, ignoring any bytes beyond bcrypt's length limit. The cost must be valid.
 fn text_of(password: &[u8], salt: [u8; 16], cost: u32) -> String {
     let hash = bcrypt::hash_with_salt(password, cost, salt);
-    // Only an invalid cost is an error. No password matches the empty text.
+    // Hashing only fails for an invalid cost. The fallback is safe, because no password matches an empty hash.
     hash.map(|parts| parts.format_for_version(bcrypt::Version::TwoA))
         .unwrap_or_default()
 }

@@ -1,9 +1,9 @@
-//! The key ranges that a user may read and write: the union over all roles.
+//! The key ranges that a user may read and write, computed as the union over all of the user's roles.
 //!
-//! An empty `end` means that the range has no end. An empty `begin` sorts after every key, too, because no key is empty
-//! (etcd: server/auth/range_perm_cache.go, pkg/adt, `BytesAffineComparable`).
+//! An empty `end` means that the range is unbounded. An empty `begin` also sorts after every key, because keys cannot
+//! be empty (etcd: server/auth/range_perm_cache.go, pkg/adt, `BytesAffineComparable`).
 //!
-//! Invariant: the ranges of a union ascend, and neither overlap nor touch.
+//! Invariant: the ranges in a union are sorted, and are neither overlapping nor adjacent.
 
 use std::cmp::Ordering;
 
@@ -30,7 +30,7 @@ impl UserRanges {
                     read.push(range.clone());
                     write.push(range);
                 }
-                // A type that this version does not know permits nothing.
+                // An unknown permission type grants nothing.
                 Err(_) => {}
             }
         }
@@ -41,7 +41,7 @@ impl UserRanges {
     }
 }
 
-/// The keys from `begin` (included) to `end` (excluded). An empty bound sorts after every key.
+/// The keys from `begin` (inclusive) to `end` (exclusive). An empty bound sorts after every key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Range {
     begin: Bytes,
@@ -49,7 +49,7 @@ struct Range {
 }
 
 impl Range {
-    /// The range that `key` and `range_end` of a request name.
+    /// Creates the range specified by a request's `key` and `range_end`.
     fn new(key: &Bytes, range_end: &Bytes) -> Range {
         let end = match range_end[..] {
             [] => [key, &[0][..]].concat().into(),
@@ -62,8 +62,8 @@ impl Range {
         }
     }
 
-    /// The position of this range relative to `other`, exactly as etcd compares. This matters for inverted ranges (end
-    /// before begin), for which the result also decides what is permitted.
+    /// Compares this range with `other` exactly as etcd does. The details matter for inverted ranges (`end` before
+    /// `begin`), where they determine what is permitted.
     fn compare(&self, other: &Range) -> Ordering {
         if order(&self.begin, &other.begin).is_lt() && order(&self.end, &other.begin).is_le() {
             Ordering::Less
@@ -79,7 +79,7 @@ impl Range {
     }
 }
 
-/// The order of bounds. The empty one is the greatest.
+/// Compares two bounds. An empty bound is greater than any other.
 fn order(a: &[u8], b: &[u8]) -> Ordering {
     a.is_empty().cmp(&b.is_empty()).then_with(|| a.cmp(b))
 }
@@ -105,7 +105,7 @@ impl Ranges {
         Ranges(union)
     }
 
-    /// Whether the union contains all keys that `key` and `range_end` of a request name.
+    /// Returns whether the union contains all keys specified by a request's `key` and `range_end`.
     pub(super) fn contain(&self, key: &Bytes, range_end: &Bytes) -> bool {
         let wanted = Range::new(key, range_end);
         if range_end.is_empty() || order(&wanted.begin, &wanted.end).is_lt() {
@@ -118,12 +118,12 @@ impl Ranges {
                 .is_some_and(|range| wanted.compare(range).is_eq() && wanted.is_within(range));
         }
         let met = || self.0.iter().filter(|range| wanted.compare(range).is_eq());
-        // The ranges of a union do not touch. If several overlap with the request, there is a gap between them.
+        // Ranges in a union are never adjacent, so if several overlap the request, there is a gap between them.
         met().count() == 1 && met().all(|range| wanted.is_within(range))
     }
 }
 
-/// Whether this range is valid in a permission (etcd: `isValidPermissionRange`).
+/// Returns whether this range is valid in a permission (etcd: `isValidPermissionRange`).
 pub(super) fn is_valid(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
 }

@@ -1,15 +1,16 @@
-//! The backend on etcd's own database file.
+//! A backend that stores its rows in a bbolt file, etcd's database format.
 
 use std::{ops::Bound, path::Path, sync::Arc};
 
 use super::{Backend, BackendError, Batch, Bucket, Defragmentation, Fit, Op, View, Visit};
 use crate::bolt::{BoltError, BucketChanges, Change, Database, Edit, FileView, disk::Disk};
 
-/// A database file that etcd can open, too.
+/// A backend whose database file etcd can also open.
 pub struct BoltBackend(Database);
 
 impl BoltBackend {
-    /// Opens the file or creates it. `cache_bytes` limits the pages kept in memory. The directory must exist.
+    /// Opens the file, creating it if necessary. The directory must exist. `cache_bytes` limits the size of the page
+    /// cache.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Self, BackendError> {
         Ok(BoltBackend(Database::open(path, cache_bytes)?))
     }
@@ -19,7 +20,7 @@ impl BoltBackend {
         Ok(BoltBackend(Database::open_existing(path, cache_bytes)?))
     }
 
-    /// Opens a database on any [`Disk`]. An empty one is formatted.
+    /// Opens a database on any [`Disk`]. An empty disk is formatted first.
     pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<Self, BackendError> {
         Ok(BoltBackend(Database::on(disk, cache_bytes)?))
     }
@@ -68,8 +69,8 @@ impl Backend for BoltBackend {
     }
 }
 
-/// Groups the changes by bucket, with ascending keys. If a row changes twice, the later change is kept. All buckets are
-/// listed, even without changes, because etcd expects them to exist.
+/// Groups the changes by bucket and sorts them by key. If a row is changed twice, the later change wins. Buckets
+/// without changes are listed too, because etcd expects all of them to exist.
 fn by_bucket(batch: &Batch) -> Vec<BucketChanges<'_>> {
     let mut buckets: Vec<BucketChanges<'_>> = Bucket::ALL
         .iter()
@@ -86,7 +87,7 @@ fn by_bucket(batch: &Batch) -> Vec<BucketChanges<'_>> {
         if changes.is_sorted_by(|a, b| a.key < b.key) {
             continue;
         }
-        // The sort is stable, so the later change of a row comes first.
+        // Reversing before the stable sort puts the last change to each row first, so `dedup_by` keeps it.
         changes.reverse();
         changes.sort_by(|a, b| a.key.cmp(b.key));
         changes.dedup_by(|later, first| later.key == first.key);

@@ -1,14 +1,14 @@
-//! A backend in memory, for tests and examples.
+//! An in-memory backend for tests and examples.
 
 use std::sync::Arc;
 
 use super::{Backend, BackendError, Batch, Defragmentation, Fit, View, bolt::BoltBackend};
 use crate::bolt::disk::MemoryDisk;
 
-/// Bytes of pages kept beside the file: looking one up in memory costs little more.
+/// Size of the page cache. It can be small, because reading a page from the in-memory file is almost as fast.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// A database that is gone with the process.
+/// An in-memory database. Its contents are lost when the process exits.
 pub struct MemoryBackend(BoltBackend);
 
 impl Default for MemoryBackend {

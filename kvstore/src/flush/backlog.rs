@@ -1,4 +1,4 @@
-//! The changes that wait for the flush thread, and the compactions that wait for theirs.
+//! The work queue for the background threads: changes waiting to be flushed, and compactions waiting to run.
 
 use std::{
     collections::VecDeque,
@@ -23,13 +23,15 @@ use crate::{
     position::Position,
 };
 
-/// Memory of an operation in a batch besides its key and value.
+/// Memory overhead of a batched operation, in addition to its key and value.
 const OP_OVERHEAD_BYTES: usize = 128;
-/// Longest delay of a compaction's deletes. etcd pauses as long between two of its batches.
+/// Maximum time that a compaction's deletes wait to be committed. It matches etcd's pause between compaction batches.
 const DELETES_INTERVAL: Duration = Duration::from_millis(10);
-/// Delay of the first change after a pause, so that the next ones share its commit; etcd's batch interval.
+/// How long the first change after an idle period waits, so that later changes can share its commit. It matches etcd's
+/// batch interval.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
-/// Most compactions that wait. If there are more, a new one is merged with the last, which deletes the same rows.
+/// Maximum number of queued compactions. If the queue is full, a new compaction is merged into the last one, which has
+/// the same end result.
 const COMPACTIONS_MAX: usize = 64;
 
 /// Called with the result of a defragmentation.
@@ -43,16 +45,16 @@ pub(super) struct Pending {
     /// The last entry whose changes are in `batch`, and the main revision after it.
     pub position: Option<Position>,
     pub revision: i64,
-    /// Compactions decided by these entries. They begin after the commit.
+    /// Compactions scheduled by these entries. They start after the commit.
     pub jobs: Vec<Job>,
     pub deletes: Option<Deletes>,
 }
 
-/// Deletes of a compaction.
+/// A batch of deletes from a compaction.
 #[derive(Default)]
 pub(crate) struct Deletes {
     pub batch: Batch,
-    /// Set if the compaction at this revision is complete with them.
+    /// The compaction's revision, if this is its final batch.
     pub finished: Option<i64>,
 }
 
@@ -61,24 +63,24 @@ struct State {
     pending: Pending,
     /// When the flush thread first saw the pending batch.
     since: Option<Instant>,
-    /// When the flush thread took the last batch. The commits of a start do not count, so that a new member's first keys
-    /// reach the file as soon as in etcd; its tests kill the member and look for them.
+    /// When the flush thread took the last batch. Commits during startup do not count, so that a new member's first
+    /// keys reach the file as quickly as in etcd. etcd's tests kill the member and expect to find those keys.
     taken_at: Option<Instant>,
-    /// Whether the pending batch must be written at once.
+    /// Whether the pending batch must be committed immediately.
     urgent: bool,
     in_flight_bytes: usize,
-    /// When the flush thread began the work that it has not finished.
+    /// When the flush thread started its current work, if it is busy.
     working_since: Option<Instant>,
     /// The raft configuration of the last position.
     configuration: Option<Arc<ConfState>>,
-    /// Number of batches that the flush thread has taken, and of those that it has committed.
+    /// Number of batches that the flush thread has taken, and number that it has committed.
     taken: u64,
     committed: u64,
-    /// Compactions whose decision is in the backend.
+    /// Compactions that have been recorded in the backend and are ready to run.
     compactions: VecDeque<Job>,
-    /// The outcome of the last deletes.
+    /// The outcome of the last batch of deletes.
     deleted: Option<Fit>,
-    /// The callers that wait for a defragmentation, the oldest first.
+    /// Callbacks for the pending defragmentation requests, oldest first.
     defragmenting: Vec<OnDefragmented>,
     failed: Option<FatalError>,
 }
@@ -86,7 +88,7 @@ struct State {
 /// What the flush thread does next.
 #[derive(Debug, PartialEq)]
 enum Action {
-    /// Wait for a change of the backlog, at most for this time.
+    /// Wait for the backlog to change, with an optional timeout.
     Wait(Option<Duration>),
     Commit,
     Defragment,
@@ -99,7 +101,7 @@ pub(super) enum Work {
     Defragment,
 }
 
-/// Changes on their way from apply and compaction to the flush thread.
+/// Carries changes from the apply and compaction threads to the flush thread.
 #[derive(Default)]
 pub(crate) struct Backlog {
     state: Mutex<State>,
@@ -107,13 +109,13 @@ pub(crate) struct Backlog {
     work: Condvar,
     /// Signalled when a batch was taken or committed.
     progress: Condvar,
-    /// Set while `state` is locked.
+    /// Whether the store is closing. Only set while `state` is locked.
     closing: AtomicBool,
     pub obstacles: Obstacles,
 }
 
 impl Backlog {
-    /// Hands over the changes up to `position` and leaves `batch` and `jobs` empty. Never blocks.
+    /// Enqueues the changes up to `position`, leaving `batch` and `jobs` empty. Never blocks.
     pub(crate) fn hand_over(
         &self,
         config: &StoreConfig,
@@ -125,7 +127,8 @@ impl Backlog {
         let mut state = self.state.lock();
         let was_idle = state.pending.position.is_none();
         let was_full = state.pending.is_full(config);
-        // A snapshot contains the last commit. A new member waits for one that names it.
+        // Commit configuration changes immediately. Snapshots are taken from the last commit, and a new member is
+        // waiting for a snapshot that includes it.
         let configures = state.configuration != position.conf_state;
         if configures {
             state.configuration.clone_from(&position.conf_state);
@@ -134,11 +137,11 @@ impl Backlog {
         pending.batch.ops.append(&mut batch.ops);
         pending.bytes += bytes;
         (pending.position, pending.revision) = (Some(position), revision);
-        // Clients wait for a compaction.
+        // Compactions are urgent too, because clients wait for them.
         let urgent = configures || !jobs.is_empty();
         pending.jobs.append(jobs);
-        // Wake the thread for the first changes, for those that fill a batch, and for urgent ones. Otherwise the thread
-        // wakes by its timer.
+        // Wake the flush thread if the backlog was empty, the batch has just become full, or the changes are urgent.
+        // Otherwise its timer wakes it.
         let filled = !was_full && pending.is_full(config);
         state.urgent |= urgent;
         if was_idle || filled || urgent {
@@ -146,7 +149,8 @@ impl Backlog {
         }
     }
 
-    /// Waits while the backlog holds more than `bytes_max`. Returns how long that took, or `None` if it did not wait.
+    /// Blocks while the backlog holds more than `bytes_max`. Returns the time spent waiting, or `None` if it did not
+    /// wait.
     pub(crate) fn wait_for_room(&self, bytes_max: usize) -> Result<Option<Duration>, FatalError> {
         let mut state = self.state.lock();
         let mut began = None;
@@ -161,24 +165,24 @@ impl Backlog {
         }
     }
 
-    /// Hands over deletes of a compaction and waits until they are in the backend, or refused.
+    /// Enqueues a compaction's deletes and waits until they have been committed or declined.
     pub(crate) fn delete(&self, deletes: Deletes) -> Result<Fit, FatalError> {
         let mut state = self.state.lock();
-        // There is only one such batch at a time: the compaction thread waits for each.
+        // At most one such batch is pending, because the compaction thread waits for each one.
         debug_assert!(state.pending.deletes.is_none());
         state.pending.deletes = Some(deletes);
         self.wait_for_commit(state)?;
         self.state.lock().deleted.take().ok_or(FatalError::Closed)
     }
 
-    /// Commits everything handed over so far and waits for it.
+    /// Commits everything enqueued so far and waits for the commit to finish.
     pub(crate) fn flush(&self) -> Result<(), FatalError> {
         let mut state = self.state.lock();
         state.urgent |= !state.pending.is_empty();
         self.wait_for_commit(state)
     }
 
-    /// As [`flush`](Self::flush), but returns the number of the last batch instead of waiting for it.
+    /// Like [`flush`](Self::flush), but returns the sequence number of the last batch instead of waiting for it.
     pub(crate) fn begin_flush(&self) -> u64 {
         let mut state = self.state.lock();
         state.urgent |= !state.pending.is_empty();
@@ -186,18 +190,18 @@ impl Backlog {
         state.last_batch()
     }
 
-    /// Whether the batch with this number is in the backend.
+    /// Returns whether the batch with this sequence number has been committed.
     pub(crate) fn is_committed(&self, batch: u64) -> Result<bool, FatalError> {
         self.state.lock().is_committed(batch, self.is_closing())
     }
 
-    /// How long the flush thread has been busy with one commit; zero if it is idle.
+    /// Returns how long the current commit has been running, or zero if the flush thread is idle.
     pub(crate) fn commit_duration(&self) -> Duration {
         let since = self.state.lock().working_since;
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Waits until nothing is left of what is pending or being written now.
+    /// Waits until all changes that are currently pending or in flight have been committed.
     fn wait_for_commit(&self, mut state: MutexGuard<'_, State>) -> Result<(), FatalError> {
         let last = state.last_batch();
         self.work.notify_one();
@@ -207,8 +211,9 @@ impl Backlog {
         Ok(())
     }
 
-    /// Requests a defragmentation and returns at once. `ended` is called with the result. A request that arrives during
-    /// a defragmentation gets the next one, because that one may have passed the pages that the caller wants freed.
+    /// Requests a defragmentation and returns immediately. `ended` is called with the result. A request that arrives
+    /// during a defragmentation waits for the next one, because the running one may already have passed the pages that
+    /// the caller wants freed.
     pub(crate) fn defragment(&self, ended: OnDefragmented) {
         failpoint!("defragOpenFileError", |text| {
             return ended(Err(FatalError::Commit(text)));
@@ -225,12 +230,13 @@ impl Backlog {
         self.work.notify_one();
     }
 
-    /// Number of the callers of [`Self::defragment`] that wait.
+    /// Returns the number of pending [`Self::defragment`] requests.
     pub(super) fn defragmenting(&self) -> usize {
         self.state.lock().defragmenting.len()
     }
 
-    /// Reports a failure to all callers of [`Self::defragment`], and a success to as many of the oldest as it says.
+    /// Completes pending [`Self::defragment`] requests. `Ok(n)` completes the oldest `n`, and an error fails all of
+    /// them.
     pub(super) fn defragmented(&self, outcome: Result<usize, FatalError>) {
         let waiting: Vec<_> = {
             let all = &mut self.state.lock().defragmenting;
@@ -242,7 +248,7 @@ impl Backlog {
         }
     }
 
-    /// Ends the threads. Pending changes are written first, or dropped if `discard` is set.
+    /// Tells the background threads to stop. Pending changes are committed first, unless `discard` is set.
     pub(crate) fn close(&self, discard: bool) {
         let mut state = self.state.lock();
         if discard {
@@ -253,23 +259,24 @@ impl Backlog {
         self.progress.notify_all();
     }
 
-    /// Whether the threads must end.
+    /// Returns whether the background threads should stop.
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Relaxed)
     }
 
-    /// Bytes that are handed over and not in the backend yet.
+    /// Returns the size in bytes of the changes that are enqueued but not yet committed.
     pub(crate) fn bytes(&self) -> usize {
         self.state.lock().bytes()
     }
 
-    /// Sets the gauge of those bytes. The lock keeps apply from overwriting it with a value from before a commit.
+    /// Updates the backlog size gauge. Holding the lock prevents the apply thread from overwriting it with a stale
+    /// value from before a commit.
     pub(crate) fn measure(&self, metrics: &StoreMetrics) {
         let state = self.state.lock();
         metrics.backlog(state.bytes());
     }
 
-    /// Records that nothing can be written any more. The first error is kept.
+    /// Records a fatal error, after which nothing more can be written. Only the first error is kept.
     pub(crate) fn fail(&self, error: FatalError) {
         let mut state = self.state.lock();
         state.failed.get_or_insert(error);
@@ -282,9 +289,10 @@ impl Backlog {
     }
 }
 
-/// For the background threads.
+/// Methods used by the background threads.
 impl Backlog {
-    /// Waits for the next work of the flush thread; `None` ends the thread. A defragmentation rests until `rest_until`.
+    /// Waits for the flush thread's next work item, or returns `None` if the thread should stop. No defragmentation
+    /// step is returned before `rest_until`.
     pub(super) fn next(&self, config: &StoreConfig, rest_until: Instant) -> Option<Work> {
         let mut state = self.state.lock();
         loop {
@@ -309,7 +317,8 @@ impl Backlog {
         }
     }
 
-    /// The last work is committed, and the compactions that it decided may begin. `deleted` is the outcome of its deletes.
+    /// Marks the last batch as committed, which allows the compactions that it scheduled to start. `deleted` is the
+    /// outcome of its deletes.
     pub(super) fn committed(&self, jobs: Vec<Job>, deleted: Option<Fit>) {
         let mut state = self.state.lock();
         state.deleted = deleted.or(state.deleted);
@@ -325,7 +334,7 @@ impl Backlog {
         self.progress.notify_all();
     }
 
-    /// Waits for the next compaction; `None` ends the thread.
+    /// Waits for the next compaction, or returns `None` if the thread should stop.
     pub(crate) fn next_compaction(&self) -> Option<Job> {
         let mut state = self.state.lock();
         while !self.is_closing() {
@@ -337,7 +346,7 @@ impl Backlog {
         None
     }
 
-    /// Waits for `time`. Returns false if the thread must end.
+    /// Sleeps for `time`. Returns `false` early if the thread should stop.
     pub(crate) fn pause(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut state = self.state.lock();
@@ -356,7 +365,7 @@ impl Pending {
         self.batch.ops.iter().any(is_key)
     }
 
-    /// Whether the batch has reached a size limit.
+    /// Returns whether the batch has reached a size limit.
     fn is_full(&self, config: &StoreConfig) -> bool {
         self.bytes >= config.flush_bytes || self.batch.len() >= config.flush_rows
     }
@@ -371,7 +380,7 @@ impl State {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Number of the batch after which nothing is left of what is pending or being written now.
+    /// Returns the sequence number of the last batch that is currently pending or in flight.
     fn last_batch(&self) -> u64 {
         self.taken + u64::from(!self.pending.is_empty())
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::Backlog;
 use crate::error::FatalError;
 
-/// The commit of all changes that were published when [`Reader::begin_flush`](crate::Reader::begin_flush) was called.
-/// Dropping it does not affect the commit.
+/// A handle to the commit of all changes that had been published when
+/// [`Reader::begin_flush`](crate::Reader::begin_flush) was called. Dropping the handle does not affect the commit.
 pub struct PendingCommit {
     backlog: Arc<Backlog>,
-    /// Number of the last batch with those changes.
+    /// Sequence number of the last batch that contains those changes.
     batch: u64,
 }
 
@@ -19,10 +19,10 @@ impl PendingCommit {
         PendingCommit { backlog, batch }
     }
 
-    /// Whether the changes are in the backend. Does not wait.
+    /// Returns whether the changes have been committed to the backend, without blocking.
     ///
     /// # Errors
-    /// The store has failed, was closed, or has installed a snapshot.
+    /// Returns an error if the store has failed, has been closed, or has installed a snapshot.
     pub fn is_done(&self) -> Result<bool, FatalError> {
         self.backlog.is_committed(self.batch)
     }

@@ -1,6 +1,6 @@
-//! Defragments on the flush thread, one step at a time between its commits.
+//! Runs defragmentation on the flush thread, one step at a time between commits.
 //!
-//! Invariant: a defragmentation succeeds only after it has freed the rows of every compaction before it. If a reader
+//! Invariant: a defragmentation only succeeds once it has freed the rows of every earlier compaction. If a reader
 //! prevents that, it fails with an [`Obstacle`].
 
 use std::time::{Duration, Instant};
@@ -14,29 +14,29 @@ use crate::{
     error::FatalError,
 };
 
-/// Longest wait of a defragmentation for readers.
+/// Maximum time that a defragmentation waits for readers.
 const READERS_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Delay before a defragmentation that waits looks again.
+/// How often a blocked defragmentation checks whether it can continue.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What a defragmentation waits for.
+/// The reason that a defragmentation is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// An [`Image`](crate::Image) or a hash reads an older state of the file.
+    /// An [`Image`](crate::Image) or a hash computation is reading an older state of the file.
     #[error("a backup or a snapshot for another member still reads the old pages; try again later")]
     OldPages,
-    /// A read, such as an [`Answer`](crate::mvcc::Answer), holds a compaction back.
+    /// A read, such as a streamed [`Answer`](crate::mvcc::Answer), is blocking a compaction.
     #[error(
         "a client still reads a list at a revision before the last compaction; try again later"
     )]
     OldRevision,
-    /// A compaction is at work.
+    /// A compaction is still running.
     #[error("the last compaction still deletes rows; the defragmentation begins after it")]
     Compaction,
 }
 
-/// What the work in the background waits for now.
+/// What the compaction and the defragmentation are currently blocked on.
 #[derive(Default)]
 pub(crate) struct Obstacles {
     pub of_compaction: Mutex<Option<Obstacle>>,
@@ -46,17 +46,18 @@ pub(crate) struct Obstacles {
 /// A defragmentation in progress.
 pub(super) struct Defragmenting {
     progress: Defragmentation,
-    /// The callers that asked before it began, and the last compaction at that time.
+    /// The number of requests made before this defragmentation started, and the compaction revision at that time.
     callers: usize,
     compacted: i64,
     began: Instant,
-    /// When it last did not wait for readers.
+    /// The last time that the defragmentation was not blocked by readers.
     advanced: Instant,
     is_waiting: bool,
 }
 
 impl Defragmenting {
-    /// The pause before the next step. The disk rests as long as it worked, because puts need it, too.
+    /// Returns the pause before the next step. It equals the last step's disk time, which leaves the disk free for puts
+    /// half of the time.
     pub(super) fn rest(&self) -> Duration {
         match self.is_waiting {
             true => POLL,
@@ -66,8 +67,8 @@ impl Defragmenting {
 }
 
 impl Background {
-    /// Does one step of a defragmentation, while no batch is due. Writes continue between the steps. `running` is `None`
-    /// before the first step and after the last.
+    /// Runs one step of a defragmentation. Steps only run when no batch is due, so writes continue between them.
+    /// `running` is `None` before the first step and after the last.
     pub(super) fn defragment(&self, running: &mut Option<Defragmenting>) -> Result<(), FatalError> {
         let run = running.get_or_insert_with(|| self.begin_defragmenting());
         let obstacles = &self.backlog.obstacles;
@@ -94,12 +95,12 @@ impl Background {
                 failpoint!("defragBeforeRename");
                 Some(Ok(run.callers))
             }
-            // Nothing has changed, so the member can continue.
+            // A full disk leaves the database unchanged, so the member can continue.
             (Err(error @ BackendError::Full), _) => Some(Err(self.failure(error))),
             (Err(error), _) => return Err(self.failure(error)),
         };
         *obstacles.of_defragmentation.lock() = obstacle.filter(|_| outcome.is_none());
-        // Readers of the old view would keep its pages in use.
+        // Publish a new view, because readers of the old one would keep its pages in use.
         self.publish(0)?;
         if let Some(outcome) = outcome {
             self.metrics.defragmentation.record(run.began.elapsed());
@@ -124,7 +125,7 @@ impl Background {
                 Some(quota) => progress.below(quota),
                 None => progress,
             },
-            // Counted first, so that `compacted` is not older than any of their requests.
+            // Count the requests first, so that `compacted` is at least as recent as each of them.
             callers: self.backlog.defragmenting(),
             compacted: self.keyspace.compacted(),
             began: Instant::now(),

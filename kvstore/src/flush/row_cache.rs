@@ -1,14 +1,15 @@
-//! Moves committed rows into the cache. They leave the pending rows with the next read state, and are read most.
+//! Moves committed rows into the row cache. Recently written rows are read most often, and the next read state no
+//! longer holds them as pending rows.
 //!
-//! Invariant: writes leave at most one row of each key in the cache, the newest. So a store with few keys has a small
-//! cache, however often they change.
+//! Invariant: writes leave only the newest row of each key in the cache. A store with few keys therefore has a small
+//! cache, no matter how often the keys change.
 
 use rustc_hash::FxHashSet;
 
 use crate::mvcc::keyspace::Keyspace;
 
-/// Caches the last row of each key that was changed up to main revision `last`, in place of its earlier row. Call it
-/// before the view with these rows is published.
+/// For each key modified up to main revision `last`, caches the latest row and evicts the previous one. Call this
+/// before publishing the view that contains these rows.
 pub(super) fn cache_rows(keyspace: &Keyspace, last: i64) {
     let state = keyspace.read_states.load();
     let mut superseded = FxHashSet::default();

@@ -1,9 +1,11 @@
-//! The lessor decides when leases expire, by the timers that the leader keeps (etcd: server/lease/lessor.go).
+//! Lease expiry. The lessor keeps a timer for each lease on the leader and decides when leases expire (etcd:
+//! server/lease/lessor.go).
 //!
-//! The caller reports applied entries and the time to the [`Lessor`]. In return it says which leases to revoke and
-//! which lease checkpoints to propose. It has no clock and no thread. It has timers only while this member leads.
+//! The caller reports applied entries and the current time to the [`Lessor`], which returns the leases to revoke and
+//! the lease checkpoints to propose. The lessor has no clock or thread of its own, and only keeps timers while this
+//! member is the leader.
 //!
-//! Invariant: while this member leads, every lease has exactly one timer.
+//! Invariant: while this member is the leader, every lease has exactly one timer.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -13,43 +15,43 @@ use std::{
 use super::LeaseTimes;
 use crate::pb::etcdserverpb::LeaseCheckpoint;
 
-/// Time between two checks for expired leases. etcd checks every 500 ms; a shorter interval proposes fewer revocations
-/// at once.
+/// Interval between checks for expired leases. etcd checks every 500 ms; a shorter interval makes each burst of
+/// revocations smaller.
 pub const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Most revocations per second (etcd: `defaultLeaseRevokeRate`).
+/// Maximum number of revocations per second (etcd: `defaultLeaseRevokeRate`).
 const REVOKED_PER_SECOND: usize = 1000;
 
-/// Most leases that one call of [`Lessor::take_expired`] returns. Call it once per [`SCAN_INTERVAL`].
+/// Maximum number of leases that [`Lessor::take_expired`] returns per call. Call it once per [`SCAN_INTERVAL`].
 pub const EXPIRED_MAX: usize = REVOKED_PER_SECOND / 10;
 
-/// Most leases that may expire per second after a change of leader. The rest of the revocation rate is for leases that
-/// expire in the normal course.
+/// Maximum number of leases scheduled to expire per second after a leader change. The rest of the revocation rate is
+/// reserved for leases that expire normally.
 const SPREAD_PER_SECOND: u32 = 750;
 
-/// Delay before an unconfirmed revocation is repeated (etcd: `defaultExpiredleaseRetryInterval`).
+/// Delay before an unconfirmed revocation is retried (etcd: `defaultExpiredleaseRetryInterval`).
 const REVOKE_RETRY: Duration = Duration::from_secs(3);
 
-/// Most checkpoints per entry (etcd: `maxLeaseCheckpointBatchSize`).
+/// Maximum number of checkpoints per entry (etcd: `maxLeaseCheckpointBatchSize`).
 const CHECKPOINTS_MAX: usize = 1000;
 
-/// Interval between two checkpoints of a lease (etcd: `defaultLeaseCheckpointInterval`).
+/// Interval between checkpoints of a lease (etcd: `defaultLeaseCheckpointInterval`).
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Longer than any lease, but short enough to be added to any `Instant`.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The timers of the leases, on the leader.
+/// Tracks lease expiry on the leader.
 #[derive(Debug)]
 pub struct Lessor {
     /// Added to every lease when this member becomes leader, because no lease could be renewed during the election.
     extension: Duration,
     /// Whether checkpoints are proposed.
     checkpoints: bool,
-    /// The term in which this member leads; `None` if it does not lead.
+    /// The term in which this member is the leader, or `None` if it is not.
     term: Option<u64>,
     timers: HashMap<i64, Timer>,
-    /// When to revoke each lease, or to repeat the revocation.
+    /// When each lease is due to be revoked, or its revocation retried.
     revocations: BTreeSet<(Instant, i64)>,
     /// When to checkpoint each lease.
     due_checkpoints: BTreeSet<(Instant, i64)>,
@@ -58,7 +60,7 @@ pub struct Lessor {
 #[derive(Clone, Copy, Debug)]
 struct Timer {
     granted_s: i64,
-    /// Whether the log holds a remaining TTL for this lease.
+    /// Whether a remaining TTL for this lease has been checkpointed in the raft log.
     is_checkpointed: bool,
     expiry: Instant,
     /// The lease's entry in `revocations`.
@@ -75,19 +77,19 @@ pub enum Renewal {
         /// The granted TTL in seconds.
         ttl_s: i64,
     },
-    /// Apply a checkpoint of 0 first, then repeat the renewal. Otherwise the next leader would expire the lease too
-    /// early.
+    /// The lease has a checkpoint. Apply a checkpoint of 0 to clear it, and then retry the renewal. Otherwise the next
+    /// leader would expire the lease too early.
     Checkpointed,
     /// The lease has expired and will be revoked. It cannot be renewed any more.
     Ended,
-    /// The lease is not in the applied state.
+    /// The lease does not exist in the applied state.
     Unknown,
     /// This member is not the leader, or has not applied all earlier entries yet.
     NotPrimary,
 }
 
 impl Lessor {
-    /// A lessor without timers. `election_timeout` is added to every lease when this member becomes leader.
+    /// Creates a lessor with no timers. Every lease is extended by `election_timeout` when this member becomes leader.
     pub fn new(election_timeout: Duration, checkpoints: bool) -> Lessor {
         Lessor {
             extension: election_timeout,
@@ -99,13 +101,13 @@ impl Lessor {
         }
     }
 
-    /// The term in which this member leads and has timers for all leases.
+    /// Returns the term in which this member is the leader and tracks all leases, or `None` if it does not track them.
     pub fn term(&self) -> Option<u64> {
         self.term
     }
 
-    /// This member leads in `term` and has applied all entries of earlier terms. Starts every lease with its remaining
-    /// TTL.
+    /// Starts a timer for every lease, using its remaining TTL. Call this once this member is the leader in `term` and
+    /// has applied all entries from earlier terms.
     pub fn promote(
         &mut self,
         now: Instant,
@@ -127,12 +129,12 @@ impl Lessor {
         }
     }
 
-    /// This member is no longer the leader.
+    /// Discards all timers. Call this when the member is no longer the leader.
     pub fn demote(&mut self) {
         *self = Lessor::new(self.extension, self.checkpoints);
     }
 
-    /// A lease was granted.
+    /// Starts the timer for a newly granted lease, if this member is the leader.
     pub fn granted(&mut self, now: Instant, id: i64, ttl_s: i64) {
         if self.term.is_none() {
             return;
@@ -144,14 +146,14 @@ impl Lessor {
         self.start(now, id, times, after(now, ttl_s));
     }
 
-    /// A lease was revoked.
+    /// Removes the timer of a revoked lease.
     pub fn revoked(&mut self, id: i64) {
         if let Some(timer) = self.timers.remove(&id) {
             self.unschedule(id, &timer);
         }
     }
 
-    /// A checkpoint of a lease was applied. Its timer does not change.
+    /// Records that a lease checkpoint was applied. The lease's expiry time does not change.
     pub fn checkpointed(&mut self, now: Instant, id: i64, remaining_s: i64) {
         if let Some(timer) = self.timers.get(&id).copied() {
             let timer = Timer {
@@ -190,14 +192,14 @@ impl Lessor {
         }
     }
 
-    /// The remaining time of a lease; zero if it has expired. `None` if this member does not lead or the lease is
-    /// unknown.
+    /// Returns the time until a lease expires, or zero if it already has. Returns `None` if this member is not the
+    /// leader or the lease is unknown.
     pub fn remaining(&self, now: Instant, id: i64) -> Option<Duration> {
         let timer = self.timers.get(&id)?;
         Some(timer.expiry.saturating_duration_since(now))
     }
 
-    /// The expiry of every lease, in any order.
+    /// Returns the expiry time of every lease, in arbitrary order.
     pub fn expiries(&self) -> Vec<(Instant, i64)> {
         self.timers
             .iter()
@@ -205,19 +207,19 @@ impl Lessor {
             .collect()
     }
 
-    /// Whether any lease has a timer.
+    /// Returns whether any lease has a timer.
     pub fn has_timers(&self) -> bool {
         !self.timers.is_empty()
     }
 
-    /// Whether there are leases to revoke or checkpoints to propose.
+    /// Returns whether there are leases to revoke or checkpoints to propose.
     pub fn is_due(&self, now: Instant) -> bool {
         let first = [self.revocations.first(), self.due_checkpoints.first()];
         first.into_iter().flatten().any(|(at, _)| *at <= now)
     }
 
-    /// The leases to revoke now, at most [`EXPIRED_MAX`], the longest expired first. Each is returned again after a
-    /// while if it was not revoked.
+    /// Returns up to [`EXPIRED_MAX`] leases to revoke now, earliest expiry first. A lease that has not been revoked
+    /// after the retry interval is returned again.
     pub fn take_expired(&mut self, now: Instant) -> Vec<i64> {
         let expired = due(&self.revocations, now, EXPIRED_MAX);
         for (at, id) in &expired {
@@ -231,7 +233,8 @@ impl Lessor {
         expired.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// The checkpoints to propose now, in one entry. Each is returned again after a while.
+    /// Returns the checkpoints to propose now, as a single entry. Each lease is due again after the checkpoint
+    /// interval.
     pub fn take_checkpoints(&mut self, now: Instant) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
         for (at, id) in due(&self.due_checkpoints, now, CHECKPOINTS_MAX) {
@@ -267,7 +270,7 @@ impl Lessor {
         self.schedule(now, id, timer);
     }
 
-    /// Adds a timer to both queues. The log is at most one interval behind the real remaining time.
+    /// Adds a timer to both queues. The checkpointed TTL lags the actual remaining time by at most one interval.
     fn schedule(&mut self, now: Instant, id: i64, mut timer: Timer) {
         let is_long = timer.expiry.saturating_duration_since(now) > CHECKPOINT_INTERVAL;
         timer.checkpoint = (self.checkpoints && is_long).then(|| now + CHECKPOINT_INTERVAL);
@@ -286,7 +289,7 @@ impl Lessor {
     }
 }
 
-/// The first entries of a queue that are due, at most `max`.
+/// Returns up to `max` due entries from the front of a queue.
 fn due(queue: &BTreeSet<(Instant, i64)>, now: Instant, max: usize) -> Vec<(Instant, i64)> {
     let due = queue.iter().take_while(|(at, _)| *at <= now);
     due.take(max).copied().collect()
@@ -297,7 +300,7 @@ fn after(now: Instant, seconds: i64) -> Instant {
     now.checked_add(time).unwrap_or_else(|| now + FOREVER)
 }
 
-/// Delays ascending expiries so that at most [`SPREAD_PER_SECOND`] fall into one second.
+/// Postpones expiry times, given in ascending order, so that at most [`SPREAD_PER_SECOND`] fall within any one second.
 fn spread<'a>(ends: impl Iterator<Item = &'a mut Instant>) {
     let distance = Duration::from_secs(1) / SPREAD_PER_SECOND;
     let mut earliest = None;

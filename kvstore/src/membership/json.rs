@@ -1,8 +1,9 @@
-//! Members as JSON, byte for byte as Go writes them: in rows of bucket `members`, in contexts of configuration changes
-//! and in responses of `/members`.
+//! The JSON encoding of members, byte-for-byte compatible with etcd. It is used in the `members` bucket, in the context
+//! of configuration changes, and in `/members` responses.
 //!
-//! The output is compact, with fixed field order, without the empty fields that Go omits, and with Go's escapes. The
-//! input may have unknown fields and `null`s (etcd: server/etcdserver/api/membership/member.go).
+//! The output is compact, has a fixed field order, omits the same empty fields as etcd, and uses the same escapes as
+//! Go's `encoding/json`. The input may contain unknown fields and `null` values (etcd:
+//! server/etcdserver/api/membership/member.go).
 
 use std::io::{self, Write};
 
@@ -15,13 +16,13 @@ use super::member::Member;
 /// The context of a configuration change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context {
-    /// The member. For a promotion it has only an id.
+    /// The affected member. For a promotion, only the ID is set.
     pub member: Member,
     /// Whether the change promotes a learner.
     pub is_promote: bool,
 }
 
-/// Encodes a member for bucket `members` and for the context of a change that adds or updates it.
+/// Encodes a member for the `members` bucket, or for the context of a change that adds or updates it.
 pub fn member(member: &Member) -> Vec<u8> {
     encode(&Fields::of(member))
 }
@@ -59,7 +60,7 @@ pub fn attributes(member: &Member) -> Vec<u8> {
     })
 }
 
-/// Encodes a value as Go does.
+/// Encodes a value in the same way as Go's `encoding/json`.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::new();
     // Writing to memory cannot fail, and all keys are strings.
@@ -67,12 +68,12 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     out
 }
 
-/// Encodes a text with Go's escapes.
+/// Encodes a JSON string with the same escapes as Go's `encoding/json`.
 pub fn text(text: &str) -> String {
     to_text(&encode(&text))
 }
 
-/// Escapes some characters that need no escape in JSON.
+/// Escapes the additional characters that Go escapes although JSON does not require it.
 struct GoFormatter;
 
 impl Formatter for GoFormatter {
@@ -91,7 +92,7 @@ impl Formatter for GoFormatter {
     }
 }
 
-/// Converts bytes to text as Go's JSON does: each invalid byte becomes a replacement character.
+/// Converts bytes to a string as Go's `encoding/json` does, replacing each invalid byte with U+FFFD.
 pub(crate) fn to_text(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -101,13 +102,13 @@ pub(crate) fn to_text(bytes: &[u8]) -> String {
     text
 }
 
-/// All fields that a member can have. Each form omits some.
+/// All JSON fields that a member can have. Each encoding omits some of them.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Fields {
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<u64>,
-    /// Go writes `null` for an empty list.
+    /// etcd encodes an empty list as `null`.
     #[serde(rename = "peerURLs", skip_serializing_if = "Option::is_none")]
     peer_urls: Option<Option<Vec<String>>>,
     #[serde(rename = "isLearner", skip_serializing_if = "Option::is_none")]
@@ -155,7 +156,7 @@ impl From<Fields> for Context {
     }
 }
 
-/// Parses a member in any of the forms above. Missing fields are empty.
+/// Parses a member from any of the encodings above. Missing fields default to empty.
 pub fn parse_member(json: &[u8]) -> Result<Member, serde_json::Error> {
     parse_context(json).map(|context| context.member)
 }
@@ -172,7 +173,7 @@ pub fn parse_members(json: &[u8]) -> Result<Vec<Member>, serde_json::Error> {
     Ok(members.map(|fields| Context::from(fields).member).collect())
 }
 
-/// The row of bucket `cluster` for a downgrade.
+/// The downgrade row in the `cluster` bucket.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Downgrade {
@@ -181,7 +182,7 @@ struct Downgrade {
     enabled: Option<bool>,
 }
 
-/// Encodes the row for a downgrade to `target`; `None`: for no downgrade.
+/// Encodes the downgrade row. A `target` of `None` means that no downgrade is in progress.
 pub(super) fn downgrade(target: Option<&str>) -> Vec<u8> {
     encode(&Downgrade {
         target: Some(target.unwrap_or_default().into()),
@@ -189,7 +190,7 @@ pub(super) fn downgrade(target: Option<&str>) -> Vec<u8> {
     })
 }
 
-/// Parses the row for a downgrade: the target version, if a downgrade is in progress.
+/// Parses the downgrade row, and returns the target version if a downgrade is in progress.
 pub(super) fn parse_downgrade(json: &[u8]) -> Result<Option<String>, serde_json::Error> {
     let row: Downgrade = serde_json::from_slice(json)?;
     Ok(row.target.filter(|_| row.enabled == Some(true)))

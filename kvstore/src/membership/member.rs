@@ -5,20 +5,20 @@ use transport_core::MemberId;
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// The member's id.
+    /// The member's ID.
     pub id: MemberId,
-    /// The URLs for other members.
+    /// The URLs at which other members can reach this member.
     pub peer_urls: Vec<String>,
-    /// Whether the member is a learner, i.e. has no vote.
+    /// Whether the member is a learner (a non-voting member).
     pub is_learner: bool,
     /// The member's name; empty until it has published its attributes.
     pub name: String,
-    /// The URLs for clients; empty until the member has published its attributes.
+    /// The member's client URLs; empty until it has published its attributes.
     pub client_urls: Vec<String>,
 }
 
 impl Member {
-    /// Whether the member has published its name or URLs for clients.
+    /// Returns whether the member has published its name or client URLs.
     pub(crate) fn has_published(&self) -> bool {
         !self.name.is_empty() || !self.client_urls.is_empty()
     }

@@ -155,7 +155,7 @@ transport_core::declare_metrics! {
         "An increase means that the database disk is slowing down writes.";
 }
 
-/// The metrics that a store can record, with their buckets and help texts.
+/// Returns all metrics that a store can record, with their histogram buckets and help texts.
 pub fn declared_metrics() -> Vec<Metric> {
     ALL.to_vec()
 }

@@ -1,9 +1,10 @@
-//! A response that is encoded in pieces, and whose length is known before the first one.
+//! Streamed responses. A response is encoded in chunks, but its total length is known before the first chunk.
 //!
-//! A row is the encoded record, and the index has its length. So `plan` measures a response without reading its rows, and
-//! each piece copies its rows straight from their pages. `cursor` finds records in key order, `sorted` in other orders.
+//! Each row is already an encoded `KeyValue` record, and the index stores its length. `plan` can therefore measure a
+//! response without reading its rows, and each chunk copies rows directly from their pages. `cursor` finds records in
+//! key order, and `sorted` handles the other sort orders.
 //!
-//! Invariant: the pieces together are the bytes that prost encodes for the whole response.
+//! Invariant: the concatenated chunks are identical to prost's encoding of the complete response.
 
 mod cursor;
 mod plan;
@@ -26,8 +27,9 @@ use super::{
 };
 use crate::{cancellation::Pace, error::ApplyError, fields::field_len};
 
-/// An encoded response that is read piece by piece. Its memory does not depend on its length, except for the lists of
-/// sorted ranges. It holds compaction back as its [`Deferred`] does.
+/// An encoded response that is read in chunks (called *pieces* in method names). Its memory usage is independent of the
+/// response size, except that sorted ranges keep a list of their rows. Like the [`Deferred`] that it was created from,
+/// it delays compaction.
 ///
 /// ```
 /// # use std::sync::Arc;
@@ -53,12 +55,12 @@ pub struct Answer {
     hold: Arc<ReadPin>,
 }
 
-/// A run of bytes of a response. The `u8` is the key of the field that holds the records.
+/// A contiguous section of a response. The `u8` is the protobuf tag of the field that holds the records.
 enum Part {
     Encoded(Bytes),
     /// Records in key order.
     Scanned(u8, Box<Cursor>),
-    /// Records in the order of the list, and whether they are few enough for the cache.
+    /// Records in an explicit order, and whether there are few enough of them to cache.
     Listed(u8, VecDeque<RowRef>, bool),
 }
 
@@ -68,7 +70,7 @@ impl Answer {
         cancellation: &Pace,
     ) -> Result<usize, ApplyError> {
         deferred.hold.with_view(cancellation, |view| {
-            // One range is sorted at a time.
+            // Ranges are sorted one at a time, so only the largest sort counts.
             let (mut sorting, mut results) = (0, 0);
             for read in &deferred.reads {
                 let need = sorted::need(view, read)?;
@@ -95,23 +97,23 @@ impl Answer {
         })
     }
 
-    /// Names the client for the log line that says when a compaction stops waiting for it.
+    /// Sets the client address, which is logged if a compaction stops waiting for this response.
     #[doc(hidden)]
     pub fn set_client(&self, client: SocketAddr) {
         self.hold.set_client(client);
     }
 
-    /// Bytes that are not read yet; at first the length of the response.
+    /// Returns the number of unread bytes. Before the first read, this is the length of the response.
     pub fn bytes_left(&self) -> u64 {
         self.bytes_left
     }
 
-    /// The most that [`read`](Self::read) appends if it is asked for `bytes`.
+    /// Returns the maximum number of bytes that [`read`](Self::read) can append when asked for `bytes`.
     pub fn piece_bytes_max(&self, bytes: usize) -> usize {
         (self.bytes_left as usize).min(bytes.saturating_add(self.record_bytes_max))
     }
 
-    /// Bytes of memory that the answer holds between two pieces.
+    /// Returns the memory in bytes that the response retains between chunks.
     pub fn bytes_held(&self) -> usize {
         let held = self.parts.iter().map(|part| match part {
             Part::Encoded(bytes) => bytes.len(),
@@ -121,16 +123,19 @@ impl Answer {
         held.sum::<usize>() + self.parts.capacity() * size_of::<Part>()
     }
 
-    /// For logs: the records of a range or the results of a transaction, and the keys that were found or deleted.
+    /// Returns two counts for logging: the number of records or transaction results, and the number of keys found or
+    /// deleted.
     pub fn counts(&self) -> (usize, i64) {
         self.counts
     }
 
-    /// Appends the next piece: at least one byte if any is left, and at most `bytes` and one record. It reads about as
-    /// much of the store, so a piece is shorter if values or records are left out. Reads the backend.
+    /// Reads the next chunk from the backend and appends it to `to`. Appends at least one byte if any are left, and at
+    /// most `bytes` plus one record. The limit also applies to the amount read from the store, so a chunk is shorter if
+    /// values or records are omitted.
     ///
     /// # Errors
-    /// `Compacted` if the answer has taken too long; `Backend` if the store is damaged. The answer cannot go on then.
+    /// Returns `Compacted` if the response has taken too long to read, or `Backend` if the store is corrupt. The
+    /// response cannot be resumed after an error.
     pub fn read(&mut self, bytes: usize, to: &mut Vec<u8>) -> Result<(), ApplyError> {
         let (begin, bytes) = (to.len(), bytes.max(1));
         if self.bytes_left <= bytes as u64 {
@@ -160,7 +165,7 @@ impl Answer {
 }
 
 impl Part {
-    /// Appends about `room` bytes, and returns the work that it took, in bytes.
+    /// Appends about `room` bytes, and returns the amount of work done, measured in bytes.
     fn read(
         &mut self,
         view: &ReadView<'_>,
@@ -210,7 +215,7 @@ impl Part {
     }
 }
 
-/// Appends rows as fields. They are read in the order of the backend, each into its final place.
+/// Appends rows as protobuf fields. Rows are read in backend order, and each is written directly to its final offset.
 fn write_rows(
     view: &ReadView<'_>,
     field: u8,
@@ -235,7 +240,8 @@ fn write_rows(
         match to.get_mut(begins[place]..).filter(|gap| !gap.is_empty()) {
             Some(mut gap) => write_field(field, found, &mut gap),
             None => {
-                // Leaves a gap for the rows before it that are read later. Keys that were written in order leave none.
+                // Leave a gap for preceding rows that have not been read yet. Keys that were written in order need no
+                // gap.
                 to.resize(begins[place], 0);
                 write_field(field, found, to);
             }
@@ -250,7 +256,7 @@ fn write_field(field: u8, bytes: &[u8], to: &mut impl BufMut) {
     to.put_slice(bytes);
 }
 
-/// The key and the length of a field that holds `len` bytes.
+/// Encodes the tag and length prefix of a field that holds `len` bytes.
 fn field_head(field: u8, len: u64) -> Vec<u8> {
     let mut head = Vec::with_capacity(1 + encoded_len_varint(len));
     head.push(field);

@@ -1,6 +1,8 @@
-//! The revisions of answers that are being sent. A client decides how long that takes, so their pins expire.
+//! Pins the revisions of responses that are being streamed. The client controls how long streaming takes, so these pins
+//! expire.
 //!
-//! Invariant: no answer holds a compaction back for longer than [`AGE_MAX`], or for more than seconds near the quota.
+//! Invariant: a response never blocks a compaction for longer than [`AGE_MAX`], or for more than a few seconds near the
+//! quota.
 
 use std::{
     net::SocketAddr,
@@ -12,12 +14,13 @@ use std::{
 use parking_lot::Mutex;
 use slab::Slab;
 
-/// A compaction does not wait for an answer whose client has taken no piece for this time.
+/// A compaction stops waiting for a response if its client has not read a chunk for this long.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(3 * 60);
-/// Nor for an answer that is this old. Until then the database grows by what is written meanwhile.
+/// A compaction stops waiting for a response that is this old. While it waits, the database keeps growing with new
+/// writes.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// How long a compaction waits for an answer.
+/// How long a compaction waits for a streamed response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PinTimeouts {
     idle: Duration,
@@ -25,7 +28,8 @@ pub(crate) struct PinTimeouts {
 }
 
 impl PinTimeouts {
-    /// For a file of `size` bytes. Near the quota, a few seconds of writes could stop the whole cluster.
+    /// Returns the timeouts for a database of `size` bytes. They are short near the quota, where a few more seconds of
+    /// writes could stop the entire cluster from accepting writes.
     pub(crate) fn of(size: u64, quota: Option<u64>) -> PinTimeouts {
         let percent = quota.map_or(0, |quota| size.saturating_mul(100) / quota.max(1));
         let short = Duration::from_secs(1);
@@ -38,7 +42,7 @@ impl PinTimeouts {
     }
 }
 
-/// The pins of all answers.
+/// The pins of all streamed responses.
 #[derive(Default)]
 pub(super) struct AnswerPins(Mutex<Slab<Pinned>>);
 
@@ -63,7 +67,7 @@ impl AnswerPins {
         }
     }
 
-    /// Whether a compaction must wait for an answer at one of these revisions.
+    /// Returns whether a compaction must wait for a response at one of these revisions.
     pub(super) fn holds_any(
         &self,
         revisions: Range<i64>,
@@ -77,7 +81,7 @@ impl AnswerPins {
         })
     }
 
-    /// Logs the answers at these revisions, which a compaction has passed.
+    /// Logs a warning for each response at these revisions, which a compaction has stopped waiting for.
     pub(super) fn log_passed(&self, revisions: Range<i64>, now: Instant) {
         for (_, pinned) in self
             .0
@@ -95,8 +99,8 @@ impl AnswerPins {
     }
 }
 
-/// Keeps compaction from passing the revision of an answer, until it is dropped or expires. After that, the answer
-/// fails only if a compaction does pass.
+/// Prevents compaction past a response's revision until the pin is dropped or expires. After expiry, the response only
+/// fails if its revision is actually compacted.
 pub(crate) struct AnswerPin {
     pins: Arc<AnswerPins>,
     slot: usize,
@@ -107,7 +111,7 @@ impl AnswerPin {
         self.pins.0.lock()[self.slot].client = Some(client);
     }
 
-    /// Notes that the answer goes on.
+    /// Records that the response has made progress, which resets its idle timeout.
     pub(super) fn advance(&self, now: Instant) {
         self.pins.0.lock()[self.slot].advanced = now;
     }

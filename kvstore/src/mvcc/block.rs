@@ -1,6 +1,7 @@
-//! A run of neighbouring keys with their histories, in few allocations.
+//! Index blocks. A block stores a run of adjacent keys and their histories in a small number of allocations.
 //!
-//! A key that was created and never changed takes 16 bytes beside its name. Any other key has a [`History`].
+//! A key that has not been modified since its creation takes 16 bytes in addition to its name. Every other key has a
+//! [`History`].
 //!
 //! Invariant: `records[n]` belongs to the nth key; each element of `histories` belongs to exactly one record.
 
@@ -12,12 +13,12 @@ use super::{
     revision::{Revision, RowKey},
 };
 
-/// Most keys in a block. An insertion moves half of them on average.
+/// Maximum number of keys in a block. On average, an insertion shifts half of them.
 pub(crate) const BLOCK_KEYS_MAX: usize = 128;
-/// Most bytes of key names in a block of more than one key.
+/// Maximum total length of the key names in a block that has more than one key.
 const BLOCK_BYTES_MAX: usize = 8 << 10;
 
-/// Neighbouring keys.
+/// A run of adjacent keys in the index.
 #[derive(Debug, Default)]
 pub(crate) struct Block {
     pub names: Names,
@@ -25,8 +26,8 @@ pub(crate) struct Block {
     histories: Vec<History>,
 }
 
-/// Either the whole history of a key that was created and never changed, or the index of its [`History`]. The
-/// second number is the length of the row.
+/// Either the entire history of a key that has not been modified since its creation, or the index of the key's
+/// [`History`]. The second field is the row length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C, packed(4))]
 struct Record(u64, u32);
@@ -42,7 +43,7 @@ impl Record {
         Record(Self::INDIRECT | index as u64, 0)
     }
 
-    /// The record of a key that was only created. `None` if the numbers do not fit.
+    /// Creates the inline record for an unmodified key. Returns `None` if the revision does not fit.
     fn created(at: Revision, shape: RowShape) -> Option<Record> {
         let fits = (0..=Self::MAIN_MAX).contains(&at.main) && at.sub <= Self::SUB_MAX;
         let lease = if shape.has_lease { Self::LEASED } else { 0 };
@@ -50,7 +51,8 @@ impl Record {
         fits.then_some(Record(lease | sub | at.main as u64, shape.bytes))
     }
 
-    /// `Ok`: the index of the key's history. `Err`: the revision that created the key, and the shape of its row.
+    /// Returns `Ok` with the index of the key's history, or `Err` with the creation revision and row shape of an
+    /// unmodified key.
     fn get(self) -> Result<usize, (Revision, RowShape)> {
         if self.0 & Self::INDIRECT != 0 {
             return Ok((self.0 & !Self::INDIRECT) as usize);
@@ -66,12 +68,12 @@ impl Record {
 }
 
 impl Block {
-    /// Number of keys.
+    /// Returns the number of keys.
     pub(crate) fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// The put that the key has at main revision `at`.
+    /// Returns the revision of the key's current put as of main revision `at`, if the key exists then.
     pub(crate) fn at(&self, place: usize, at: i64) -> Option<Revision> {
         match self.records[place].get() {
             Ok(index) => self.histories[index].at(at),
@@ -79,7 +81,7 @@ impl Block {
         }
     }
 
-    /// Whether the key exists just before the change `end`.
+    /// Returns whether the key exists just before the change `end`.
     pub(crate) fn exists_before(&self, place: usize, end: Revision) -> bool {
         match self.records[place].get() {
             Ok(index) => self.histories[index].exists_before(end),
@@ -87,7 +89,7 @@ impl Block {
         }
     }
 
-    /// Everything that is known about the put that the key has just before the change `end`.
+    /// Returns the indexed metadata of the key's current put just before the change `end`.
     pub(crate) fn head_before(&self, place: usize, end: Revision) -> Option<PutHead> {
         match self.records[place].get() {
             Ok(index) => self.histories[index].head_before(end),
@@ -142,8 +144,8 @@ impl Block {
 
 /// Adding and removing keys.
 impl Block {
-    /// Inserts a key. If the block is then too large, the upper keys move into new blocks, which are returned. Each
-    /// comes with a separator: greater than all keys before the block, not greater than its first key.
+    /// Inserts a key. If that makes the block too large, the upper keys move to new blocks, which are returned. Each
+    /// comes with a separator that is greater than all preceding keys and not greater than the block's first key.
     pub(crate) fn add(
         &mut self,
         place: usize,
@@ -153,7 +155,7 @@ impl Block {
         self.insert(place, key, history);
         let mut behind = Vec::new();
         if self.is_too_large() {
-            // If keys arrive in ascending order, the blocks left behind are full.
+            // When appending, split at the end, so that keys inserted in ascending order produce full blocks.
             let appends = place + 1 == self.len();
             let cut = if appends { place } else { self.names.middle() };
             self.split(cut, &mut behind);
@@ -186,7 +188,7 @@ impl Block {
         behind.push((separator, right));
     }
 
-    /// Moves keys into a new block without spare memory. Their histories are no longer valid in this one.
+    /// Moves keys into a new block with no spare capacity. Their histories in this block become invalid.
     fn take(&mut self, places: impl Iterator<Item = usize> + Clone) -> Block {
         let names = self.names.pick(places.clone());
         let mut block = Block {
@@ -201,13 +203,13 @@ impl Block {
         block
     }
 
-    /// Whether the two blocks together stay well below the limits.
+    /// Returns whether the two blocks together stay well below the limits.
     pub(crate) fn has_room_for(&self, next: &Block) -> bool {
         self.len() + next.len() <= BLOCK_KEYS_MAX / 2
             && self.names.bytes_unshared() + next.names.bytes_unshared() <= BLOCK_BYTES_MAX / 2
     }
 
-    /// Takes over the keys of the next block.
+    /// Appends the keys of the next block.
     pub(crate) fn append(&mut self, mut next: Block) {
         for place in 0..next.len() {
             let key = next.names.get(place).to_vec();
@@ -215,8 +217,8 @@ impl Block {
         }
     }
 
-    /// Removes at most `limit` of the marks that a compaction at `at` supersedes, beginning with the key at place
-    /// `from`. Returns the key to continue at if there are more.
+    /// Removes up to `limit` of the history entries that a compaction at `at` supersedes, starting with the key at
+    /// index `from`. If more remain, returns the key at which to resume.
     pub(crate) fn compact(
         &mut self,
         from: usize,
@@ -224,7 +226,7 @@ impl Block {
         limit: usize,
         dropped: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
-        // Keys that were only created have nothing to remove.
+        // Keys that have not been modified since their creation have nothing to compact.
         if self.histories.is_empty() {
             return None;
         }

@@ -1,7 +1,7 @@
 //! Physical compaction: deletes the rows that no readable revision needs (etcd: `scheduleCompaction`).
 //!
-//! The index is ordered by key, the backend by revision. Rows are therefore collected from the index and sorted first;
-//! otherwise each deletion of a batch would touch another page.
+//! The index is ordered by key, but the backend is ordered by revision. Rows are therefore collected from the index and
+//! sorted before they are deleted. Otherwise every deletion in a batch would touch a different page.
 
 use super::{
     keyspace::Keyspace,
@@ -13,12 +13,12 @@ use crate::{
     error::ApplyError,
 };
 
-/// Most rows that are collected and sorted at once: 24 MiB.
+/// Maximum number of rows that are collected and sorted at a time. They take 24 MiB.
 const GATHERED_MAX: usize = 1 << 20;
-/// Rows removed per acquisition of the index lock: about a millisecond.
+/// Maximum number of rows removed each time the index lock is held, which takes about a millisecond.
 const ROWS_PER_HOLD: usize = 1 << 16;
 
-/// A compaction to carry out.
+/// A scheduled compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Job {
     pub at: i64,
@@ -28,12 +28,12 @@ pub(crate) struct Job {
     pub hash: bool,
 }
 
-/// Removes everything from the index that a compaction at `at` supersedes. The floor of the index must be raised before.
-/// Calls `delete` with batches of at most `rows_per_batch` deletions, the oldest rows first. Its arguments are the batch,
-/// the number of rows, and whether the compaction is complete with them.
+/// Removes everything that a compaction at `at` supersedes from the index. The index floor must already have been
+/// raised. Calls `delete` with batches of at most `rows_per_batch` deletions, oldest rows first. Its arguments are the
+/// batch, the number of rows, and whether this is the final batch.
 ///
 /// # Errors
-/// `Interrupted` if the compaction is cancelled, or the first error of `delete`.
+/// Returns `Interrupted` if the compaction is cancelled, or the first error from `delete`.
 pub(crate) fn compact(
     keyspace: &Keyspace,
     at: i64,

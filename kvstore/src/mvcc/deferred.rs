@@ -1,11 +1,11 @@
-//! Responses whose records are read later.
+//! Deferred reads: responses whose records are read after the request has been applied.
 //!
-//! The index has the history of every key, so a read needs only its place among the changes: the first change that it
-//! does not see. That also holds for a read in the middle of a transaction that writes. The apply thread therefore notes
-//! a large read and goes on, and only a member whose client waits ever reads the records.
+//! The index holds the history of every key, so a read is fully determined by the first change that it must not see.
+//! This is true even for a read in the middle of a write transaction. The apply thread can therefore just record a
+//! large read and move on, and only the member with a waiting client ever reads the records.
 //!
-//! Invariant: a deferred read returns what it would have returned at once, or fails as `Compacted`. Between two pieces it
-//! holds no view of the backend, so it keeps no pages from reuse and no pending rows in memory.
+//! Invariant: a deferred read either returns the same result as an immediate read or fails with `Compacted`. It holds
+//! no backend view between chunks, so it neither prevents page reuse nor keeps pending rows in memory.
 
 use std::{
     fmt,
@@ -30,25 +30,26 @@ use crate::{
     pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, response_op::Response},
 };
 
-/// The response of a range, a delete or a transaction, without the records that it returns.
-/// [`Reader::answer`](crate::Reader::answer) adds them.
+/// The response to a range, delete or transaction, before its records have been read. Pass it to
+/// [`Reader::answer`](crate::Reader::answer) to read them.
 ///
-/// Until it is dropped, compaction does not delete those records. That ends after ten minutes, or after three in
-/// which no piece is read. Near the quota it ends within seconds.
+/// Compaction does not delete those records while this value exists. The protection expires after ten minutes, or after
+/// three minutes in which no chunk is read. Near the quota, it expires within seconds.
 #[derive(Clone)]
 pub struct Deferred {
     pub(super) response: Response,
-    /// In the order of their operations.
+    /// The deferred reads, in operation order.
     pub(super) reads: Vec<Read>,
     pub(super) hold: Arc<ReadPin>,
 }
 
-// A released `Response` is unwind safe. This only reads the store.
+// The public `Response` type contains this one and must stay unwind safe. That is sound because this type only reads
+// the store.
 impl UnwindSafe for Deferred {}
 impl RefUnwindSafe for Deferred {}
 
 impl Deferred {
-    /// The header of the response. The store sets only its revision.
+    /// Returns the header of the response. The store sets only its revision.
     pub fn header_mut(&mut self) -> &mut Option<ResponseHeader> {
         match &mut self.response {
             Response::ResponseRange(response) => &mut response.header,
@@ -78,29 +79,29 @@ impl fmt::Debug for Deferred {
     }
 }
 
-/// A range that is not read yet.
+/// A range that has not been read yet.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Read {
-    /// The operation whose records it returns. Those of a transaction count from 1 in the order in which they begin,
-    /// nested ones included.
+    /// The operation that this read belongs to. A transaction's operations, including nested ones, are numbered from 1
+    /// in the order in which they start.
     pub operation: usize,
     pub request: RangeRequest,
-    /// The first change that it does not see.
+    /// The first change that this read must not see.
     pub end: Revision,
 }
 
 /// Executes or defers the reads of one request.
 pub(crate) struct Reads {
-    /// Bytes that are read at once; `None`: all.
+    /// Maximum number of bytes to read immediately, or `None` for no limit.
     bytes_max: Option<usize>,
-    /// Counts those bytes. It is created for the first read, because most requests have none.
+    /// Counts the bytes read so far. Created on the first read, because most requests have none.
     cancellation: Option<Pace>,
     operation: usize,
     deferred: Vec<Read>,
 }
 
 impl Reads {
-    /// Defers nothing.
+    /// Creates a policy that executes all reads immediately.
     pub(crate) fn at_once() -> Reads {
         Reads {
             bytes_max: None,
@@ -110,7 +111,7 @@ impl Reads {
         }
     }
 
-    /// Defers the read that exceeds `bytes_max`, and all after it.
+    /// Creates a policy that defers the read that exceeds `bytes_max` in total, and all later reads.
     pub(crate) fn within(bytes_max: usize) -> Reads {
         Reads {
             bytes_max: Some(bytes_max),
@@ -118,7 +119,7 @@ impl Reads {
         }
     }
 
-    /// The next operation of a transaction begins.
+    /// Advances to the next operation of a transaction.
     pub(crate) fn begin_operation(&mut self) {
         self.operation += 1;
     }
@@ -159,8 +160,8 @@ impl Reads {
         !self.deferred.is_empty()
     }
 
-    /// Joins the deferred reads with the rest of their response. The caller must be the apply thread, or still have the
-    /// view of the reads.
+    /// Combines the deferred reads with the rest of their response. The caller must be the apply thread, or must still
+    /// hold the view that the reads used.
     pub(crate) fn defer(self, response: Response, keyspace: &Arc<SharedKeyspace>) -> Deferred {
         let oldest = self.deferred.iter().map(|read| read.end.main - 1).min();
         let at = oldest.unwrap_or(i64::MAX);
@@ -177,10 +178,10 @@ impl Reads {
     }
 }
 
-/// What keeps the records of an answer readable.
+/// Keeps the records of a deferred response readable.
 pub(super) struct ReadPin {
     keyspace: Arc<SharedKeyspace>,
-    /// The oldest revision that is read.
+    /// The oldest revision that the response reads.
     at: i64,
     pin: Option<AnswerPin>,
 }
@@ -192,7 +193,8 @@ impl ReadPin {
         }
     }
 
-    /// Calls `read` with a view of the newest commit. It has the rows of the answer, unless that fails as `Compacted`.
+    /// Calls `read` with a view of the newest commit. Fails with `Compacted` if that view may no longer contain the
+    /// response's rows.
     pub(super) fn with_view<T>(
         &self,
         cancellation: &Pace,
@@ -203,7 +205,7 @@ impl ReadPin {
         };
         pin.advance(Instant::now());
         let view = keyspace.unpinned_view().with_cancellation(cancellation);
-        // The floor rises before rows are deleted. So it is checked after the view is taken.
+        // Check the floor after taking the view, because compaction raises the floor before it deletes rows.
         if keyspace.index.floor() > self.at {
             return Err(ApplyError::Compacted);
         }
@@ -211,7 +213,7 @@ impl ReadPin {
     }
 }
 
-/// The keys that answers read. The store can take them away.
+/// A handle to the keyspace for streamed responses, which the store can revoke.
 pub(crate) struct SharedKeyspace(ArcSwapOption<Keyspace>);
 
 impl SharedKeyspace {
@@ -224,7 +226,8 @@ impl SharedKeyspace {
     }
 }
 
-/// Keys that a snapshot has replaced. Answers that began before keep their index and their file, until this is dropped.
+/// A keyspace that has been replaced by a snapshot. Responses that were already in progress can use its index and file
+/// until this value is dropped.
 pub(crate) struct RetiredKeyspace {
     keyspace: Weak<SharedKeyspace>,
     since: Instant,
@@ -238,7 +241,7 @@ impl RetiredKeyspace {
         }
     }
 
-    /// Whether the answers have had their time.
+    /// Returns whether the grace period for those responses has expired.
     pub(crate) fn is_overdue(&self) -> bool {
         self.since.elapsed() > AGE_MAX
     }

@@ -1,7 +1,7 @@
-//! One change of a key, as watchers see it.
+//! Watch events. An event describes a single change to a key.
 //!
-//! An event shares the bytes of its row. They are an encoded `KeyValue` already, so sending them to any number of
-//! watchers encodes nothing again.
+//! An event shares the bytes of its row. The row is already an encoded `KeyValue`, so it can be sent to any number of
+//! watchers without being encoded again.
 
 use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -22,11 +22,11 @@ use crate::{
 pub enum EventKind {
     /// The key was written. It was created if the record's version is 1.
     Put,
-    /// The key was deleted, by a request or because its lease ended.
+    /// The key was deleted, either by a request or because its lease expired or was revoked.
     Delete,
 }
 
-/// One change of a key.
+/// A single change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     kind: EventKind,
@@ -34,11 +34,11 @@ pub struct Event {
     row: Bytes,
     /// The row that this change replaced or deleted.
     previous: Option<Bytes>,
-    /// Whether `previous` is still to be looked up.
+    /// Whether `previous` has yet to be looked up.
     lacks_previous: bool,
 }
 
-/// Fields of `mvccpb.Event` and `mvccpb.KeyValue`, each with its wire type.
+/// Protobuf tags (field number and wire type) of `mvccpb.Event` and `mvccpb.KeyValue`.
 const TYPE: u8 = 1 << 3;
 const KV: u8 = 2 << 3 | 2;
 const PREV_KV: u8 = 3 << 3 | 2;
@@ -55,8 +55,9 @@ impl Event {
         }
     }
 
-    /// Reads the row that this change replaced or deleted. A create has none, and compaction may have removed it.
-    /// Returns false if the row is not in memory, unless `may_wait`.
+    /// Looks up the row that this change replaced or deleted. There is none if the change created the key, or if
+    /// compaction has removed it. Returns `false` if the row is not in memory and `may_wait` does not allow a disk
+    /// read.
     pub(crate) fn find_previous(
         &mut self,
         view: &ReadView<'_>,
@@ -64,7 +65,7 @@ impl Event {
     ) -> Result<bool, ApplyError> {
         if let Some(previous) = view.put_before(self.revision, &self.row) {
             self.previous = match may_wait {
-                // Not cached, because history is rarely read twice.
+                // Bypass the cache, because history is rarely read twice.
                 true => Some(view.row(previous, false)?),
                 false => view.row_in_memory(previous),
             };
@@ -76,28 +77,28 @@ impl Event {
         Ok(true)
     }
 
-    /// Whether [`Self::find_previous`] has not succeeded yet.
+    /// Returns `true` until [`Self::find_previous`] has succeeded.
     pub(crate) fn lacks_previous(&self) -> bool {
         self.lacks_previous
     }
 
-    /// The key.
+    /// Returns the key.
     pub(crate) fn key(&self) -> &[u8] {
         // The row was checked when it was read or written.
         RowHead::parse(&self.row).map_or(&[], |head| head.key)
     }
 
-    /// Whether it is a put or a delete.
+    /// Returns whether the event is a put or a delete.
     pub fn kind(&self) -> EventKind {
         self.kind
     }
 
-    /// The revision of the change.
+    /// Returns the revision of the change.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The record. After a delete it holds only the key and `mod_revision`.
+    /// Returns the key-value pair. For a delete, only the key and `mod_revision` are set.
     pub fn key_value(&self) -> KeyValue {
         // The row was checked when it was read or written.
         let mut kv = row::decode(self.row.clone()).unwrap_or_default();
@@ -105,7 +106,7 @@ impl Event {
         kv
     }
 
-    /// The event as the watch API sends it.
+    /// Converts the event to the protobuf message that the watch API sends.
     pub fn to_pb(&self, with_previous: bool) -> mvccpb::Event {
         let kind = match self.kind {
             EventKind::Put => mvccpb::event::EventType::Put,
@@ -119,12 +120,12 @@ impl Event {
         }
     }
 
-    /// Bytes of memory that the event keeps alive.
+    /// Returns the memory in bytes that the event keeps alive.
     pub(crate) fn weight(&self) -> usize {
         size_of::<Event>() + self.row.len() + self.previous.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Length of what [`Self::encode`] writes.
+    /// Returns the number of bytes that [`Self::encode`] writes.
     pub(crate) fn encoded_len(&self, with_previous: bool) -> usize {
         let kind = match self.kind {
             EventKind::Put => 0,
@@ -139,7 +140,7 @@ impl Event {
         self.encode_with(with_previous, to, |to, row| to.put_slice(row));
     }
 
-    /// As [`Self::encode`], but `put_row` gets the rows, so that it need not copy them.
+    /// Like [`Self::encode`], but passes the rows to `put_row`, which can avoid copying them.
     pub(crate) fn encode_with<B: BufMut>(
         &self,
         with_previous: bool,
@@ -163,7 +164,8 @@ impl Event {
         }
     }
 
-    /// Length of the record. The row of a deletion lacks its revision, which is added.
+    /// Returns the encoded length of the `KeyValue`. A tombstone row does not contain its revision, so that is added
+    /// here.
     fn record_len(&self) -> usize {
         match self.kind {
             EventKind::Put => self.row.len(),

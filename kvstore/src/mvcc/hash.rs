@@ -1,7 +1,8 @@
 //! HashKV, a checksum of the history up to a revision, and Hash, a checksum of the whole backend.
 //!
-//! Members compare HashKV and raise a corruption alarm if it differs (etcd: server/storage/mvcc/hash.go). It must
-//! therefore not depend on how many rows compaction has physically deleted so far: the result is exact or an error.
+//! Members compare their HashKV results and raise a corruption alarm if they differ (etcd:
+//! server/storage/mvcc/hash.go). The hash must therefore not depend on how many rows compaction has physically deleted
+//! so far. It is either exact, or the request fails.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -19,7 +20,7 @@ use crate::{
     error::ApplyError,
 };
 
-/// The hash at `revision` (0: the current one), and the current revision.
+/// Returns the hash at `revision` (0 means the current revision), together with the current revision.
 pub(crate) fn hash_kv(
     keyspace: &Keyspace,
     revision: i64,
@@ -28,7 +29,7 @@ pub(crate) fn hash_kv(
     if let Some(stored) = keyspace.hashes.at(revision).filter(|_| revision > 0) {
         return Ok((stored, keyspace.current()));
     }
-    // Rows at or before the compaction may have to be looked up at the revision of the compaction.
+    // Pin the compaction revision, because compacted rows may have to be looked up in the index at that revision.
     let view = keyspace.view(keyspace.compacted().max(FIRST_REVISION));
     if revision > 0 && revision < view.compacted {
         return Err(ApplyError::Compacted);
@@ -54,7 +55,8 @@ pub(crate) fn hash_kv(
     Ok((hash, view.current))
 }
 
-/// The hash of the history that a compaction at `at` leaves. Call it before the compaction removes anything.
+/// Computes the hash of the history that remains after a compaction at `at`. Call this before the compaction removes
+/// anything.
 pub(crate) fn hash_of_compaction(
     keyspace: &Keyspace,
     previous: i64,
@@ -66,9 +68,9 @@ pub(crate) fn hash_of_compaction(
     hash_rows(keyspace, &view, previous, at, keeps_any, cancellation)
 }
 
-/// Hashes the rows up to `revision`. A row that the compaction at `compacted` covers counts only if a compaction at
-/// `revision` would keep it, because the others may or may not be deleted already. If such a compaction would keep
-/// nothing, etcd hashes every row left; these are the rows that the compaction at `compacted` keeps.
+/// Hashes the rows up to `revision`. A row at or before `compacted` is only included if a compaction at `revision`
+/// would keep it, because the other rows may or may not have been deleted yet. If such a compaction would keep nothing,
+/// etcd hashes all remaining rows, which are the ones that the compaction at `compacted` keeps.
 fn hash_rows(
     keyspace: &Keyspace,
     view: &ReadView<'_>,
@@ -85,8 +87,8 @@ fn hash_rows(
         cancellation.advance(key.len() + value.len())?;
         let at = RowKey::parse(key).ok_or_else(|| damaged(key))?;
         if at.revision.main <= compacted {
-            // Tombstones up to the compaction never count. One at exactly its revision is kept, but older patch
-            // versions drop it.
+            // Tombstones up to the compaction revision are never hashed. One at exactly that revision is kept in the
+            // backend, but older etcd patch releases delete it.
             if at.tombstone {
                 return Ok(());
             }
@@ -121,10 +123,10 @@ fn hash_rows(
     })
 }
 
-/// Rows of bucket `meta` that differ between members with equal data.
+/// Rows of the `meta` bucket that can differ between members with identical data.
 const LOCAL_META: [&[u8]; 3] = [b"term", b"consistent_index", b"storageVersion"];
 
-/// CRC-32C over all buckets of a backend view.
+/// Computes a CRC-32C over all buckets of a backend view.
 pub(crate) fn hash_backend(
     view: &dyn View,
     corruption: &Corruption,

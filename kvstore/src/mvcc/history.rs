@@ -1,37 +1,40 @@
 //! The history of one key: the revisions that changed it, in ascending order (etcd: mvcc/key_index.go, `keyIndex`).
 //!
-//! A tombstone ends a generation and the next put begins one. A flat list therefore holds the same information as
-//! etcd's list of generations (etcd: server/storage/mvcc/key_index.go), in 32 bytes for a key with one row.
+//! Each change is recorded as a *mark*. A tombstone ends a generation and the next put starts a new one, so a flat list
+//! of marks holds the same information as etcd's list of generations (etcd: server/storage/mvcc/key_index.go). A key
+//! with one row takes 32 bytes.
 //!
-//! Invariant: marks ascend strictly.
+//! Invariant: marks are in strictly ascending revision order.
 
 use std::{collections::VecDeque, num::NonZeroU32};
 
 use super::revision::{MAX_SUB, Revision};
 
-/// Most marks that are searched to find the generation of a put.
+/// Maximum number of marks searched to determine a put's generation.
 const SEARCHED_MAX: usize = 64;
-/// A list that uses less than this share of its memory is shrunk.
+/// A list is shrunk when its length falls below its capacity divided by this number.
 const SLACK_SHARE: usize = 4;
-/// A full list grows by this share. Doubling would leave a quarter of all memory empty.
+/// A full list grows by its length divided by this number. Doubling would leave a quarter of the memory unused on
+/// average.
 const GROWTH_SHARE: usize = 4;
 const GROWTH_MIN: usize = 3;
 
-/// What the index keeps of a put's row. With it, the length of an answer is known before any row is read.
+/// The row metadata that the index keeps for each put, so that a response's length can be computed without reading any
+/// rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowShape {
-    /// Length of the row's value: the encoded record.
+    /// Length of the row's value, which is the encoded `KeyValue`.
     pub bytes: u32,
-    /// Whether the row names a lease.
+    /// Whether the key is attached to a lease in this row.
     pub has_lease: bool,
 }
 
-/// One change of the key in 16 bytes: the revision, whether it is a tombstone, and the shape of its row. The length is
-/// stored plus one, so that [`Marks`] needs no tag.
+/// One change to the key, packed into 16 bytes: the revision, a tombstone flag, and the row shape. The row length is
+/// stored plus one, which gives [`Marks`] a niche for its discriminant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark([u32; 3], NonZeroU32);
 
-/// Neither number is negative, so their top bits are free for flags.
+/// Main and sub revisions are never negative, so their top bits are available as flags.
 const TOMBSTONE: u32 = MAX_SUB + 1;
 const LEASED: u32 = 1 << 31;
 
@@ -98,12 +101,12 @@ impl Marks {
         self.get(self.len() - 1)
     }
 
-    /// Number of marks at or before main revision `at`.
+    /// Returns the number of marks at or before main revision `at`.
     fn up_to(&self, at: i64) -> usize {
         self.leading(|mark| mark.main() <= at)
     }
 
-    /// Number of marks before the change `end`.
+    /// Returns the number of marks before the change `end`.
     fn before(&self, end: Revision) -> usize {
         self.leading(|mark| mark.revision() < end)
     }
@@ -119,33 +122,33 @@ impl Marks {
     }
 }
 
-/// The life of a key from its creation to its deletion.
+/// The lifetime of a key, from its creation to its deletion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Generation {
     /// Main revision of the put that created the key.
     pub create: i64,
-    /// Puts since then, from 1.
+    /// Number of puts in this generation, starting at 1.
     pub version: i64,
 }
 
 impl Generation {
-    /// Stands for no generation: the key does not exist. No row has this version.
+    /// A sentinel meaning that the key does not exist. No row has this version.
     const NONE: Generation = Generation {
         create: 0,
         version: i64::MIN,
     };
 
-    /// The generation that a put at main revision `create` begins.
+    /// Creates the generation started by a put at main revision `create`.
     pub(crate) fn new(create: i64) -> Generation {
         Generation { create, version: 1 }
     }
 }
 
-/// What the index knows about a put.
+/// The metadata that the index holds for a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PutHead {
     pub revision: Revision,
-    /// `None` if the row must be read to know it.
+    /// `None` if the generation can only be determined by reading the row.
     pub generation: Option<Generation>,
     pub shape: RowShape,
 }
@@ -154,17 +157,18 @@ pub(crate) struct PutHead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct History {
     marks: Marks,
-    /// The current generation; `NONE` if the last mark is a tombstone. So a put need not search the marks for it.
+    /// The current generation, or `NONE` if the last mark is a tombstone. Storing it saves each put from searching the
+    /// marks.
     generation: Generation,
 }
 
 impl History {
-    /// The history of a key that a put has just created.
+    /// Creates the history of a key that a put has just created.
     pub(crate) fn created(at: Revision, shape: RowShape) -> Self {
         Self::restored(at, Generation::new(at.main), shape)
     }
 
-    /// The history of a key whose first remaining row is a put at `at`.
+    /// Creates the history of a key whose first remaining row is a put at `at`.
     pub(crate) fn restored(at: Revision, generation: Generation, shape: RowShape) -> Self {
         History {
             marks: Marks::One(Mark::put(at, shape)),
@@ -172,7 +176,7 @@ impl History {
         }
     }
 
-    /// The history of a key whose first remaining row is a tombstone.
+    /// Creates the history of a key whose first remaining row is a tombstone.
     pub(crate) fn restored_tombstone(at: Revision) -> Self {
         History {
             marks: Marks::One(Mark::tombstone(at)),
@@ -180,7 +184,7 @@ impl History {
         }
     }
 
-    /// If the key was created and never changed: the revision that created it, and the shape of its row.
+    /// Returns the creation revision and row shape if the key has not been modified since it was created.
     pub(crate) fn as_created(&self) -> Option<(Revision, RowShape)> {
         match &self.marks {
             Marks::One(mark) if self.generation == Generation::new(mark.main()) => {
@@ -190,7 +194,8 @@ impl History {
         }
     }
 
-    /// Records a put and returns the generation it belongs to. `shape` describes the row, which names that generation.
+    /// Records a put and returns its generation. The row contains the generation, so `shape` computes the row's shape
+    /// from it.
     pub(crate) fn put(
         &mut self,
         at: Revision,
@@ -215,24 +220,25 @@ impl History {
         alive
     }
 
-    /// Whether the key exists now.
+    /// Returns whether the key exists now.
     pub(crate) fn is_alive(&self) -> bool {
         self.generation != Generation::NONE
     }
 
-    /// The put that the key has at main revision `at`; `None` if the key does not exist then.
+    /// Returns the revision of the key's current put as of main revision `at`, or `None` if the key does not exist
+    /// then.
     pub(crate) fn at(&self, at: i64) -> Option<Revision> {
         let mark = self.marks.get(self.marks.up_to(at).checked_sub(1)?);
         (!mark.is_tombstone()).then(|| mark.revision())
     }
 
-    /// Whether the key exists just before the change `end`.
+    /// Returns whether the key exists just before the change `end`.
     pub(crate) fn exists_before(&self, end: Revision) -> bool {
         let last = self.marks.before(end).checked_sub(1);
         last.is_some_and(|place| !self.marks.get(place).is_tombstone())
     }
 
-    /// Everything that is known about the put that the key has just before the change `end`.
+    /// Returns the indexed metadata of the key's current put just before the change `end`.
     pub(crate) fn head_before(&self, end: Revision) -> Option<PutHead> {
         let place = self.marks.before(end).checked_sub(1)?;
         let mark = self.marks.get(place);
@@ -243,7 +249,8 @@ impl History {
         })
     }
 
-    /// The generation of the put at `place`. Counts from the end of the history or from the tombstone before the put.
+    /// Derives the generation of the put at index `place` by counting from the end of the history, or from the
+    /// preceding tombstone.
     fn generation_of(&self, place: usize) -> Option<Generation> {
         let is_tombstone = |place: &usize| self.marks.get(*place).is_tombstone();
         let later = self.marks.len() - 1 - place;
@@ -262,9 +269,9 @@ impl History {
         })
     }
 
-    /// How many marks a compaction at `at` removes: all that are superseded at `at`, and a tombstone below `at`. A
-    /// tombstone at exactly `at` stays, so that a watch that begins there sees it (etcd from 3.4.34 and 3.5.16). HashKV
-    /// ignores that row, so that older members agree.
+    /// Returns how many marks a compaction at `at` removes: all that are superseded at `at`, plus a tombstone before
+    /// `at`. A tombstone at exactly `at` is kept, so that a watch starting at that revision sees it (as in etcd from
+    /// 3.4.34 and 3.5.16). HashKV ignores that row in order to agree with older members.
     fn superseded(&self, at: i64) -> usize {
         let Some(last) = self.marks.up_to(at).checked_sub(1) else {
             return 0;
@@ -273,20 +280,21 @@ impl History {
         last + usize::from(mark.is_tombstone() && mark.main() < at)
     }
 
-    /// Whether the key was deleted at main revision `at` and did not exist after it.
+    /// Returns whether the key's last change in main revision `at` was a delete.
     pub(crate) fn ends_at(&self, at: i64) -> bool {
         let last = self.marks.up_to(at).checked_sub(1);
         let last = last.map(|place| self.marks.get(place));
         last.is_some_and(|mark| mark.is_tombstone() && mark.main() == at)
     }
 
-    /// Whether a compaction at `at` would remove anything.
+    /// Returns whether a compaction at `at` would remove anything.
     pub(crate) fn is_compactable(&self, at: i64) -> bool {
         self.superseded(at) > 0
     }
 
-    /// Removes at most `limit` of the marks that a compaction at `at` supersedes. Calls `dropped` for each with its
-    /// revision and whether it is a tombstone. Returns true if the history is empty; the caller must then remove it.
+    /// Removes up to `limit` of the marks that a compaction at `at` supersedes. Calls `dropped` with each mark's
+    /// revision and whether it is a tombstone. Returns `true` if the history is now empty, in which case the caller
+    /// must remove it.
     pub(crate) fn compact(
         &mut self,
         at: i64,

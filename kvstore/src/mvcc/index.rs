@@ -1,11 +1,11 @@
-//! The key index: every key with its history, in key order, in memory (etcd: mvcc/index.go, `treeIndex`).
+//! The in-memory key index, which holds every key and its history in key order (etcd: mvcc/index.go, `treeIndex`).
 //!
-//! One lock guards it. No call holds the lock for more than [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys, so a put waits for microseconds even
-//! while all keys are counted. Such a scan is consistent because it reads at a fixed revision, and because compaction
-//! never passes a pinned revision.
+//! A single lock guards the index. No method holds it for more than [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys at a
+//! time, so a put only waits microseconds even while a request is counting all keys. Such a scan is still consistent,
+//! because it reads at a fixed revision and compaction never passes a pinned revision.
 //!
-//! Invariant: at every revision ≥ `floor` the histories answer as if there had been no compaction. `floor` never rises
-//! above a pinned revision, except that of an answer whose client is too slow (see `answer_pins`).
+//! Invariant: at every revision ≥ `floor`, lookups return the same results as if there had been no compaction. `floor`
+//! never rises above a pinned revision, except for a streamed response whose client is too slow (see `answer_pins`).
 
 use std::{
     collections::BTreeMap,
@@ -35,19 +35,19 @@ pub(crate) struct Index {
 
 struct IndexState {
     tree: Tree,
-    /// Compaction may have removed what was superseded at this revision.
+    /// The oldest readable revision. Compaction may have removed anything that was superseded at this revision.
     floor: i64,
 }
 
-/// The floor of an index in which nothing was compacted.
+/// The floor of an index that has never been compacted.
 pub(crate) const NO_FLOOR: i64 = 0;
 
-/// The revision is below the floor: the answer could be incomplete.
+/// The requested revision is below the floor, so the result could be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BelowFloor;
 
 impl Index {
-    /// An index over `tree`.
+    /// Creates an index over `tree`.
     pub(crate) fn new(tree: Tree) -> Self {
         Index {
             tree: RwLock::new(IndexState {
@@ -59,7 +59,8 @@ impl Index {
         }
     }
 
-    /// Records a put. Returns the generation it belongs to, and the put that it replaces. `shape` describes its row.
+    /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` describes its
+    /// row.
     pub(crate) fn put(
         &self,
         key: &[u8],
@@ -69,9 +70,9 @@ impl Index {
         self.tree.write().tree.put(key, at, shape)
     }
 
-    /// Deletes every live key of `interval` in key order. The first deletion is at revision `at`, each further one has
-    /// the next sub revision. Calls `deleted` without the lock for each key, with the revisions of its deletion and of its
-    /// last put.
+    /// Deletes every live key in `interval`, in key order. The first deletion is at revision `at`, and each later one
+    /// takes the next sub revision. For each key, calls `deleted` with the revisions of the deletion and of the key's
+    /// last put. The lock is not held during that call.
     pub(crate) fn delete(
         &self,
         interval: KeyInterval<'_>,
@@ -94,7 +95,7 @@ impl Index {
         }
     }
 
-    /// The put that `key` has at revision `at`.
+    /// Returns the revision of the key's current put as of revision `at`, if the key exists then.
     pub(crate) fn lookup(&self, key: &[u8], at: i64) -> Result<Option<Revision>, BelowFloor> {
         let found = self
             .at(at)?
@@ -118,8 +119,8 @@ impl Index {
         })
     }
 
-    /// As [`Self::scan`], with everything the index knows about the puts. It sees the keys just before the change `end`,
-    /// which may be in the middle of a transaction. The revision before that transaction must be pinned.
+    /// Like [`Self::scan`], but passes all indexed metadata for each put. It sees the keys as they were just before the
+    /// change `end`, which may be in the middle of a transaction. The revision before that transaction must be pinned.
     pub(crate) fn scan_heads(
         &self,
         interval: KeyInterval<'_>,
@@ -134,7 +135,7 @@ impl Index {
         })
     }
 
-    /// As [`Self::scan_heads`], for counting.
+    /// Like [`Self::scan_heads`], but only counts the keys.
     pub(crate) fn count(
         &self,
         interval: KeyInterval<'_>,
@@ -149,7 +150,8 @@ impl Index {
         })
     }
 
-    /// Whether a scan of `interval` looks at no more than `keys` keys. Deleted keys count until they are compacted.
+    /// Returns whether a scan of `interval` would visit at most `keys` keys. Deleted keys count until they are
+    /// compacted.
     pub(crate) fn spans_at_most(&self, interval: KeyInterval<'_>, keys: usize) -> bool {
         let mut seen = 0;
         let walked = self.walk(interval, i64::MAX, |_, _| {
@@ -162,8 +164,8 @@ impl Index {
         walked.is_ok() && seen <= keys
     }
 
-    /// Whether any key exists at revision `at`. With `or_ends` a key that was deleted at exactly `at` counts, too: its
-    /// tombstone is left by a compaction at `at`.
+    /// Returns whether any key exists at revision `at`. If `or_ends` is set, a key deleted at exactly `at` also counts,
+    /// because a compaction at `at` keeps its tombstone.
     pub(crate) fn keeps_any(&self, at: i64, or_ends: bool) -> Result<bool, BelowFloor> {
         let mut any = false;
         self.walk(KeyInterval::From(b""), at, |block, place| {
@@ -201,17 +203,17 @@ impl Index {
         Ok(guarded)
     }
 
-    /// The revision below which compaction may have removed rows.
+    /// Returns the revision below which compaction may have removed rows.
     pub(crate) fn floor(&self) -> i64 {
         self.tree.read().floor
     }
 
-    /// Number of keys that exist now.
+    /// Returns the number of keys that exist now.
     pub(crate) fn alive(&self) -> usize {
         self.tree.read().tree.alive()
     }
 
-    /// Number of keys that have a history.
+    /// Returns the number of keys that have a history.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.tree.read().tree.len()
@@ -225,8 +227,8 @@ impl Index {
         self.raise_floor_at(at, Instant::now(), PinTimeouts::of(0, None))
     }
 
-    /// Allows compaction to remove what is superseded at `at`. Returns false while a reader has pinned a lower
-    /// revision.
+    /// Raises the floor, which allows compaction to remove everything that is superseded at `at`. Returns `false` if a
+    /// reader has pinned an older revision.
     pub(crate) fn raise_floor_at(&self, at: i64, now: Instant, timeouts: PinTimeouts) -> bool {
         let pins = self.pins.held.lock();
         if pins
@@ -235,7 +237,8 @@ impl Index {
         {
             return false;
         }
-        // An answer is pinned while a view pins its revision, or before its compaction is decided. So none is missed.
+        // No response can be missed here: each is pinned either while a view pins its revision, or before the
+        // compaction is scheduled.
         if self.answers.holds_any(self.floor()..at, now, timeouts) {
             return false;
         }
@@ -245,8 +248,9 @@ impl Index {
         true
     }
 
-    /// Removes the marks that a compaction at `at` supersedes, from key `resume` on. Stops after `limit` marks or
-    /// [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys and returns the key to continue at, or `None` at the end. Call [`Self::raise_floor_at`] first.
+    /// Removes the marks that a compaction at `at` supersedes, starting at key `resume`. Stops after `limit` marks or
+    /// [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys, and returns the key at which to resume, or `None` when done. Call
+    /// [`Self::raise_floor_at`] first.
     pub(crate) fn compact(
         &self,
         at: i64,
@@ -266,15 +270,15 @@ struct Pins {
     held: Mutex<BTreeMap<i64, usize>>,
 }
 
-/// Keeps compaction from passing a revision until it is dropped.
+/// A guard that prevents compaction past a revision until it is dropped.
 pub(crate) struct Pin {
     pins: Arc<Pins>,
     at: i64,
 }
 
 impl Index {
-    /// Pins the revision that `at` returns. No compaction can pass between that call and the pin. The floor may already
-    /// be above the revision; scans then return [`BelowFloor`].
+    /// Pins the revision that `at` returns. The floor cannot rise between that call and the pin. It may already be
+    /// above the revision, in which case scans return [`BelowFloor`].
     pub(crate) fn pin(&self, at: impl FnOnce() -> i64) -> Pin {
         let mut held = self.pins.held.lock();
         let at = at();
@@ -285,7 +289,7 @@ impl Index {
         }
     }
 
-    /// Pins revision `at` for an answer, whose pace the client decides.
+    /// Pins revision `at` for a streamed response. The client controls how long that takes, so the pin can expire.
     pub(crate) fn pin_answer(&self, at: i64) -> AnswerPin {
         self.answers.pin(at, Instant::now())
     }

@@ -1,22 +1,23 @@
-//! etcd's rules for `key` and `range_end` in one type.
+//! A type that captures etcd's conventions for the `key` and `range_end` fields.
 //!
 //! etcd: server/etcdserver/txn/delete.go, `mkGteRange`; api/etcdserverpb, `RangeRequest.range_end`.
 
 use std::ops::Bound;
 
-/// The keys that a request names.
+/// The keys that a request's `key` and `range_end` select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyInterval<'a> {
-    /// This key alone: `range_end` is empty.
+    /// A single key. `range_end` is empty.
     One(&'a [u8]),
-    /// This key and all after it: `range_end` is one zero byte.
+    /// All keys greater than or equal to this one. `range_end` is a single zero byte.
     From(&'a [u8]),
-    /// The keys from the first (included) to the second (excluded). Empty if the second is not greater.
+    /// The keys from the first (inclusive) to the second (exclusive). The interval is empty unless the second is
+    /// greater.
     Between(&'a [u8], &'a [u8]),
 }
 
 impl<'a> KeyInterval<'a> {
-    /// The interval that `key` and `range_end` name.
+    /// Creates the interval specified by `key` and `range_end`.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => KeyInterval::One(key),
@@ -25,12 +26,12 @@ impl<'a> KeyInterval<'a> {
         }
     }
 
-    /// Whether the interval can hold no key at all.
+    /// Returns whether the interval cannot contain any key.
     pub fn is_empty(&self) -> bool {
         matches!(self, KeyInterval::Between(key, end) if end <= key)
     }
 
-    /// Whether the interval holds `key`.
+    /// Returns whether the interval contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match *self {
             KeyInterval::One(one) => key == one,
@@ -39,7 +40,7 @@ impl<'a> KeyInterval<'a> {
         }
     }
 
-    /// The interval as bounds. If it is empty, they may be in the wrong order.
+    /// Returns the interval's bounds. For an empty interval, the start may be greater than the end.
     pub(crate) fn bounds(&self) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
         match *self {
             KeyInterval::One(key) => (Bound::Included(key), Bound::Included(key)),

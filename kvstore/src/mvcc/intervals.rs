@@ -1,7 +1,7 @@
-//! A set of keys, built from the intervals that requests name.
+//! A set of keys, represented as a union of key intervals.
 //!
-//! Invariant: the intervals are disjoint, so a lookup checks only one of them. Adding an interval costs as much as the
-//! intervals it replaces.
+//! Invariant: the stored intervals are disjoint, so a lookup checks only one of them. The cost of adding an interval is
+//! proportional to the number of intervals that it replaces.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -16,11 +16,11 @@ pub struct KeySet<'a> {
 /// The end of an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End<'a> {
-    /// This key is the last one.
+    /// The interval ends with this key (inclusive).
     After(&'a [u8]),
-    /// This key is the first one outside.
+    /// The interval ends before this key (exclusive).
     Before(&'a [u8]),
-    /// There is no end.
+    /// The interval is unbounded.
     Never,
 }
 
@@ -33,7 +33,7 @@ impl End<'_> {
         }
     }
 
-    /// Whether this end is at or after `other`.
+    /// Returns whether this end is at or after `other`.
     fn covers(&self, other: &End<'_>) -> bool {
         match (self, other) {
             (End::Never, _) => true,
@@ -59,7 +59,7 @@ impl<'a> KeySet<'a> {
         }
     }
 
-    /// Whether no key was added.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.intervals.is_empty()
     }
@@ -74,13 +74,13 @@ impl<'a> KeySet<'a> {
         }
     }
 
-    /// Whether the set holds `key`.
+    /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.last_from(key)
             .is_some_and(|(_, end)| end.lies_after(key))
     }
 
-    /// The last interval that begins at or before `key`.
+    /// Returns the last interval that begins at or before `key`.
     fn last_from(&self, key: &[u8]) -> Option<(&'a [u8], End<'a>)> {
         let until = (Bound::Unbounded, Bound::Included(key));
         let last = self.intervals.range::<[u8], _>(until).next_back();

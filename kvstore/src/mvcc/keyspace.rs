@@ -1,7 +1,7 @@
-//! The state of the keys that is shared by the apply thread, readers, the flush thread and the compaction thread.
+//! The key-value state shared by the apply thread, readers, the flush thread and the compaction thread.
 //!
-//! Invariant: `current` rises only after [`ReadStates::load`] finds every row up to it. `compacted` never exceeds
-//! `current`. The floor of the index rises only after `compacted` does.
+//! Invariant: `current` only advances once every row up to it is visible through [`ReadStates::load`]. `compacted`
+//! never exceeds `current`. The index floor only advances after `compacted` has.
 
 use std::sync::{
     Arc,
@@ -23,7 +23,7 @@ pub(crate) const FIRST_REVISION: i64 = 1;
 /// Compact revision of a store that was never compacted.
 pub(crate) const NEVER_COMPACTED: i64 = -1;
 
-/// The shared part of the keys.
+/// The key-value state that is shared between threads.
 pub(crate) struct Keyspace {
     pub index: Index,
     pub read_states: ReadStates,
@@ -38,7 +38,7 @@ pub(crate) struct Keyspace {
 
 impl Key for Revision {
     fn spread(self) -> u64 {
-        // Revisions have no large gaps.
+        // Revisions are nearly consecutive, so their low bits are already evenly distributed.
         self.main as u64 ^ u64::from(self.sub)
     }
 }
@@ -52,7 +52,7 @@ pub(crate) struct Restored {
 }
 
 impl Keyspace {
-    /// The keys that `restored` and `view` hold.
+    /// Creates the keyspace from a restored index and the backend view that it was built from.
     pub(crate) fn new(restored: Restored, view: Arc<dyn View>, cache_bytes: usize) -> Self {
         Keyspace {
             index: Index::new(restored.tree),
@@ -66,25 +66,25 @@ impl Keyspace {
         }
     }
 
-    /// The newest revision that readers see.
+    /// Returns the newest revision that readers see.
     pub(crate) fn current(&self) -> i64 {
         self.current.load(Acquire)
     }
 
-    /// The revision of the last compaction that readers see.
+    /// Returns the revision of the last compaction that readers see.
     pub(crate) fn compacted(&self) -> i64 {
         self.compacted.load(Acquire)
     }
 
-    /// The last compaction whose rows are physically gone.
+    /// Returns the revision of the last compaction whose rows have been physically deleted.
     pub(crate) fn finished(&self) -> i64 {
         self.finished.load(Acquire)
     }
 
     /// Makes a revision and a compaction visible to readers.
     pub(crate) fn publish(&self, current: i64, compacted: i64) {
-        // Readers load `compacted` first. A reader that sees the compaction therefore sees a revision that it can read
-        // at.
+        // Readers load `compacted` first, so any reader that sees the compaction also sees a revision that is still
+        // readable.
         self.current.store(current, Release);
         self.compacted.store(compacted, Release);
     }

@@ -1,27 +1,30 @@
-//! An ascending list of byte strings in one allocation. It holds the keys of the index and the separators of its tree.
+//! A sorted list of byte strings, packed into one buffer. The index uses it for its keys and for the separators in its
+//! tree.
 //!
-//! The common prefix is stored once. The next four bytes of each string lie side by side, so a search touches few cache
-//! lines.
+//! The common prefix is stored only once. The next four bytes of each string (its *head*) are kept in a contiguous
+//! array, so a search touches few cache lines.
 //!
-//! Invariant: the strings are distinct and ascend. `ends[n]` is the end of the nth string, `heads[n]` its [`head`].
+//! Invariant: the strings are distinct and sorted. `ends[n]` is the end offset of the nth string, and `heads[n]` is its
+//! [`head`].
 
 use std::{
     cmp::Ordering,
     ops::{Bound, Range},
 };
 
-/// A full list grows by this share of its length, at least by a few elements. Doubling would leave a quarter of all
-/// memory empty.
+/// A full list grows by its length divided by this number, subject to the minimums below. Doubling would leave a
+/// quarter of the memory unused on average.
 const GROWTH_SHARE: usize = 8;
 const GROWTH_NAMES_MIN: usize = 4;
 const GROWTH_BYTES_MIN: usize = 64;
-/// Up to this length, counting the smaller heads is faster than a binary search: there are no branches to mispredict.
+/// For lists up to this length, counting the smaller heads is faster than a binary search, because there are no
+/// branches to mispredict.
 const COUNTED_MAX: usize = 256;
 
-/// Ascending, distinct byte strings.
+/// A sorted list of distinct byte strings.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
-    /// The common prefix, then the rest of each string.
+    /// The common prefix, followed by the remainder of each string.
     bytes: Vec<u8>,
     prefix_len: usize,
     ends: Vec<u32>,
@@ -40,29 +43,29 @@ impl NameRef<'_> {
         [self.prefix, self.rest].concat()
     }
 
-    /// The common prefix and the rest.
+    /// Returns the common prefix and the rest.
     pub(crate) fn parts(&self) -> [&[u8]; 2] {
         [self.prefix, self.rest]
     }
 }
 
 impl Names {
-    /// Number of strings.
+    /// Returns the number of strings.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Bytes in memory.
+    /// Returns the number of bytes stored, counting the common prefix once.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Bytes that the strings would take without a common prefix.
+    /// Returns the number of bytes that the strings would take without prefix compression.
     pub(crate) fn bytes_unshared(&self) -> usize {
         self.bytes.len() + self.len() * self.prefix_len
     }
 
-    /// The string at a place.
+    /// Returns the string at the given index.
     pub(crate) fn get(&self, place: usize) -> NameRef<'_> {
         NameRef {
             prefix: &self.bytes[..self.prefix_len],
@@ -81,7 +84,7 @@ impl Names {
         self.start(place)..self.ends[place] as usize
     }
 
-    /// `Ok`: the place of the string. `Err`: the place where it would be inserted.
+    /// Searches for a string. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
     pub(crate) fn search(&self, name: &[u8]) -> Result<usize, usize> {
         let prefix = &self.bytes[..self.prefix_len];
         let Some(rest) = name.strip_prefix(prefix) else {
@@ -92,7 +95,7 @@ impl Names {
         if self.heads.get(from) != Some(&wanted) {
             return Err(from);
         }
-        // Most often this is the string.
+        // The first string with a matching head is usually the right one.
         let (mut from, mut to) = match self.bytes[self.extent(from)].cmp(rest) {
             Ordering::Less => (from + 1, self.partition(|head| head <= wanted)),
             Ordering::Equal => return Ok(from),
@@ -109,7 +112,7 @@ impl Names {
         Err(from)
     }
 
-    /// Number of heads for which `before` holds.
+    /// Returns the number of heads for which `before` holds.
     fn partition(&self, before: impl Fn(u32) -> bool) -> usize {
         if self.len() > COUNTED_MAX {
             return self.heads.partition_point(|head| before(*head));
@@ -118,7 +121,7 @@ impl Names {
         count as usize
     }
 
-    /// The places of the strings between two bounds.
+    /// Returns the index range of the strings between two bounds.
     pub(crate) fn places(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
         let before = |name| self.search(name).unwrap_or_else(|place| place);
         let behind = |name| {
@@ -138,7 +141,7 @@ impl Names {
         from..to.max(from)
     }
 
-    /// The place that splits the bytes in half. If there are two or more strings, neither side is empty.
+    /// Returns the index that splits the bytes in half. With two or more strings, neither half is empty.
     pub(crate) fn middle(&self) -> usize {
         let half = (self.prefix_len + self.bytes.len()) / 2;
         let place = self.ends.partition_point(|end| (*end as usize) < half);
@@ -147,7 +150,7 @@ impl Names {
 }
 
 impl Names {
-    /// Inserts a string at the place that [`Self::search`] returned.
+    /// Inserts a string at the index that [`Self::search`] returned.
     pub(crate) fn insert(&mut self, place: usize, name: &[u8]) {
         if self.len() == 0 {
             self.bytes = name.to_vec();
@@ -184,12 +187,12 @@ impl Names {
         (self.bytes, self.prefix_len, self.ends) = (bytes, to, ends);
     }
 
-    /// A copy of some of the strings, without spare memory. The places must ascend.
+    /// Copies the strings at the given ascending indexes into a new list with no spare capacity.
     pub(crate) fn pick(&self, places: impl Iterator<Item = usize> + Clone) -> Names {
         let (Some(first), Some(last)) = (places.clone().next(), places.clone().last()) else {
             return Names::default();
         };
-        // The strings between the first and the last share what these two share.
+        // The strings are sorted, so any prefix shared by the first and last is shared by all of them.
         let first = &self.bytes[self.extent(first)];
         let more = common_len(first, &self.bytes[self.extent(last)]);
         let rests = places.map(|place| &self.bytes[self.extent(place)][more..]);
@@ -214,7 +217,7 @@ impl Names {
     }
 }
 
-/// Inserts an element. A full list grows by less than [`Vec::insert`] would add.
+/// Inserts an element, growing a full list by less than [`Vec::insert`] would.
 pub(crate) fn insert<T>(list: &mut Vec<T>, place: usize, element: T) {
     make_room(list, 1, GROWTH_NAMES_MIN);
     list.insert(place, element);
@@ -226,7 +229,8 @@ fn make_room<T>(list: &mut Vec<T>, more: usize, growth_min: usize) {
     }
 }
 
-/// The first four bytes as a big-endian number, padded with zeros. If two heads differ, they sort like their strings.
+/// Returns the first four bytes as a big-endian number, padded with zeros. Unequal heads sort in the same order as
+/// their strings.
 fn head(rest: &[u8]) -> u32 {
     match rest.first_chunk() {
         Some(first) => u32::from_be_bytes(*first),
@@ -238,7 +242,7 @@ fn head(rest: &[u8]) -> u32 {
     }
 }
 
-/// Length of the common prefix.
+/// Returns the length of the common prefix.
 pub(crate) fn common_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

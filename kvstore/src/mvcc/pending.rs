@@ -1,11 +1,12 @@
-//! The write buffer: rows that are not in the backend yet, and the [`ReadState`] that readers work on.
+//! The write buffer, which holds rows that have not been committed to the backend yet, and the [`ReadState`] that
+//! readers use.
 //!
 //! The apply thread appends rows to chunks. A reader that holds a [`ReadState`] sees all rows appended so far, without
-//! a lock. Once a batch is in the backend, the flush thread publishes a new state: a view that holds the batch, without
-//! the chunks it covers. Readers of the old state keep the old chunks alive.
+//! taking a lock. Once a batch has been committed, the flush thread publishes a new state with a view that contains the
+//! batch, and drops the chunks that the view covers. Readers of the old state keep the old chunks alive.
 //!
-//! Invariant: for each published revision, every state loaded after its publication holds its rows, in the view or in a
-//! chunk.
+//! Invariant: once a revision has been published, every state loaded afterwards contains its rows, either in the view
+//! or in a chunk.
 
 use std::{
     ops::{Bound, ControlFlow, Range},
@@ -29,7 +30,7 @@ use crate::{
     pb::mvccpb::KeyValue,
 };
 
-/// Rows per chunk. Flushed rows leave memory chunk by chunk.
+/// Maximum number of rows per chunk. Flushed rows are freed one chunk at a time.
 const CHUNK_ROWS: usize = 512;
 /// A chunk that holds this many bytes is full.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
@@ -39,14 +40,15 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct PendingRow {
     pub key: RowKey,
     pub value: Bytes,
-    /// The put that this change replaces or deletes. Apply has found it, so watches and the cache need not search again.
+    /// The put that this change replaces or deletes. It is recorded during apply, so that watches and the cache do not
+    /// have to look it up again.
     pub replaced: Option<Revision>,
 }
 
 /// An append-only run of rows, with one writer and any number of readers.
 struct Chunk {
     first: Revision,
-    /// Filled from the beginning.
+    /// The row slots, which are filled in order.
     rows: Box<[OnceLock<PendingRow>]>,
     /// Set when the chunk is full.
     sealed: AtomicBool,
@@ -84,38 +86,38 @@ pub(crate) struct ReadState {
 }
 
 impl ReadState {
-    /// The row at `revision`, if it is newer than the view.
+    /// Returns the row at `revision` if it is still in the write buffer.
     pub(crate) fn pending(&self, revision: Revision) -> Option<&PendingRow> {
         let at = self.chunks.partition_point(|chunk| chunk.first <= revision);
         self.chunks[at.checked_sub(1)?].find(revision)
     }
 
-    /// The row at `revision` in the view.
+    /// Reads the row at `revision` from the backend view.
     pub(crate) fn stored(&self, revision: Revision) -> Result<Option<Vec<u8>>, ApplyError> {
         let found = self.view.get(Bucket::Key, &revision.row_key());
         Ok(found.map_err(|error| self.corruption.note(error))?)
     }
 
-    /// The record in the row at `revision`.
+    /// Decodes the `KeyValue` in the row at `revision`.
     pub(crate) fn decode(&self, revision: Revision, row: Bytes) -> Result<KeyValue, ApplyError> {
         let damaged = |error| format!("row {revision} is damaged: {error}");
         row::decode(row).map_err(|error| self.corruption.row(damaged(error)))
     }
 
-    /// The error for the row at `revision`, which cannot be parsed.
+    /// Sets the corruption flag and returns the error for an unparsable row at `revision`.
     pub(crate) fn damaged(&self, revision: Revision) -> ApplyError {
         self.corruption.row(format!("row {revision} is damaged"))
     }
 
-    /// The rows that are newer than the view, ascending, up to main revision `last`.
+    /// Returns the rows that are newer than the view, in ascending order, up to main revision `last`.
     pub(crate) fn pending_rows(&self, last: i64) -> impl Iterator<Item = &PendingRow> {
         self.pending_between(self.flushed + 1, last)
     }
 
-    /// The rows of main revisions `first..=last` that are newer than the view, ascending.
+    /// Returns the rows of main revisions `first..=last` that are newer than the view, in ascending order.
     fn pending_between(&self, first: i64, last: i64) -> impl Iterator<Item = &PendingRow> {
         let first = first.max(self.flushed + 1);
-        // The chunk before may end with rows of `first`.
+        // Start one chunk earlier, because it may end with rows of revision `first`.
         let begins_before = |chunk: &Arc<Chunk>| chunk.first.main < first;
         let skipped = self.chunks.partition_point(begins_before).saturating_sub(1);
         self.chunks[skipped..]
@@ -125,8 +127,8 @@ impl ReadState {
             .take_while(move |row| row.key.revision.main <= last)
     }
 
-    /// Visits the rows of main revisions `first..=last` in ascending order until `visit` breaks. Rows that compaction
-    /// has deleted are missing; the caller must prevent that or tolerate it.
+    /// Visits the rows of main revisions `first..=last` in ascending order until `visit` breaks. Rows deleted by
+    /// compaction are silently absent, so the caller must either prevent compaction or tolerate the gaps.
     pub(crate) fn each_row(
         &self,
         first: i64,
@@ -136,7 +138,8 @@ impl ReadState {
         self.each_row_of(Revision::new(first, 0)..Revision::after(last), visit)
     }
 
-    /// As [`Self::each_row`], for a range of changes. Pending rows of its first and last main revision are all visited.
+    /// Like [`Self::each_row`], but for a range of individual changes. Pending rows are filtered by main revision only,
+    /// so all pending rows of the first and last main revision are visited.
     pub(crate) fn each_row_of(
         &self,
         changes: Range<Revision>,
@@ -175,9 +178,9 @@ type VisitRow<'a> = dyn FnMut(RowKey, FoundRow<'_>) -> Result<ControlFlow<()>, A
 /// The value of a row.
 #[derive(Clone, Copy)]
 pub(crate) enum FoundRow<'a> {
-    /// In memory; a clone shares it.
+    /// The row is in memory and can be cloned cheaply.
     Shared(&'a Bytes),
-    /// In a page of the backend; valid during the visit.
+    /// The row is borrowed from a backend page, and is only valid during the visit.
     Borrowed(&'a [u8]),
 }
 
@@ -189,7 +192,7 @@ impl FoundRow<'_> {
         }
     }
 
-    /// The bytes as an owned value.
+    /// Returns the bytes as an owned value.
     pub(crate) fn to_bytes(self) -> Bytes {
         match self {
             FoundRow::Shared(row) => row.clone(),
@@ -216,7 +219,7 @@ impl ReadStates {
         }
     }
 
-    /// The current state.
+    /// Returns the current state.
     pub(crate) fn load(&self) -> Guard<Arc<ReadState>> {
         self.current.load()
     }
@@ -224,7 +227,7 @@ impl ReadStates {
     /// Publishes a view that holds every row up to main revision `flushed`.
     pub(crate) fn flushed(&self, view: Arc<dyn View>, flushed: i64) {
         let covered = |chunk: &&Arc<Chunk>| !chunk.is_covered(flushed);
-        // The apply thread may add a chunk meanwhile; then this runs again.
+        // If the apply thread adds a chunk concurrently, `rcu` runs the closure again.
         self.current.rcu(|current| ReadState {
             view: view.clone(),
             flushed: current.flushed.max(flushed),
@@ -248,7 +251,7 @@ impl ReadStates {
     }
 }
 
-/// The writer of the chunks; owned by the apply thread.
+/// Appends rows to the chunks. Owned by the apply thread.
 #[derive(Default)]
 pub(crate) struct Appender {
     chunk: Option<Arc<Chunk>>,
@@ -257,7 +260,7 @@ pub(crate) struct Appender {
 }
 
 impl Appender {
-    /// Appends a row; revisions must ascend.
+    /// Appends a row. Rows must be appended in ascending revision order.
     pub(crate) fn push(&mut self, read_states: &ReadStates, row: PendingRow) {
         let has_room = |chunk: &Arc<Chunk>| !chunk.sealed.load(Relaxed);
         let chunk = match self.chunk.take().filter(has_room) {

@@ -1,4 +1,4 @@
-//! The Range operation: revision, limit, filters, order and the fields to return.
+//! The Range operation, including its revision, limit, filters, sort order and choice of fields.
 //!
 //! etcd: server/etcdserver/txn/range.go (3.6).
 
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// The header of a response, as far as the store knows it.
+/// Returns a response header with only the revision set.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
         revision,
@@ -67,7 +67,7 @@ pub(crate) fn range(
     Ok(response)
 }
 
-/// Whether the result or its order depends on values.
+/// Returns whether the result or its order depends on values.
 fn reads_values(request: &RangeRequest) -> bool {
     !request.keys_only || request.sort_target == SortTarget::Value as i32
 }
@@ -76,9 +76,9 @@ pub(crate) fn limit(request: &RangeRequest) -> Option<usize> {
     (request.limit > 0).then(|| usize::try_from(request.limit).unwrap_or(usize::MAX))
 }
 
-/// How many records must be read. One more than the limit shows whether there are more. With filters or an explicit
-/// order, any record may be part of the result. Order NONE with another target than the key sorts only the records
-/// within the limit, as etcd does.
+/// Returns how many records must be read. Reading one more than the limit shows whether there are more results. With
+/// filters or an explicit sort order, any record may be part of the result. As in etcd, sort order NONE with a target
+/// other than the key only sorts the records within the limit.
 pub(super) fn fetch_limit(request: &RangeRequest) -> usize {
     let by_key = request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32
@@ -112,12 +112,12 @@ pub(super) fn passes_create_filter(request: &RangeRequest, revision: i64) -> boo
     )
 }
 
-/// A bound of 0 is none.
+/// Checks a revision against inclusive bounds, where 0 means unbounded.
 fn is_within(revision: i64, min: i64, max: i64) -> bool {
     (min == 0 || revision >= min) && (max == 0 || revision <= max)
 }
 
-/// An order other than that of ascending keys.
+/// A sort order other than ascending by key.
 #[derive(Clone, Copy)]
 pub(super) struct Order {
     pub target: SortTarget,
@@ -125,15 +125,15 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// `None` for the order of the keys. Unknown orders and targets change nothing: an old proposer did not check them,
-    /// so the log may hold such a request.
+    /// Returns the request's sort order, or `None` for ascending key order. Unknown orders and targets are ignored.
+    /// Older versions did not validate them before proposing, so the raft log may contain such requests.
     pub(super) fn of(request: &RangeRequest) -> Option<Order> {
         let target = SortTarget::try_from(request.sort_target).ok()?;
         let descending = SortOrder::try_from(request.sort_order).ok()? == SortOrder::Descend;
         (descending || target != SortTarget::Key).then_some(Order { target, descending })
     }
 
-    /// Turns the ascending order of two records into this one.
+    /// Converts the result of an ascending comparison to this order.
     pub(super) fn apply(self, ascending: Ordering) -> Ordering {
         match self.descending {
             true => ascending.reverse(),
@@ -158,8 +158,8 @@ fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
     });
 }
 
-/// Whether the sort order and target exist. Check this before you propose a transaction: members before 3.6 panic when
-/// they apply such a range.
+/// Returns whether the sort order and target are valid. Check this before proposing a transaction, because etcd before
+/// 3.6 panics when it applies a range with an invalid sort option.
 pub fn is_valid_sort(request: &RangeRequest) -> bool {
     SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok()

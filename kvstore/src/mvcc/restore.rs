@@ -23,29 +23,29 @@ use crate::{
     lease::Leases,
 };
 
-/// Key of the row that holds the last compaction decided.
+/// Key of the row that holds the revision of the last scheduled compaction.
 pub(crate) const SCHEDULED_COMPACT: &str = "scheduledCompactRev";
-/// Key of the row that holds the last compaction finished.
+/// Key of the row that holds the revision of the last finished compaction.
 pub(crate) const FINISHED_COMPACT: &str = "finishedCompactRev";
 
-/// Bytes of rows that are collected before they are sorted into the index.
+/// Number of bytes of rows collected into a run before it is sorted and inserted into the index.
 const RUN_BYTES: usize = 8 << 20;
-/// Runs that may wait while another one is being sorted in.
+/// Number of runs that may be queued while another one is being inserted.
 const RUNS_WAITING: usize = 1;
 
-/// The value of a compaction row.
+/// Encodes a compaction revision as a row value.
 pub(crate) fn compact_row(at: i64) -> Vec<u8> {
     Revision::new(at, 0).row_key().to_vec()
 }
 
-/// Reads every row of bucket `key` and attaches the keys to their leases.
+/// Builds the index from the `key` bucket and attaches the keys to their leases.
 pub(crate) fn restore(view: &dyn View, leases: &mut Leases) -> Result<Restored, RestoreError> {
     let scheduled = compact_revision(view, SCHEDULED_COMPACT)?;
     let finished = compact_revision(view, FINISHED_COMPACT)?;
     let compacted = scheduled.max(finished).unwrap_or(NEVER_COMPACTED);
     let (last, tree) = thread::scope(|scope| {
         let (runs, full) = sync_channel(RUNS_WAITING);
-        // Reading takes as long as sorting and inserting, so each has a thread.
+        // Reading takes about as long as sorting and inserting, so the two run on separate threads.
         let indexing = Builder::new()
             .name("kv-restore".into())
             .spawn_scoped(scope, move || index_runs(full, leases))
@@ -57,14 +57,14 @@ pub(crate) fn restore(view: &dyn View, leases: &mut Leases) -> Result<Restored, 
     })?;
     Ok(Restored {
         tree,
-        // Compaction may have removed all rows of the newest revisions. The revision still counts.
+        // Compaction may have removed all rows of the newest revisions, but the current revision must not go backwards.
         current: last.max(compacted),
         compacted,
         finished: finished.unwrap_or(NEVER_COMPACTED),
     })
 }
 
-/// Sends the rows of bucket `key` in runs, and returns the last main revision.
+/// Reads the `key` bucket, sends its rows in runs, and returns the last main revision.
 fn read_rows(view: &dyn View, runs: &SyncSender<Run>) -> Result<i64, RestoreError> {
     let mut run = Run::default();
     let mut last = FIRST_REVISION;
@@ -92,8 +92,8 @@ fn index_runs(runs: Receiver<Run>, leases: &mut Leases) -> Tree {
     tree
 }
 
-/// Rows on their way from the backend into the index. They are read by revision and inserted by key: neighbouring keys
-/// then use memory that is still in the CPU cache, and leave blocks well filled.
+/// A batch of rows to insert into the index. Rows are read in revision order but inserted in key order, so that
+/// adjacent keys hit the CPU cache and blocks end up densely filled.
 #[derive(Default)]
 pub(super) struct Run {
     /// All keys, concatenated.
@@ -105,7 +105,7 @@ pub(super) struct Run {
 
 struct RunRow {
     at: RowKey,
-    /// Where the key begins in `keys`, and its length.
+    /// The key's offset in `keys`, and its length.
     key: (u32, u32),
     create: i64,
     version: i64,
@@ -138,9 +138,10 @@ impl Run {
         &self.keys[row.key.0 as usize..][..row.key.1 as usize]
     }
 
-    /// The rows by key; the rows of one key by revision.
+    /// Returns the rows sorted by key, and then by revision.
     fn order(&self) -> impl Iterator<Item = &RunRow> {
-        // Most keys differ in the eight bytes after the shared prefix. Those are compared without following the key.
+        // Most keys differ within eight bytes of the shared prefix. Comparing those bytes inline avoids a pointer
+        // chase.
         let first_bytes = |row: &RunRow| {
             let rest = &self.key(row)[self.shared..];
             let mut bytes = [0; 8];
@@ -177,7 +178,8 @@ impl Run {
     }
 }
 
-/// Checks that every part of the store can parse the rows of bucket `key`. Returns the newest revision.
+/// Checks that the rows of the `key` bucket are valid for every parser that the store uses. Returns the newest
+/// revision.
 pub(crate) fn check_keys(view: &dyn View) -> Result<i64, RestoreError> {
     let mut latest = 0;
     view.each_row(Bucket::Key, WHOLE, |key, value| {
@@ -197,21 +199,21 @@ fn damaged(key: &[u8]) -> RestoreError {
     }
 }
 
-/// Checks that the rows about compactions can be parsed.
+/// Checks that the compaction revision rows can be parsed.
 pub(crate) fn check_compactions(view: &dyn View) -> Result<(), RestoreError> {
     compact_revision(view, SCHEDULED_COMPACT)?;
     compact_revision(view, FINISHED_COMPACT)?;
     Ok(())
 }
 
-/// The revision at which a store opens on `view`. Checks the rows as [`check_keys`] does.
+/// Returns the revision that a store opened on `view` would have. Validates the rows as [`check_keys`] does.
 pub(crate) fn checked_revision(view: &dyn View) -> Result<i64, RestoreError> {
     let compacted = compacted_revision(view)?;
     let last = check_keys(view)?.max(FIRST_REVISION);
     Ok(last.max(compacted.unwrap_or(NEVER_COMPACTED)))
 }
 
-/// The revision of the last compaction, finished or not.
+/// Returns the revision of the last compaction, whether or not it has finished.
 pub(crate) fn compacted_revision(view: &dyn View) -> Result<Option<i64>, RestoreError> {
     let scheduled = compact_revision(view, SCHEDULED_COMPACT)?;
     Ok(scheduled.max(compact_revision(view, FINISHED_COMPACT)?))

@@ -1,6 +1,7 @@
-//! Revisions and the keys of bucket `key`: 8 bytes main, `_`, 8 bytes sub, and `t` when the row is a tombstone.
+//! Revisions and their encoding as keys of the `key` bucket. A row key consists of an 8-byte main revision, `_`, an
+//! 8-byte sub revision, and a trailing `t` if the row is a tombstone.
 //!
-//! Invariant: the byte order of row keys is the order of revisions (etcd: server/storage/mvcc/revision.go).
+//! Invariant: row keys sort in the same order as their revisions (etcd: server/storage/mvcc/revision.go).
 
 use std::fmt;
 
@@ -11,24 +12,24 @@ const TOMBSTONE_MARK: u8 = b't';
 /// Identifies one change: `main` counts transactions, `sub` the changes within one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision {
-    /// The transaction. An empty store is at 1, so the first write is 2.
+    /// The transaction's revision. An empty store is at revision 1, so the first write has revision 2.
     pub main: i64,
-    /// The change within the transaction, from 0.
+    /// The zero-based index of the change within the transaction.
     pub sub: u32,
 }
 
 impl Revision {
-    /// A revision from its parts.
+    /// Creates a revision from its main and sub revision.
     pub const fn new(main: i64, sub: u32) -> Self {
         Revision { main, sub }
     }
 
-    /// The first change after main revision `main`.
+    /// Returns the first change after main revision `main`.
     pub(crate) const fn after(main: i64) -> Self {
         Revision::new(main.saturating_add(1), 0)
     }
 
-    /// The key of the row that a put at this revision writes.
+    /// Returns the row key for a put at this revision.
     pub fn row_key(self) -> [u8; ROW_KEY_LEN] {
         let mut key = [b'_'; ROW_KEY_LEN];
         key[..8].copy_from_slice(&self.main.to_be_bytes());
@@ -43,7 +44,7 @@ impl fmt::Display for Revision {
     }
 }
 
-/// A key of bucket `key`, parsed.
+/// A parsed key from the `key` bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {
     /// The change that wrote the row.
@@ -53,7 +54,7 @@ pub struct RowKey {
 }
 
 impl RowKey {
-    /// Parses a key of bucket `key`. Returns `None` if it is malformed or its numbers are out of range.
+    /// Parses a key from the `key` bucket. Returns `None` if it is malformed or its revision is out of range.
     pub fn parse(key: &[u8]) -> Option<RowKey> {
         let tombstone = match key.len() {
             ROW_KEY_LEN => false,
@@ -81,7 +82,7 @@ impl RowKey {
         }
     }
 
-    /// The key's bytes.
+    /// Returns the key's bytes.
     pub fn to_vec(self) -> Vec<u8> {
         let mut key = Vec::with_capacity(ROW_KEY_LEN + 1);
         self.write(&mut key);

@@ -1,7 +1,8 @@
-//! The rows of bucket `key`: encoding them, and parsing without an allocation what restoring and hashing need.
+//! Rows of the `key` bucket. This module encodes them, and parses the fields needed for restoring and hashing without
+//! allocating.
 //!
-//! Invariant: rows are byte for byte those of etcd: an `mvccpb.KeyValue` with ascending fields and without zero fields.
-//! A tombstone holds only the key.
+//! Invariant: rows are byte-for-byte identical to etcd's. Each is an `mvccpb.KeyValue` with its fields in ascending
+//! order and zero values omitted. A tombstone contains only the key.
 
 use bytes::Bytes;
 use prost::{
@@ -32,14 +33,14 @@ pub(crate) struct Put<'a> {
 }
 
 impl Put<'_> {
-    /// Length of the encoded record of a put at main revision `main`.
+    /// Returns the length of the encoded `KeyValue` for a put at main revision `main`.
     pub(crate) fn len(&self, main: i64) -> usize {
         let numbers = [self.create, main, self.version, self.lease];
         let numbers: usize = numbers.into_iter().map(int_len).sum();
         numbers + bytes_len(self.key) + bytes_len(self.value)
     }
 
-    /// Appends that record.
+    /// Appends the encoded `KeyValue` for a put at main revision `main`.
     pub(crate) fn write(&self, main: i64, to: &mut Vec<u8>) {
         write_bytes(to, 1, self.key);
         write_int(to, 2, self.create);
@@ -51,14 +52,14 @@ impl Put<'_> {
 }
 
 impl Row {
-    /// The row of a put at `at`.
+    /// Creates the row of a put at `at`.
     pub(crate) fn put(at: RowKey, put: &Put<'_>) -> Row {
         debug_assert!(!at.tombstone);
         let main = at.revision.main;
         Row::build(at, ROW_KEY_LEN + put.len(main), |row| put.write(main, row))
     }
 
-    /// The row of a deletion at `at`.
+    /// Creates the row of a deletion at `at`.
     pub(crate) fn tombstone(at: RowKey, key: &[u8]) -> Row {
         debug_assert!(at.tombstone);
         Row::build(at, ROW_KEY_LEN + 1 + bytes_len(key), |row| {
@@ -66,7 +67,7 @@ impl Row {
         })
     }
 
-    /// `capacity` must be the exact length, because rows stay in memory for a while.
+    /// Builds a row. `capacity` must be its exact length, because rows stay in memory for a while.
     fn build(at: RowKey, capacity: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Row {
         let mut row = Vec::with_capacity(capacity);
         at.write(&mut row);
@@ -108,12 +109,12 @@ fn write_int(row: &mut Vec<u8>, field: u8, value: i64) {
     }
 }
 
-/// Decodes the value of a row. The record shares the row's buffer.
+/// Decodes a row's value. The returned `KeyValue` shares the row's buffer.
 pub(crate) fn decode(value: Bytes) -> Result<KeyValue, prost::DecodeError> {
     KeyValue::decode(value)
 }
 
-/// The value that the row of a put gives its key.
+/// Extracts the user's value from the row of a put.
 pub(crate) fn value_of(row: &[u8]) -> &[u8] {
     let value = fields(row).flatten().find_map(|field| match field.value {
         Value::Bytes(value) if field.number == 5 => Some(value),
@@ -122,7 +123,7 @@ pub(crate) fn value_of(row: &[u8]) -> &[u8] {
     value.unwrap_or_default()
 }
 
-/// The size of a put as etcd's metrics count it.
+/// Returns the size of a put as etcd's metrics count it.
 pub(crate) fn put_bytes(key: &[u8], value: &[u8]) -> usize {
     field_len(key.len()) + field_len(value.len())
 }
@@ -134,13 +135,13 @@ pub(crate) struct RowHead<'a> {
     pub create: i64,
     pub version: i64,
     pub lease: i64,
-    /// Length of the whole row.
+    /// Length of the entire encoded row value.
     pub bytes: u32,
 }
 
 impl<'a> RowHead<'a> {
-    /// Parses the value of a row; `None` if it is no `KeyValue`. An empty value is valid: `etcdutl snapshot restore
-    /// --bump-revision` writes such a row.
+    /// Parses a row's value, or returns `None` if it is not a `KeyValue`. An empty value is valid, because
+    /// `etcdutl snapshot restore --bump-revision` writes such a row.
     pub(crate) fn parse(value: &'a [u8]) -> Option<RowHead<'a>> {
         let mut head = RowHead {
             bytes: u32::try_from(value.len()).ok()?,

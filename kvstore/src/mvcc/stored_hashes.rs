@@ -1,16 +1,16 @@
-//! The hashes that compactions leave, and [`KeyValueHash`] itself.
+//! The [`KeyValueHash`] type, and the hashes recorded by recent compactions.
 
 use parking_lot::Mutex;
 
 /// Number of compaction hashes that are kept.
 const STORED_HASHES_MAX: usize = 10;
 
-/// A hash and the history that it covers.
+/// A HashKV result: the hash and the range of revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyValueHash {
     /// CRC-32C over the rows.
     pub hash: u32,
-    /// The compaction that the hash assumes to be finished; −1 if there was none.
+    /// The compaction revision that the hash assumes, or -1 if there has been no compaction.
     pub compact_revision: i64,
     /// The last revision included.
     pub revision: i64,
@@ -33,12 +33,12 @@ impl StoredHashes {
         }
     }
 
-    /// All stored hashes.
+    /// Returns all stored hashes.
     pub(crate) fn newest_first(&self) -> Vec<KeyValueHash> {
         self.hashes.lock().iter().rev().copied().collect()
     }
 
-    /// The hash at `revision`, if a compaction computed it.
+    /// Returns the hash at `revision`, if a compaction computed it.
     pub(crate) fn at(&self, revision: i64) -> Option<KeyValueHash> {
         let hashes = self.hashes.lock();
         hashes

@@ -1,7 +1,8 @@
-//! An ordered map from keys to histories: blocks of neighbouring keys, in shelves of neighbouring blocks.
+//! An ordered map from keys to their histories. Adjacent keys are grouped into blocks, and adjacent blocks into
+//! *shelves*.
 //!
-//! There are no locks here. Long operations run in steps of at most [`SCAN_KEYS`] keys; each step returns the key at
-//! which the next one begins.
+//! The tree does no locking of its own. Long operations run in steps of at most [`SCAN_KEYS`] keys, and each step
+//! returns the key at which to resume.
 
 mod branch;
 
@@ -15,10 +16,11 @@ use super::{
     row::RowHead,
 };
 
-/// Keys visited per step. The index is locked during a step; that takes some 10 µs, which a put may have to wait.
+/// Maximum number of keys visited per step. A step holds the index lock for about 10 µs, during which a put may have to
+/// wait.
 pub(crate) const SCAN_KEYS: usize = 256;
 
-/// Most blocks in a shelf.
+/// Maximum number of blocks in a shelf.
 const SHELF_BLOCKS_MAX: usize = 128;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -30,30 +32,31 @@ pub(crate) struct Tree {
     alive: usize,
 }
 
-/// A block's shelf, and its place in the shelf.
+/// A block's position, as (shelf index, index within the shelf).
 type Place = (usize, usize);
 
 impl Tree {
-    /// Number of keys that exist now.
+    /// Returns the number of keys that exist now.
     pub(crate) fn alive(&self) -> usize {
         self.alive
     }
 
-    /// Number of keys that have a history.
+    /// Returns the number of keys that have a history.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         let blocks = self.shelves.children().iter().flat_map(Branch::children);
         blocks.map(Block::len).sum()
     }
 
-    /// Calls `look` with the block and the place of a key, if the key has a history.
+    /// If the key has a history, calls `look` with its block and its index in that block.
     pub(crate) fn find<T>(&self, key: &[u8], look: impl FnOnce(&Block, usize) -> T) -> Option<T> {
         let block = self.block(self.place_of(key));
         let place = block.names.search(key).ok()?;
         Some(look(block, place))
     }
 
-    /// Records a put. Returns the generation it belongs to, and the put that it replaces. `shape` describes its row.
+    /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` describes its
+    /// row.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -85,11 +88,11 @@ impl Tree {
         (generation, replaced)
     }
 
-    /// Adds rows found in the backend, in ascending key order. The rows of one key must ascend by revision over all
-    /// calls.
+    /// Inserts rows read from the backend, which must be sorted by key. Across all calls, each key's rows must arrive
+    /// in revision order.
     pub(crate) fn restore<'r>(&mut self, rows: impl Iterator<Item = (RowKey, RowHead<'r>)>) {
         let mut block = (0, 0);
-        // The first key of the next block. It begins as the empty key, so the first row searches for its block.
+        // The first key of the next block. It starts out empty, which forces a block lookup for the first row.
         let mut end = Some(Box::default());
         for (at, row) in rows {
             if end.as_deref().is_some_and(|end| row.key >= end) {
@@ -102,7 +105,7 @@ impl Tree {
         }
     }
 
-    /// Adds a row whose key belongs into the given block. Returns whether blocks were added.
+    /// Inserts a row whose key belongs in the given block. Returns whether any blocks were added.
     fn restore_row(&mut self, block_place: Place, at: RowKey, row: &RowHead<'_>) -> bool {
         let shape = RowShape {
             bytes: row.bytes,
@@ -110,7 +113,7 @@ impl Tree {
         };
         let block = self.block_mut(block_place);
         let (place, history) = match block.names.search(row.key) {
-            // etcd ignores a second tombstone in succession, too.
+            // Like etcd, ignore a tombstone that directly follows another.
             Ok(place) if at.tombstone => {
                 let deleted = block.change(place, |history| history.delete(at.revision));
                 self.alive -= usize::from(deleted);
@@ -135,7 +138,8 @@ impl Tree {
         self.insert(block_place, place, row.key, history)
     }
 
-    /// Visits keys in order until `visit` breaks or [`SCAN_KEYS`] keys were seen. Returns the key to continue at.
+    /// Visits keys in order until `visit` breaks or [`SCAN_KEYS`] keys have been seen. Returns the key at which to
+    /// resume.
     pub(crate) fn visit(
         &self,
         (from, to): Bounds<'_>,
@@ -163,8 +167,9 @@ impl Tree {
         }
     }
 
-    /// Deletes live keys and appends them to `deleted`, each with its last put. The first deletion has revision `first`,
-    /// each further one the next `sub`. Visits at most [`SCAN_KEYS`] keys and returns the key to continue at.
+    /// Deletes live keys and appends them to `deleted`, each with the revision of its last put. The first deletion has
+    /// revision `first`, and each later one takes the next sub revision. Visits at most [`SCAN_KEYS`] keys and returns
+    /// the key at which to resume.
     pub(crate) fn delete(
         &mut self,
         (from, to): Bounds<'_>,
@@ -197,8 +202,8 @@ impl Tree {
         }
     }
 
-    /// Removes the marks that a compaction at `revision` supersedes, from key `resume` on. Stops after `limit` marks or
-    /// [`SCAN_KEYS`] keys and returns the key to continue at.
+    /// Removes the marks that a compaction at `revision` supersedes, starting at key `resume`. Stops after `limit`
+    /// marks or [`SCAN_KEYS`] keys, and returns the key at which to resume.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
@@ -228,7 +233,7 @@ impl Tree {
     }
 }
 
-/// Finding and changing blocks. There is always at least one.
+/// Block lookup and maintenance. The tree always has at least one block.
 impl Tree {
     fn block(&self, (shelf, block): Place) -> &Block {
         &self.shelves.children()[shelf].children()[block]
@@ -238,13 +243,13 @@ impl Tree {
         self.shelves.child_mut(shelf).child_mut(block)
     }
 
-    /// The block into which a key belongs.
+    /// Returns the position of the block that covers `key`.
     fn place_of(&self, key: &[u8]) -> Place {
         let shelf = self.shelves.place_of(key);
         (shelf, self.shelves.children()[shelf].place_of(key))
     }
 
-    /// The next block.
+    /// Returns the next block.
     fn next(&self, (shelf, block): Place) -> Option<Place> {
         if block + 1 < self.shelves.children()[shelf].len() {
             Some((shelf, block + 1))
@@ -253,14 +258,14 @@ impl Tree {
         }
     }
 
-    /// A key that is greater than all keys before the block and not greater than its first key.
+    /// Returns a key that is greater than all keys before the block and not greater than its first key.
     fn first_key(&self, (shelf, block): Place) -> Box<[u8]> {
         let separator = self.shelves.children()[shelf].separator(block);
         let separator = separator.or_else(|| self.shelves.separator(shelf));
         separator.unwrap_or_default().into()
     }
 
-    /// Inserts a key into its block at a place. Returns whether blocks were added.
+    /// Inserts a key into block `at`, at index `place`. Returns whether any blocks were added.
     fn insert(&mut self, at: Place, place: usize, key: &[u8], history: History) -> bool {
         let shelf = self.shelves.child_mut(at.0);
         let behind = shelf.child_mut(at.1).add(place, key, history);
@@ -277,7 +282,7 @@ impl Tree {
         true
     }
 
-    /// Merges a small block into the one before it, and removes a shelf without keys. Returns the next block.
+    /// Merges a small block into its predecessor, or removes its shelf if that is empty. Returns the next block.
     fn merge_small(&mut self, at: Place) -> Option<Place> {
         let shelves = self.shelves.len();
         let shelf = self.shelves.child_mut(at.0);

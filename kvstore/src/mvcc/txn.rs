@@ -1,8 +1,8 @@
 //! The Put, DeleteRange and Txn operations on an open transaction.
 //!
-//! A transaction runs in three steps (etcd: server/etcdserver/txn/{txn,put,delete}.go): all compares are evaluated on
-//! the state before it, the chosen branches are validated, then they are executed. After the validation the request
-//! itself cannot cause an error.
+//! A transaction runs in three steps (etcd: server/etcdserver/txn/{txn,put,delete}.go). First, all comparisons are
+//! evaluated against the state before the transaction. Then the chosen branches are validated, and finally they are
+//! executed. Once validation has passed, the request itself can no longer cause an error.
 
 use bytes::Bytes;
 
@@ -78,7 +78,7 @@ pub(crate) fn delete_range(
     })
 }
 
-/// The records that the next change replaces or deletes.
+/// Reads the records that the next change will replace or delete.
 fn previous(
     txn: &WriteTxn<'_>,
     key: &Bytes,
@@ -93,7 +93,7 @@ fn previous(
     Ok(range(txn, &request, reads)?.kvs)
 }
 
-/// Executes a range on the keys with the changes so far.
+/// Executes a range that sees the transaction's changes so far.
 pub(crate) fn range(
     txn: &WriteTxn<'_>,
     request: &RangeRequest,
@@ -120,7 +120,7 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    /// Evaluates every compare against `view`.
+    /// Evaluates the comparisons against `view` to determine which branches run.
     pub(crate) fn decide(view: &ReadView<'_>, request: &TxnRequest) -> Result<Path, ApplyError> {
         let mut succeeded = true;
         for compare in &request.compare {
@@ -141,7 +141,7 @@ impl Path {
         Ok(path)
     }
 
-    /// The operations on this path in order, with those of a nested transaction in its place.
+    /// Returns the operations on this path in execution order, with nested transactions expanded in place.
     pub(crate) fn operations<'r>(&self, request: &'r TxnRequest) -> Vec<&'r Request> {
         let (mut nested, mut all) = (self.nested.iter(), Vec::new());
         for op in self.branch(request).iter().flat_map(|op| &op.request) {
@@ -160,7 +160,7 @@ impl Path {
         all
     }
 
-    /// Appends whether the compares held, and then the same for each nested transaction.
+    /// Appends whether the comparisons succeeded, for this transaction and then for each nested one.
     pub(crate) fn list_branches(&self, all: &mut Vec<bool>) {
         all.push(self.succeeded);
         for nested in &self.nested {
@@ -176,9 +176,9 @@ impl Path {
         }
     }
 
-    /// Checks the chosen operations against the state before the transaction. `deleted` collects the keys that earlier
-    /// operations delete: proposers reject a transaction that puts and deletes one key, but as in etcd they miss a
-    /// deletion up to the last key (`range_end` of one zero byte).
+    /// Validates the chosen operations against the state before the transaction. `deleted` collects the keys that
+    /// earlier operations delete. This is needed because, although proposers reject a transaction that puts and deletes
+    /// the same key, they miss open-ended deletes (a `range_end` of one zero byte), as etcd does.
     fn check<'r>(
         &self,
         view: &ReadView<'_>,
@@ -197,7 +197,7 @@ impl Path {
                     {
                         return Err(ApplyError::KeyNotFound);
                     }
-                    // etcd's order of the two checks; it is the other way round for a single put.
+                    // This is the order in which etcd runs the two checks. For a standalone put, the order is reversed.
                     check_lease(put, |lease| leases.exists(lease))?;
                 }
                 Some(Request::RequestTxn(txn)) => {
@@ -215,8 +215,8 @@ impl Path {
     }
 }
 
-/// Decides and checks a transaction. Proposers call this, too: if a transaction writes and one of its ranges names a
-/// revision that cannot be read, members of different versions apply it differently.
+/// Chooses a transaction's branches and validates them. Proposers call this too, because different etcd versions
+/// disagree on how to apply a write transaction that contains a range at an unreadable revision.
 pub(crate) fn check(
     view: &ReadView<'_>,
     leases: &Leases,
@@ -227,7 +227,7 @@ pub(crate) fn check(
     Ok(path)
 }
 
-/// Within a transaction only revision 0 means "current". Negative revisions are compacted ones.
+/// Checks a range's revision. Within a transaction, only 0 means "current", and negative revisions count as compacted.
 fn check_range(view: &ReadView<'_>, request: &RangeRequest) -> Result<(), ApplyError> {
     match request.revision {
         0 => Ok(()),
@@ -237,13 +237,13 @@ fn check_range(view: &ReadView<'_>, request: &RangeRequest) -> Result<(), ApplyE
     }
 }
 
-/// Decides and checks a transaction that may write. An error is the response to the request.
+/// Chooses and validates the branches of a transaction that may write. An error is returned to the client.
 pub(crate) fn prepare(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<Path, ApplyError> {
     check(&txn.view(), &txn.leases.read(), request)
 }
 
-/// Executes a prepared transaction. An error is not a response: part of the transaction may be written, or the store is
-/// damaged. The header of the response is empty.
+/// Executes a prepared transaction and returns a response with an empty header. An error is fatal rather than a
+/// response, because the transaction may be partly written or the store may be corrupt.
 pub(crate) fn execute(
     txn: &mut WriteTxn<'_>,
     path: &Path,
@@ -314,15 +314,15 @@ pub(crate) fn txn_read_only(
     })
 }
 
-/// Whether a transaction consists only of ranges and need not go through the log. A nested transaction counts as a
-/// write, whatever it holds (etcd: txn.go, `IsTxnReadonly`).
+/// Returns whether a transaction consists only of ranges, and so does not need to go through the raft log. A nested
+/// transaction always counts as a write (etcd: txn.go, `IsTxnReadonly`).
 pub fn is_read_only(request: &TxnRequest) -> bool {
     let reads = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
     request.success.iter().all(reads) && request.failure.iter().all(reads)
 }
 
-/// Whether `compare` holds for every key it names. A missing key counts as a record of zeros, but no value comparison
-/// holds for it.
+/// Returns whether `compare` holds for every key in its range. A missing key is treated as having all fields zero,
+/// except that value comparisons always fail for it.
 fn holds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
     let interval = KeyInterval::new(&compare.key, &compare.range_end);
     let (revisions, _) = view.revisions(interval, view.current, usize::MAX)?;
@@ -332,7 +332,7 @@ fn holds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
     }
     for revision in &revisions {
         let kv = if compare.target == CompareTarget::Mod as i32 {
-            // Compares of the mod revision are the most common, and need no row.
+            // Comparing the mod revision is the most common case, and does not require reading the row.
             KeyValue {
                 mod_revision: revision.main,
                 ..Default::default()
@@ -351,7 +351,7 @@ fn holds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
 fn compare_record(compare: &Compare, kv: &KeyValue) -> bool {
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
     let given = compare.target_union.as_ref();
-    // If the value belongs to another target, it counts as zero.
+    // If the operand is for a different target, it is treated as zero.
     let ordering = match (CompareTarget::try_from(compare.target), given) {
         (Ok(CompareTarget::Version), Some(Version(version))) => kv.version.cmp(version),
         (Ok(CompareTarget::Version), _) => kv.version.cmp(&0),

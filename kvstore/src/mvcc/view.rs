@@ -1,7 +1,7 @@
-//! Snapshot reads: reads at one revision, from the index, the pending rows, the cache and the backend.
+//! Snapshot reads at a fixed revision, served from the index, the pending rows, the cache and the backend.
 //!
-//! Invariant: what a view returns for a revision does not depend on later writes, flushes or compactions. If the
-//! revision can no longer be read, the result is `Compacted`, never a partial answer.
+//! Invariant: a view's results for a revision are unaffected by later writes, flushes or compactions. If the revision
+//! can no longer be read, the view returns `Compacted`, never a partial result.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -26,7 +26,7 @@ impl From<BelowFloor> for ApplyError {
     }
 }
 
-/// The keys as they are at `current`, and as they were at any revision from `compacted` on.
+/// A consistent view of the keys at any revision from `compacted` to `current`.
 pub(crate) struct ReadView<'k> {
     keyspace: &'k Keyspace,
     read_state: Guard<Arc<ReadState>>,
@@ -34,7 +34,7 @@ pub(crate) struct ReadView<'k> {
     pub current: i64,
     /// The oldest revision that can be read.
     pub compacted: i64,
-    /// Holds compaction back as long as the view lives.
+    /// Blocks compaction for the lifetime of the view.
     _pin: Option<Pin>,
     cancellation: Pace,
     /// Whether a range counts the keys beyond its limit.
@@ -43,26 +43,26 @@ pub(crate) struct ReadView<'k> {
     may_wait: bool,
 }
 
-/// Reads of more rows than this bypass the cache, so that they do not evict rows in frequent use.
+/// Reads of more rows than this bypass the cache, so that they do not evict frequently used rows.
 pub(super) const CACHED_READ_ROWS: usize = 64;
-/// Keys between two calls to the [`Pace`], and the bytes that are reported for each.
+/// Number of keys scanned between cancellation checks ([`Pace`]), and the bytes charged for each key.
 const KEYS_AT_ONCE: usize = 64;
 pub(super) const KEY_BYTES: usize = 64;
-/// Rows that are at most this many revisions or changes apart are read in one scan, together with the rows between them.
+/// Rows that are at most this many revisions or changes apart are fetched in a single scan.
 const GAP_MAX: i64 = 8;
-/// A revision may have any number of rows. After this many bytes of unwanted ones, a new scan seeks the next wanted row.
+/// A revision can have any number of rows, so after skipping this many bytes, a scan seeks to the next wanted row.
 const SKIPPED_BYTES_MAX: usize = 8 << 10;
-/// Rows per read when the index lacks a generation or lease.
+/// Number of rows per read when generations or leases have to be fetched from the rows.
 const ROWS_AT_ONCE: usize = 1024;
 
 impl Keyspace {
-    /// What readers see now. While the view lives, compaction stops at `revision` (≤ 0: the current one). If that
-    /// revision is compacted already, the view holds nothing back.
+    /// Returns a view of the published state. While it exists, compaction cannot pass `revision` (≤ 0 means the current
+    /// revision). If that revision has already been compacted, the view does not block compaction.
     pub(crate) fn view(&self, revision: i64) -> ReadView<'_> {
         self.view_above(revision, || self.compacted())
     }
 
-    /// As [`Self::view`]; `compacted` returns the revision of the last compaction.
+    /// Like [`Self::view`], but calls `compacted` to get the revision of the last compaction.
     fn view_above(&self, revision: i64, mut compacted: impl FnMut() -> i64) -> ReadView<'_> {
         loop {
             let compacted = compacted();
@@ -77,15 +77,15 @@ impl Keyspace {
             });
             let mut view = ReadView::new(self, current, compacted);
             view._pin = Some(pin);
-            // A compaction that began after `compacted` was read may have taken rows that this view needs. Every
-            // compaction is published before it begins, so the next round sees it.
+            // A compaction that started after `compacted` was read may have removed rows that this view needs. Every
+            // compaction is published before it starts, so the next iteration will see it.
             if self.index.floor() <= compacted.max(NO_FLOOR) {
                 return view;
             }
         }
     }
 
-    /// As [`Self::view`], but compaction is not held back. Good for one lookup, which may fail as below the floor.
+    /// Like [`Self::view`], but does not block compaction. Use it for one lookup, which may fail with `Compacted`.
     pub(crate) fn unpinned_view(&self) -> ReadView<'_> {
         let compacted = self.compacted();
         ReadView::new(self, self.current(), compacted)
@@ -93,7 +93,7 @@ impl Keyspace {
 }
 
 impl<'k> ReadView<'k> {
-    /// A view of `keyspace`. Every row up to `current` must be there already.
+    /// Creates a view of `keyspace`. Every row up to `current` must already be readable.
     pub(crate) fn new(keyspace: &'k Keyspace, current: i64, compacted: i64) -> Self {
         ReadView {
             keyspace,
@@ -117,13 +117,13 @@ impl<'k> ReadView<'k> {
         self.cancellation = cancellation.clone();
     }
 
-    /// Ends ranges at their limit; the keys beyond it are not counted.
+    /// Makes ranges stop at their limit, without counting the remaining keys.
     pub(crate) fn within_limit(mut self) -> Self {
         self.counts_all = false;
         self
     }
 
-    /// Ends a read with `Interrupted` before it reads the backend or scans many keys.
+    /// Makes a read fail with `Interrupted` instead of reading the backend or scanning many keys.
     pub(crate) fn in_memory(mut self) -> Self {
         self.may_wait = false;
         self
@@ -151,7 +151,7 @@ impl<'k> ReadView<'k> {
         &self.read_state
     }
 
-    /// The revision at which a request for `revision` reads.
+    /// Resolves a requested revision to the revision to read, and checks that it is available.
     pub(crate) fn resolve(&self, revision: i64) -> Result<i64, ApplyError> {
         let at = if revision <= 0 {
             self.current
@@ -167,7 +167,7 @@ impl<'k> ReadView<'k> {
         Ok(at)
     }
 
-    /// The record that `key` has at revision `at`.
+    /// Returns the record for `key` at revision `at`.
     pub(crate) fn get(&self, key: &[u8], at: i64) -> Result<Option<KeyValue>, ApplyError> {
         match self.keyspace.index.lookup(key, at)? {
             Some(revision) => self.fetch(revision, true).map(Some),
@@ -175,13 +175,13 @@ impl<'k> ReadView<'k> {
         }
     }
 
-    /// The put that the key of a change had before its transaction. `None` if the change belongs to a generation that
-    /// this transaction began, or if compaction may have taken the put. `row` is that of the change.
+    /// Returns the key's last put before the transaction of `change`, whose row is `row`. Returns `None` if that
+    /// transaction created the key, or if compaction may have removed the put.
     pub(super) fn put_before(&self, change: Revision, row: &[u8]) -> Option<Revision> {
         let before = change.main - 1;
         if let Some(pending) = self.read_state.pending(change) {
             let replaced = pending.replaced?;
-            // Otherwise the transaction has changed the key twice.
+            // This only fails if the transaction changed the key twice.
             if replaced.main <= before {
                 return (self.index().floor() <= before).then_some(replaced);
             }
@@ -190,7 +190,7 @@ impl<'k> ReadView<'k> {
         self.index().lookup(head.key, before).ok()?
     }
 
-    /// The first `limit` puts of `interval` at revision `at`, in key order, and the number of keys counted.
+    /// Returns the revisions of the first `limit` keys in `interval` as of `at`, in key order, and the key count.
     pub(crate) fn revisions(
         &self,
         interval: KeyInterval<'_>,
@@ -213,7 +213,7 @@ impl<'k> ReadView<'k> {
         counter.outcome.map(|()| (revisions, counter.count))
     }
 
-    /// The number of keys in `interval` just before the change `end`.
+    /// Returns the number of keys in `interval` just before the change `end`.
     pub(super) fn count(
         &self,
         interval: KeyInterval<'_>,
@@ -224,7 +224,7 @@ impl<'k> ReadView<'k> {
         counter.outcome.map(|()| counter.count)
     }
 
-    /// How many of the first `limit` keys of `interval` at revision `at` it takes until their rows have `bytes`.
+    /// Returns how many keys of `interval` at revision `at` are needed to reach `bytes` of rows, up to `limit`.
     pub(crate) fn keys_within(
         &self,
         interval: KeyInterval<'_>,
@@ -263,15 +263,15 @@ impl<'k> ReadView<'k> {
     fn counter(&self, limit: usize) -> Counter<'_> {
         Counter {
             count: 0,
-            // Where the scan ends.
+            // The count at which the scan stops.
             end: if self.counts_all { usize::MAX } else { limit },
             cancellation: &self.cancellation,
             outcome: Ok(()),
         }
     }
 
-    /// As [`Self::revisions`], but returns records without their values. The index knows most of their other fields, so
-    /// few rows are read.
+    /// Like [`Self::revisions`], but returns records without their values. The index holds most of the other fields, so
+    /// few rows have to be read.
     pub(crate) fn heads(
         &self,
         interval: KeyInterval<'_>,
@@ -328,8 +328,8 @@ impl<'k> ReadView<'k> {
         Ok(records)
     }
 
-    /// Calls `visit` with the row of each put and its place among `revisions`, in any order. `cached` says whether the
-    /// cache is used and filled.
+    /// Calls `visit` with each put's index in `revisions` and its row, in arbitrary order. `cached` controls whether
+    /// the row cache is read and filled.
     pub(super) fn each_put(
         &self,
         revisions: impl Iterator<Item = Revision>,
@@ -348,7 +348,7 @@ impl<'k> ReadView<'k> {
                 None => missing.push((revision, place)),
             }
         }
-        // Ascending revisions are neighbours in the backend, so each page is read once.
+        // The backend is ordered by revision, so sorting ensures that each page is read only once.
         missing.sort_unstable();
         for mut run in missing.chunk_by(|a, b| is_near(a.0, b.0)) {
             while run.len() > 1 {
@@ -361,7 +361,7 @@ impl<'k> ReadView<'k> {
         Ok(())
     }
 
-    /// Visits neighbouring rows, at least one. Returns those that have turned out to be far behind them.
+    /// Visits at least one of a run of nearby rows. Returns the rows that turned out to be too far away for this scan.
     fn each_of_run<'r>(
         &self,
         run: &'r [(Revision, usize)],
@@ -387,7 +387,7 @@ impl<'k> ReadView<'k> {
                             visit(*place, found)?;
                         }
                     }
-                    // Pending rows begin with the whole revision of the first one.
+                    // Pending rows are scanned from the start of the main revision; skip its earlier changes.
                     _ if key.revision < *first => {}
                     _ => skipped += found.as_slice().len(),
                 }
@@ -431,7 +431,7 @@ impl<'k> ReadView<'k> {
     }
 }
 
-/// Whether few rows may lie between two changes.
+/// Returns whether two changes are probably only a few rows apart.
 fn is_near(earlier: Revision, later: Revision) -> bool {
     match later.main - earlier.main {
         0 => i64::from(later.sub - earlier.sub) <= GAP_MAX,
@@ -448,7 +448,7 @@ fn missing(revision: Revision) -> ApplyError {
     ))
 }
 
-/// Counts the keys of a scan, and ends it at the limit or when it is cancelled.
+/// Counts the keys of a scan, and stops it at the limit or on cancellation.
 struct Counter<'v> {
     count: usize,
     end: usize,
@@ -477,7 +477,7 @@ struct KeyBuffer {
 }
 
 impl KeyBuffer {
-    /// An allocation is as large as all keys so far, within these bounds.
+    /// Each new allocation is as large as all keys copied so far, within these bounds.
     const BYTES_MIN: usize = 256;
     const BYTES_MAX: usize = 64 << 10;
 

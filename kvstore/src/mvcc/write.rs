@@ -1,9 +1,10 @@
-//! One write transaction: puts and deletes that share a main revision.
+//! Write transactions. The puts and deletes of a transaction share one main revision.
 //!
-//! It changes only memory: the index, the pending rows and the batch for the backend. Leases are attached and detached
-//! as keys change (etcd: server/storage/mvcc/kvstore_txn.go, `storeTxnWrite`).
+//! A transaction only modifies memory: the index, the pending rows and the batch for the backend. Keys are attached to
+//! and detached from leases as they change (etcd: server/storage/mvcc/kvstore_txn.go, `storeTxnWrite`).
 //!
-//! Invariant: the changes are numbered 0, 1, 2… in order. A transaction without changes does not raise the revision.
+//! Invariant: changes receive consecutive sub revisions starting at 0. A transaction without changes does not increment
+//! the revision.
 
 use parking_lot::RwLock;
 
@@ -21,7 +22,7 @@ use crate::{
     lease::Leases,
 };
 
-/// The apply thread's state of the keys. It is ahead of what readers see.
+/// The apply thread's private write state, which runs ahead of what readers see.
 #[derive(Default)]
 pub(crate) struct Writer {
     pub appender: Appender,
@@ -31,7 +32,7 @@ pub(crate) struct Writer {
     pub compacted: i64,
 }
 
-/// What transactions changed, for metrics.
+/// Counts of the changes made by transactions, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
     pub puts: u32,
@@ -62,13 +63,13 @@ pub(crate) struct WriteTxn<'a> {
 }
 
 impl WriteTxn<'_> {
-    /// The current revision. It is that of the transaction after the first change.
+    /// Returns the current revision. After the first change, this is the transaction's own revision.
     pub(crate) fn revision(&self) -> i64 {
         self.writer.current + i64::from(self.changed() > 0)
     }
 
-    /// The keys with the changes of this transaction. The view needs no pin, because compactions begin only after the
-    /// apply thread decides them.
+    /// Returns a view that includes this transaction's changes. It needs no pin, because a compaction can only start
+    /// after the apply thread has scheduled it.
     pub(crate) fn view(&self) -> ReadView<'_> {
         ReadView::new(self.keyspace, self.revision(), self.writer.compacted)
     }
@@ -87,7 +88,7 @@ impl WriteTxn<'_> {
             lease,
         };
         let shape = |generation| RowShape {
-            // The backend refuses rows of more than 512 MiB.
+            // The length fits, because the backend rejects rows larger than 512 MiB.
             bytes: put(generation).len(at.revision.main) as u32,
             has_lease: lease != 0,
         };
@@ -98,7 +99,7 @@ impl WriteTxn<'_> {
         self.note(at, Row::put(at, &put(generation)), replaced);
     }
 
-    /// Deletes the keys of `interval` that exist. Returns their number.
+    /// Deletes the existing keys in `interval` and returns how many there were.
     pub(crate) fn delete(&mut self, interval: KeyInterval<'_>) -> usize {
         let first = self.next();
         let keyspace = self.keyspace;
@@ -127,7 +128,7 @@ impl WriteTxn<'_> {
         self.changes.puts + self.changes.deletes
     }
 
-    /// The revision that the next change gets.
+    /// Returns the revision that the next change gets.
     pub(crate) fn next(&self) -> Revision {
         Revision::new(self.writer.current + 1, self.changed())
     }

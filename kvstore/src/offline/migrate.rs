@@ -10,13 +10,13 @@ use crate::{
     version::{UNVERSIONED_STORAGE, Version},
 };
 
-/// Gives a database the storage version that `decide` returns for its present one. Returns the earlier version. Keeps the
-/// file locked meanwhile.
+/// Changes a database's storage version. `decide` receives the current version and returns the new one. The file stays
+/// locked throughout. Returns the previous version.
 ///
 /// etcd: storage/schema/schema.go, `UnsafeDetectSchemaVersion` and `UnsafeMigrate`.
 ///
 /// # Errors
-/// If the file is no valid database, or if `decide` returns an error. The file is then unchanged.
+/// Fails if the file is not a valid database or `decide` returns an error. The file is left unchanged in both cases.
 pub fn migrate<E: From<OfflineError>>(
     path: &Path,
     decide: impl FnOnce(Version) -> Result<Version, E>,

@@ -1,6 +1,6 @@
-//! Reads single keys of a database file, without an index of its history.
+//! Reads individual keys from a database file without building an index of its history.
 //!
-//! Invariant: the file is not changed, and no value is kept in memory.
+//! Invariant: the file is never modified, and values are not retained in memory.
 
 use std::{
     collections::HashMap,
@@ -29,10 +29,10 @@ use crate::{
     pb::{leasepb, mvccpb::KeyValue},
 };
 
-/// Bytes read at a time for the checksum.
+/// Size of each read while verifying the checksum.
 const READ_BYTES: usize = 1 << 20;
 
-/// A snapshot file, or the database of a stopped member, that is open for reading.
+/// A read-only handle to a snapshot file or to the database of a stopped member.
 pub struct SnapshotReader {
     path: PathBuf,
     view: FileView,
@@ -51,7 +51,7 @@ pub struct ListedKey {
 }
 
 impl SnapshotReader {
-    /// Opens a file. Checks its pages and rows, and its checksum if it has one.
+    /// Opens a file and validates its pages, its rows, and its checksum if it has one.
     pub fn open(path: &Path) -> Result<SnapshotReader, OfflineError> {
         check_sum(path)?;
         let view = FileView::open(path, CACHE_BYTES).map_err(about(path))?;
@@ -64,12 +64,13 @@ impl SnapshotReader {
         })
     }
 
-    /// The revisions that are not compacted.
+    /// Returns the range of revisions that have not been compacted.
     pub fn revisions(&self) -> RangeInclusive<i64> {
         self.revisions.clone()
     }
 
-    /// The wanted keys that exist at one of the [`revisions`](Self::revisions), in any order.
+    /// Lists the keys that exist at `revision` and match `is_wanted`, in arbitrary order. `revision` must be within
+    /// [`revisions`](Self::revisions).
     pub fn keys(
         &self,
         revision: i64,
@@ -78,7 +79,8 @@ impl SnapshotReader {
         let mut living = HashMap::<Box<[u8]>, _>::new();
         let view: &dyn View = &self.view;
         let scanned = view.each_row(Bucket::Key, WHOLE, |at, row| {
-            // `open` has checked all rows. A restore with a raised revision writes one without a key.
+            // `open` has already validated all rows. Skip the keyless row that a restore writes when it bumps the
+            // revision.
             if let (Some(at), Some(row)) = (RowKey::parse(at), RowHead::parse(row))
                 && at.revision.main <= revision
                 && !row.key.is_empty()
@@ -100,14 +102,14 @@ impl SnapshotReader {
         Ok(living.into_iter().map(listed).collect())
     }
 
-    /// The record of one of the [`keys`](Self::keys).
+    /// Reads the full record for a key returned by [`keys`](Self::keys).
     pub fn record(&self, key: &ListedKey) -> Result<KeyValue, OfflineError> {
         let at = key.written.row_key();
         let record = self.row(Bucket::Key, &at)?;
         record.ok_or_else(|| self.damaged_row(Bucket::Key, &at))
     }
 
-    /// The TTL that a lease was granted with, in seconds. `None` if the file lacks the lease.
+    /// Returns a lease's granted TTL in seconds, or `None` if the lease is not in the file.
     pub fn granted_ttl_s(&self, id: i64) -> Result<Option<i64>, OfflineError> {
         let lease: Option<leasepb::Lease> = self.row(Bucket::Lease, &lease::row_key(id))?;
         Ok(lease.map(|lease| lease.ttl))
@@ -131,7 +133,8 @@ impl SnapshotReader {
     }
 }
 
-/// Pages have no checksums of their own, so only this finds a changed value.
+/// Verifies the trailing SHA-256, if any. Pages written by etcd have no checksums, so only this detects a modified
+/// value.
 fn check_sum(path: &Path) -> Result<(), OfflineError> {
     let mut file = File::open(path).map_err(io_error("open", path))?;
     if !has_checksum(file.metadata().map_err(io_error("read", path))?.len()) {

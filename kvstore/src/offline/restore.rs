@@ -1,9 +1,9 @@
-//! Creates the database of a new cluster's member from a snapshot file.
+//! Restores a snapshot file as the database for a member of a new cluster.
 //!
-//! It keeps keys, leases, users and the cluster version, and replaces the members and the log position (etcd:
+//! The keys, leases, users and cluster version are kept. The membership and the raft log position are replaced (etcd:
 //! etcdutl/snapshot/v3_snapshot.go, `Restore`).
 //!
-//! Invariant: a file that a store could not open is refused.
+//! Invariant: a file that a store could not open is rejected.
 
 use std::{
     fs::File,
@@ -34,21 +34,22 @@ use crate::{
 /// Bytes copied at a time.
 const COPY_BYTES: usize = 1 << 20;
 
-/// Options of [`restore`].
+/// Options for [`restore`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// Accept a file without a checksum, e.g. one copied from a data directory, or with a wrong one.
+    /// Accept a file whose checksum is wrong or missing, such as one copied from a data directory.
     pub skip_hash_check: bool,
-    /// Raise the revision by this number and mark everything before as compacted; 0 does neither. Clients that have
-    /// seen revisions after the snapshot then notice that the history has changed.
+    /// Increase the revision by this amount and mark all earlier revisions as compacted; 0 does neither. This lets
+    /// clients that have seen revisions newer than the snapshot notice that the history has changed.
     pub bump_revision: u64,
 }
 
-/// Creates the database `to` of a new cluster's member from the snapshot file `from`. Returns the raft snapshot that
-/// belongs to it. `members` are the members of the new cluster, and `metadata` is the position at which its log begins.
+/// Restores the snapshot file `from` as the database `to` for a member of a new cluster, and returns the matching raft
+/// snapshot. `members` lists the members of the new cluster, and `metadata` is the position at which its raft log
+/// starts.
 ///
 /// # Errors
-/// `to` is then incomplete and must not be used.
+/// After an error, `to` is incomplete and must not be used.
 pub fn restore(
     from: &Path,
     to: &Path,
@@ -112,7 +113,7 @@ fn copy(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineErro
     Ok(())
 }
 
-/// Replaces the members. Returns the v2store document with the new ones, which members up to 3.7 need.
+/// Replaces the membership. Returns the v2store document for the new members, which etcd up to 3.7 requires.
 fn replace_members(
     view: &dyn View,
     members: Vec<Member>,

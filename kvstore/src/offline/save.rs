@@ -1,6 +1,6 @@
-//! Saves a snapshot: a database file followed by its SHA-256.
+//! Writes snapshot files. A snapshot file is a database file followed by its SHA-256 checksum.
 //!
-//! Invariant: `path` is only replaced by a complete snapshot that is synced and has the right checksum.
+//! Invariant: `path` is only ever replaced by a complete, synced snapshot with a valid checksum.
 
 use std::{
     fs::{self, File},
@@ -19,7 +19,7 @@ use crate::files::{beside, create_private, remove_if_there, sync_parent};
 /// A snapshot file that is being written. If it is dropped before [`SnapshotFile::finish`], it is deleted.
 pub struct SnapshotFile {
     path: PathBuf,
-    /// The temporary name until the file is complete; the same as `etcdctl` uses.
+    /// The temporary path used until the file is complete. `etcdctl` uses the same name.
     unfinished: PathBuf,
     file: File,
     sum: RunningSum,
@@ -27,7 +27,7 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Begins a file that will get the name `path`. Its directory must exist.
+    /// Starts writing a snapshot that will be renamed to `path` when it is finished. The directory must exist.
     pub fn create(path: &Path) -> Result<SnapshotFile, OfflineError> {
         let unfinished = beside(path, ".part");
         let file = create_private(&unfinished);
@@ -49,7 +49,7 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Checks and syncs the file and gives it its name. Returns its length in bytes.
+    /// Verifies the checksum, syncs the file and renames it to its final path. Returns its length in bytes.
     pub fn finish(self) -> Result<u64, OfflineError> {
         if !has_checksum(self.bytes) {
             return Err(OfflineError::Unsigned(self.bytes));
@@ -66,12 +66,13 @@ impl SnapshotFile {
 
 impl Drop for SnapshotFile {
     fn drop(&mut self) {
-        // It does not exist after the rename. If it cannot be removed, the next snapshot overwrites it.
+        // After a successful rename, there is nothing to remove. If removal fails, the next snapshot overwrites the
+        // file.
         let _ = remove_if_there(&self.unfinished);
     }
 }
 
-/// Whether a file of this length has a checksum.
+/// Returns whether a file of this length has a checksum.
 pub(super) fn has_checksum(bytes: u64) -> bool {
     bytes % SECTOR_BYTES == CHECKSUM_BYTES as u64
 }

@@ -1,4 +1,4 @@
-//! The numbers that `etcdutl snapshot status` prints.
+//! Computes the summary that `etcdutl snapshot status` prints.
 
 use std::{collections::HashSet, ops::ControlFlow, path::Path};
 
@@ -19,13 +19,13 @@ pub struct SnapshotStatus {
     pub revision: i64,
     /// Number of keys that exist at that revision.
     pub total_keys: usize,
-    /// Bytes of the database, without the checksum.
+    /// Size of the database in bytes, excluding the checksum.
     pub total_size: u64,
     /// The storage version. Files from before 3.6 have none.
     pub version: Option<Version>,
 }
 
-/// Reads and checks the whole file.
+/// Reads and validates the entire file, and returns its summary.
 pub fn status(path: &Path) -> Result<SnapshotStatus, OfflineError> {
     let view = FileView::open(path, CACHE_BYTES).map_err(about(path))?;
     let (mut hash, mut revision) = (0, 0);

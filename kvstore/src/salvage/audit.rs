@@ -1,12 +1,13 @@
-//! Checks a state against the entries that it claims to contain.
+//! Audits a state against the raft entries that it claims to contain.
 //!
-//! A disk that loses a write leaves an old page, which may have a right checksum and fit into its tree. Only the log shows
-//! that. No entry names its revision, so the audit goes backwards from the last entry and the last revision. Each entry
-//! must have written the rows of the next revision, or must have had a reason to write nothing. `compacted` goes on where
-//! the history ends, and `steps` knows which requests were refused.
+//! If a disk loses a write, a stale page remains, and it may have a valid checksum and fit into its tree. Only the raft
+//! log can reveal that. Entries do not record their revision, so the audit works backwards from the last entry and the
+//! last revision. Each entry must either have written the rows of the revision being examined, or have had a reason to
+//! write nothing. `compacted` continues the audit past the compaction revision, and `steps` determines which requests
+//! were rejected.
 //!
-//! Invariant: a state that these entries have led to has no mismatch, unless the log cannot show whether its last write
-//! was refused. A state without the rows of its last write always has one.
+//! Invariant: a state produced by these entries has no mismatch, unless the log cannot show whether its last write was
+//! rejected. A state that is missing the rows of its last write always has a mismatch.
 
 mod compacted;
 mod steps;
@@ -39,36 +40,36 @@ use crate::{
     request::Request,
 };
 
-/// The result of an audit without a mismatch.
+/// The result of an audit that found no mismatch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Audit {
-    /// Whether an entry has written the last revision. Otherwise the entries say little about the keys.
+    /// Whether one of the entries wrote the last revision. If not, the audit says little about the keys.
     pub has_last_write: bool,
 }
 
-/// Why a state cannot be the result of the log.
+/// The reason that a state cannot have been produced by the raft log.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Mismatch {
-    /// The history differs from what this entry writes, at this revision.
+    /// The key history differs from what an entry writes. Holds the entry's index and the revision.
     #[error("its keys at revision {1} are not the result of entry {0} of the log")]
     Keys(u64, i64),
-    /// The last write is missing, and the log cannot show whether it was refused.
+    /// The last write is missing, and the log cannot show whether it was rejected.
     #[error(
         "it lacks the write of entry {0} of the log; it may be sound, if auth or an alarm has refused that entry"
     )]
     Doubtful(u64),
-    /// This lease, or a key of it, differs from what this entry leaves.
+    /// A lease or one of its keys is inconsistent with an entry. Holds the entry's index and the lease ID.
     #[error("its lease {1:016x} is not as entry {0} of the log has left it")]
     Lease(u64, i64),
-    /// This entry is the last change of auth, and is missing.
+    /// The last auth change, made by the entry with this index, is missing.
     #[error("its users or roles lack entry {0} of the log")]
     Auth(u64),
-    /// A finished compaction has removed this revision, so its page is old.
+    /// A finished compaction should have removed this revision, so its page is stale.
     #[error("it has a row of revision {0}, which a compaction has removed")]
     Uncompacted(i64),
-    /// A row of this revision is newer than the beginning of the log, and no entry has its content.
+    /// A row at this revision is newer than the start of the log, but no entry writes its content.
     #[error("it has a row of revision {0} that no entry of the log has written")]
     Unwritten(i64),
     /// A row cannot be read.
@@ -76,7 +77,8 @@ pub enum Mismatch {
     Unreadable(#[from] ApplyError),
 }
 
-/// Audits the state of `reader`, whose last entry is `index`. `entries` have no gap, and may go on after that one.
+/// Audits the state of `reader`, whose last entry is `index`. `entries` must be contiguous, and may extend past
+/// `index`.
 pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<Audit, Mismatch> {
     let (keyspace, rows) = (reader.keyspace(), reader.last_commit());
     let steps = Steps::decode(reader, index, entries);
@@ -99,7 +101,8 @@ pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<A
     }
 }
 
-/// Whether the last change of auth would change the state again. A refused request would be refused again.
+/// Returns whether reapplying the last auth change would modify the state, which means that the change is missing. A
+/// request that was rejected would be rejected again.
 fn is_lacking(reader: &Reader, step: &Step) -> bool {
     let (auth, mut batch) = (reader.auth(), Batch::default());
     let mut again = (*auth).clone();
@@ -107,7 +110,7 @@ fn is_lacking(reader: &Reader, step: &Step) -> bool {
         && (again.apply((step.index, 0), &step.request, 0, &mut batch)).is_ok();
     is_accepted
         && match &step.request {
-            // These two write their row each time.
+            // These two requests always write their row, so compare the contents instead.
             Request::AuthRoleGrantPermission(grant) => (auth.role(&grant.name))
                 .zip(grant.perm.as_ref())
                 .is_some_and(|(role, granted)| !role.key_permission.contains(granted)),
@@ -120,7 +123,7 @@ fn is_lacking(reader: &Reader, step: &Step) -> bool {
         }
 }
 
-/// The lowest and the highest revision that the store may have had at some entry.
+/// The lowest and highest revision that the store may have had at a given entry.
 type Span = (i64, i64);
 
 /// The keys of a state, and the entries that must have written them.
@@ -138,7 +141,7 @@ impl<'h> History<'h> {
         ReadView::new(self.keyspace, revision, self.floor)
     }
 
-    /// Goes back through the entries. Returns whether one of them has written the last revision.
+    /// Walks backwards through the entries. Returns whether one of them wrote the last revision.
     fn follow(&self) -> Result<bool, Mismatch> {
         let mut span = Some((self.last, self.last));
         let mut compacted: Option<Compacted<'_>> = None;
@@ -166,7 +169,8 @@ impl<'h> History<'h> {
         Ok(span.is_none_or(|(_, high)| high < self.last))
     }
 
-    /// Only the ends of the span are checked, so the time is in proportion to the entries and revisions.
+    /// Returns the span before an entry, given the span after it. Only the ends of the span are checked, which keeps
+    /// the audit linear in the number of entries and revisions.
     fn span_before(&self, step: &Step, (low, high): Span) -> Result<Option<Span>, ApplyError> {
         let mut left = low..=high;
         let (mut highest, mut lowest) = (None, None);
@@ -179,9 +183,9 @@ impl<'h> History<'h> {
         Ok(highest.map(|(low, high)| (lowest.map_or(low, |(lowest, _)| lowest), high)))
     }
 
-    /// The revisions before an entry, if the store had `revision` after it; `None` if that is impossible.
+    /// Returns the possible revisions before an entry, given `revision` after it. Returns `None` if that is impossible.
     fn before(&self, step: &Step, revision: i64) -> Result<Option<Span>, ApplyError> {
-        // A refusal that nothing proves must not excuse missing rows at the end of the history.
+        // At the end of the history, only a proven rejection can explain missing rows.
         let excuse = match revision == self.last {
             true => Gate::Shut,
             false => Gate::Unknown,
@@ -195,7 +199,7 @@ impl<'h> History<'h> {
         Ok((is_idle || has_written).then_some(span))
     }
 
-    /// The changes that an entry asks for, if it finds the keys of `revision`.
+    /// Returns the changes that an entry would make if it were applied at `revision`.
     fn chosen<'s>(&self, step: &'s Step, revision: i64) -> Result<Vec<Change<'s>>, ApplyError> {
         Ok(match &step.request {
             Request::Put(put) => vec![Change::Put(put)],
@@ -205,7 +209,8 @@ impl<'h> History<'h> {
         })
     }
 
-    /// Whether an entry may leave the keys of `revision` as they are. A gate counts from `excuse` on.
+    /// Returns whether an entry may have left the keys at `revision` unchanged. The entry counts as rejected if its
+    /// gate is at least `excuse`.
     fn is_idle(&self, step: &Step, revision: i64, excuse: Gate) -> Result<bool, ApplyError> {
         let (mut gate, mut changes) = (step.gate, false);
         for change in self.chosen(step, revision)? {
@@ -222,7 +227,7 @@ impl<'h> History<'h> {
         Ok(!changes || gate >= excuse)
     }
 
-    /// Whether the rows of `revision` are what an entry writes.
+    /// Returns whether the rows of `revision` are what an entry writes.
     fn has_written(&self, step: &Step, revision: i64) -> Result<bool, ApplyError> {
         if let Request::LeaseRevoke(revoke) = &step.request {
             let (rows, before) = (self.rows_of(revision)?, self.at(revision - 1));
@@ -257,7 +262,7 @@ impl<'h> History<'h> {
             && deleted.iter().all(|(_, row)| is_named(&row.key)))
     }
 
-    /// The puts that the first `limit` of these keys have at a revision.
+    /// Returns the current puts of the first `limit` of these keys, as of `revision`.
     fn live(
         &self,
         keys: KeyInterval<'_>,
@@ -279,7 +284,7 @@ impl<'h> History<'h> {
         Ok(rows)
     }
 
-    /// Looks for rows that a compaction or the end of a lease has removed, or that no entry has written.
+    /// Looks for rows that a compaction or lease revocation should have removed, or that no entry wrote.
     fn check_rows(&self, compacted: Option<&Compacted<'_>>) -> Result<(), Mismatch> {
         let finished = self.rows.get(Bucket::Meta, FINISHED_COMPACT.as_bytes());
         let finished = finished.map_err(ApplyError::from)?;

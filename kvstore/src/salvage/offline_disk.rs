@@ -1,4 +1,4 @@
-//! The disk of a store that a tool uses. A member waits for space on a full disk; a tool must fail instead.
+//! A disk wrapper for offline tools. A member waits for space when the disk is full, but a tool must fail instead.
 
 use std::io::{self, ErrorKind};
 

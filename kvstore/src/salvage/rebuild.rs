@@ -1,4 +1,4 @@
-//! Continues a state with entries of the log, and saves it as a snapshot file.
+//! Applies raft entries on top of a recovered state, and saves the result as a snapshot file.
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
@@ -33,22 +33,23 @@ pub(super) const PASSWORDS: &str = "passwords";
 /// A store whose changes go to a scratch file or to memory, never to the source.
 pub struct Rebuilt {
     pub(super) store: Store,
-    /// Rows that were taken from pages that no branch names.
+    /// Number of rows recovered from pages that no branch refers to.
     pub stray_rows: u64,
 }
 
 impl Rebuilt {
-    /// Opens a state, or an empty store. Of a state with flaws it takes the rows that can be read.
+    /// Opens a surveyed state, or an empty store if `state` is `None`. If the state has flaws, its readable rows are
+    /// copied.
     ///
-    /// `scratch` names a file that must not exist, and that is deleted at once; without it, changes stay in memory.
-    /// `progress` gets the length of each row that is copied.
+    /// `scratch` is the path for a temporary file, which must not exist and is unlinked immediately. Without it,
+    /// changes are kept in memory. `progress` is called with the length of each copied row.
     pub fn open(
         state: Option<&Survey>,
         scratch: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Rebuilt, OpenError> {
         let mut config = settings(scratch.unwrap_or(Path::new("memory")));
-        // A restore replaces the members.
+        // The learner limit is irrelevant, because a restore replaces the members.
         config.max_learners = usize::MAX;
         let mut fill = || -> Result<(BoltBackend, u64), BackendError> {
             let scratch = scratch_disk(scratch)?;
@@ -72,30 +73,31 @@ impl Rebuilt {
         Ok(Rebuilt { store, stray_rows })
     }
 
-    /// Applies committed entries. The first must follow the last one applied.
+    /// Applies committed entries. They must continue directly from the last applied entry.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<(), OpenError> {
         self.store.apply_alone(MemberId(0), entries)?;
         Ok(())
     }
 
-    /// Checks the state against entries of the log. They must have no gap, and may go on after the last one applied.
+    /// Checks the state against raft entries. They must be contiguous, and may extend past the last applied entry.
     pub fn audit(&self, entries: &[&Entry]) -> Result<Audit, Mismatch> {
         audit(&self.store.reader(), self.applied().0, entries)
     }
 
-    /// Index and term of the last entry applied.
+    /// Returns the index and term of the last applied entry.
     pub fn applied(&self) -> (u64, u64) {
         self.store.applied()
     }
 
-    /// A handle for reads.
+    /// Returns a handle for reads.
     pub fn reader(&self) -> Reader {
         self.store.reader()
     }
 
-    /// What differs from another store beside the keys, if anything does. Both must have applied the same entries.
+    /// Compares everything except the keys with another store, and returns the name of the first part that differs.
+    /// Both stores must have applied the same entries.
     ///
-    /// Rows are compared by their meaning, because versions of etcd encode them differently.
+    /// Rows are compared semantically, because different etcd versions encode them differently.
     pub fn difference_beside_keys(
         &self,
         other: &Rebuilt,
@@ -146,7 +148,7 @@ impl Rebuilt {
         ])
     }
 
-    /// Writes a snapshot file, and returns its length. `progress` gets the length of each piece.
+    /// Writes a snapshot file and returns its length. `progress` is called with the length of each chunk.
     pub fn save(
         &mut self,
         path: &Path,
@@ -173,14 +175,14 @@ impl Rebuilt {
     }
 }
 
-/// The settings of a store that only replays entries. `path` is for messages.
+/// Returns the configuration for a store that only replays entries. `path` is only used in error messages.
 pub(super) fn settings(path: &Path) -> StoreConfig {
     let mut config = StoreConfig::new(path);
     (config.backend_cache_bytes, config.row_cache_bytes) = (CACHE_BYTES, CACHE_BYTES);
-    // The quota changes only responses.
+    // The quota only affects responses, not the state.
     config.quota_bytes = -1;
     config.hash_compactions = false;
-    // The next call of the store returns the error.
+    // No callback is needed, because the next call into the store returns the error.
     config.on_fatal = Arc::new(drop);
     config
 }
@@ -195,10 +197,10 @@ fn scratch_disk(path: Option<&Path>) -> Result<Box<dyn Disk>, BackendError> {
     Ok(Box::new(file?))
 }
 
-/// Copies the rows that can be read. Returns how many of them are from pages that no branch names.
+/// Copies the readable rows. Returns how many of them came from pages that no branch refers to.
 ///
-/// A revision is written once, so a row of bucket `key` on a free page is still true history. But a compaction may have
-/// removed it together with the deletion of its key.
+/// Each revision is written only once, so a `key` row on a free page is still valid history. However, a compaction may
+/// have removed it together with the tombstone that deleted its key.
 fn copy_rows(
     state: &Survey,
     backend: &BoltBackend,

@@ -1,4 +1,4 @@
-//! What a continuous backup needs: it checks a copy of the database, and replays entries on such a copy.
+//! Support for continuous backup: validates a copy of the database, and replays entries on top of it.
 
 use std::{path::Path, sync::Arc};
 
@@ -22,7 +22,8 @@ use crate::{
     store::Store,
 };
 
-/// The settings of [`StoreConfig`] that decide what an entry does. An exact replay needs those of the member.
+/// The [`StoreConfig`] settings that affect how entries are applied. An exact replay must use the original member's
+/// values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct ApplyRules {
@@ -32,7 +33,7 @@ pub struct ApplyRules {
 }
 
 impl ApplyRules {
-    /// Gives a store these settings.
+    /// Copies these settings into a store configuration.
     pub fn configure(self, config: &mut StoreConfig) {
         config.max_learners = self.max_learners;
         config.min_lease_ttl_s = self.min_lease_ttl_s;
@@ -40,11 +41,11 @@ impl ApplyRules {
     }
 }
 
-/// A summary of all that a restore keeps: keys with their history, leases, users, roles and alarms.
+/// A summary of everything that a restore preserves: keys and their history, leases, users, roles and alarms.
 pub struct Fingerprint(Vec<(&'static str, Vec<String>)>);
 
 impl Fingerprint {
-    /// The first part that differs.
+    /// Returns the first part that differs.
     pub fn difference(&self, other: &Fingerprint) -> Option<&'static str> {
         let differing = self.0.iter().zip(&other.0).find(|(own, its)| own != its);
         differing.map(|((name, _), _)| *name)
@@ -60,7 +61,7 @@ impl Fingerprint {
 }
 
 impl Rebuilt {
-    /// Opens the database on `disk`, and changes it there. `name` is for messages.
+    /// Opens the database on `disk` and modifies it in place. `name` is only used in error messages.
     pub fn on(disk: impl Disk, name: &str, rules: ApplyRules) -> Result<Rebuilt, OpenError> {
         let mut config = settings(Path::new(name));
         rules.configure(&mut config);
@@ -82,12 +83,12 @@ impl Rebuilt {
         Ok(self.store.outcome())
     }
 
-    /// Shows the applied entries to readers.
+    /// Makes the applied entries visible to readers.
     pub fn publish(&mut self) -> Result<(), FatalError> {
         self.store.publish()
     }
 
-    /// Reads the whole state.
+    /// Computes a fingerprint by reading the entire state.
     pub fn fingerprint(&mut self) -> Result<Fingerprint, FatalError> {
         self.store.flush()?;
         let keys = self.reader().hash_kv(0);
@@ -99,7 +100,7 @@ impl Rebuilt {
     }
 }
 
-/// Checks that a store can be opened on the database on `disk`, and returns its revision. Builds no key index.
+/// Checks that a store could be opened on the database on `disk`, without building a key index. Returns its revision.
 pub fn check_copy(disk: impl Disk) -> Result<i64, BackendError> {
     let view = FileView::on(disk, CACHE_BYTES)?;
     let checked = check_rows(&view).and_then(|()| checked_revision(&view));
@@ -109,7 +110,7 @@ pub fn check_copy(disk: impl Disk) -> Result<i64, BackendError> {
     })
 }
 
-/// The v3 request in a normal entry, with its user.
+/// Decodes the v3 request in a normal entry, together with the user who sent it.
 pub fn request_of(entry: &Entry) -> Option<(Identity, Request)> {
     match decode(&entry.data) {
         Ok(Decoded::V3 { user, request, .. }) => Some((user, request)),

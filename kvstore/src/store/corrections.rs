@@ -1,4 +1,5 @@
-//! Corrections of the database from the log. Each is made once after the store is opened, before entries are applied.
+//! Corrects the database from the raft log. Each correction runs once after the store is opened, before any entries are
+//! applied.
 
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
@@ -10,9 +11,9 @@ use crate::{
 };
 
 impl Store {
-    /// Prepares for entries that the store already contains. Raft delivers them again if it starts from an older
-    /// `snapshot` (`None`: from the beginning). The result of a configuration change among them depends on the
-    /// membership at that time, which the snapshot contains.
+    /// Prepares to receive entries that the store already contains. Raft delivers them again if it starts from an older
+    /// `snapshot`, or from the start of the log if that is `None`. The result of a replayed configuration change
+    /// depends on the membership at that time, which is taken from the snapshot.
     pub fn begin_replay(&mut self, snapshot: Option<&Snapshot>) -> Result<(), OpenError> {
         self.replayed = match snapshot {
             Some(snapshot) if !snapshot.data.is_empty() => {
@@ -23,8 +24,9 @@ impl Store {
         Ok(())
     }
 
-    /// Corrects the stored term of the last entry from the log, and waits until it is stored. etcd 3.4 does not store a
-    /// term, and when it restores a newer backup it keeps the old one. A restored log is in term 1.
+    /// Corrects the stored term of the last entry to the one in the raft log, and waits for the commit. etcd 3.4 does
+    /// not store a term, and when it restores a backup from a newer version, it leaves the old term in place. A
+    /// restored log starts in term 1.
     pub fn correct_term(&mut self, logged: u64) -> Result<(), OpenError> {
         if logged > self.position.term || (logged == 1 && self.position.term > 1) {
             self.position.term = logged;
@@ -34,12 +36,12 @@ impl Store {
         Ok(())
     }
 
-    /// Corrects the stored members and the raft configuration from the log, and waits until they are stored. Some
-    /// versions of etcd do not update the rows of members, and `etcdutl snapshot restore` keeps the configuration of the
-    /// old cluster.
+    /// Corrects the stored membership and raft configuration from the raft log, and waits for the commit. This is
+    /// needed because some etcd versions do not update member rows, and `etcdutl snapshot restore` keeps the old
+    /// cluster's configuration.
     ///
-    /// `entries` follow `snapshot`, from which the log starts; without one, they are the whole log. If the log ends before
-    /// the last entry of the store, nothing is corrected.
+    /// `entries` are the entries after `snapshot`, or the entire log if there is no snapshot. Nothing is corrected if
+    /// the log ends before the store's last entry.
     pub fn correct_membership(
         &mut self,
         snapshot: Option<&Snapshot>,
@@ -53,7 +55,7 @@ impl Store {
         else {
             return Ok(());
         };
-        // A change of no node only sorts the ids.
+        // Applying an empty change has no effect other than sorting the IDs.
         let sorted = |state: &ConfState| state.after(&ConfChange::default());
         let stored_conf_state = self.position.conf_state.clone().unwrap_or_default();
         if corrected == **stored && sorted(&conf_state) == sorted(&stored_conf_state) {
@@ -74,7 +76,8 @@ impl Store {
     }
 }
 
-/// The members and the configuration at `index`, from the `stored` members and the log. `None` if the log cannot tell.
+/// Derives the membership and configuration at `index` from the `stored` membership and the raft log. Returns `None` if
+/// the log does not have enough information.
 pub(super) fn corrected(
     index: u64,
     stored: &Membership,

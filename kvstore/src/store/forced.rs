@@ -1,4 +1,4 @@
-//! `--force-new-cluster`: applies entries without raft, for a member that becomes a cluster of its own.
+//! Support for `--force-new-cluster`: applies entries without raft, for a member that becomes a single-member cluster.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use super::Store;
 use crate::error::FatalError;
 
 impl Store {
-    /// Applies the committed `entries` that the store lacks, and waits until they are stored.
+    /// Applies those committed `entries` that the store does not contain yet, and waits until they are durable.
     ///
-    /// An entry that adds `own` is accepted even if that member was removed. Returns whether this happened. No other
-    /// member would accept the entry, so a snapshot must replace it in the log.
+    /// An entry that adds `own` is accepted even if that member had been removed, and the return value reports whether
+    /// this happened. No other member would accept such an entry, so it must be replaced in the log by a snapshot.
     pub fn apply_alone(&mut self, own: MemberId, entries: &[Entry]) -> Result<bool, FatalError> {
         let (applied, mut is_readmitted) = (self.position.index, false);
         for entry in entries.iter().filter(|entry| entry.index > applied) {
@@ -24,7 +24,7 @@ impl Store {
         Ok(is_readmitted)
     }
 
-    /// As [`Store::apply_alone`], for the next entry. Does not publish it.
+    /// Like [`Store::apply_alone`], but applies only the next entry and does not publish it.
     pub(crate) fn apply_one_alone(
         &mut self,
         own: MemberId,

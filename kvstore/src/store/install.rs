@@ -1,4 +1,4 @@
-//! Installs a received snapshot: its database replaces the store's.
+//! Installs a received snapshot by replacing the store's database with the snapshot's.
 
 use std::{
     path::Path,
@@ -22,12 +22,12 @@ use crate::{
 };
 
 impl Store {
-    /// Replaces the whole state by the database file `received` of a snapshot. Call
-    /// [`prepare_received`](crate::prepare_received) on it first. The file replaces this store's file. Readers continue
-    /// with the new state. An [`Answer`](crate::Answer) that has begun continues with the old one.
+    /// Replaces the entire state with a snapshot's database file, `received`, which is renamed over the store's file.
+    /// Call [`prepare_received`](crate::prepare_received) on it first. Existing readers switch to the new state, but an
+    /// [`Answer`](crate::Answer) that is already in progress keeps reading the old one.
     ///
     /// # Errors
-    /// The old state is still in place, unless loading the new state has failed.
+    /// After an error, the old state is still in place, unless the error occurred while loading the new state.
     pub fn install(
         &mut self,
         received: &Path,
@@ -37,13 +37,13 @@ impl Store {
             .map_err(|error| open_error(&self.config.path, error.into()))?;
         failpoint!("applyAfterOpenSnapshot");
         check_index(&self.config, &backend, metadata.index)?;
-        // The snapshot contains everything that was not written yet.
+        // Discard the pending changes, because the snapshot already contains them.
         drop(self.threads.stop(true));
         put_in_place(&self.shared.file, received, &self.config.path)?;
         self.install_on(Arc::new(backend), metadata)
     }
 
-    /// As [`Store::install`], with the given backend.
+    /// Like [`Store::install`], but takes an already opened backend.
     pub fn install_on(
         &mut self,
         backend: Arc<dyn Backend>,
@@ -58,7 +58,7 @@ impl Store {
         self.staged = Batch::default();
         self.steps.clear();
         self.pending_bytes = 0;
-        // A database of etcd 3.4 has neither term nor configuration. The first batch stores those of the snapshot.
+        // A database from etcd 3.4 has no term or configuration. The first batch writes the ones from the snapshot.
         self.position = Position {
             index: metadata.index,
             term: metadata.term,

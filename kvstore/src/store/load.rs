@@ -16,7 +16,7 @@ use crate::{
     position::Position,
 };
 
-/// Returns the state machine that the backend holds, with its threads and its position.
+/// Loads the state machine and its position from the backend, and starts the background threads.
 pub(super) fn load(
     config: &Arc<StoreConfig>,
     backend: Arc<dyn Backend>,

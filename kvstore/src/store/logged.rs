@@ -1,8 +1,9 @@
-//! The membership and the raft configuration as the log describes them: its snapshot, and the entries after it.
+//! Reconstructs the membership and raft configuration from the raft log, using its snapshot and the entries after it.
 //!
-//! Members before 3.6 decide about changes by this state, which etcd calls the v2 store, and the database may differ
-//! from it. 3.5.1 to 3.5.19 store a member when it is added and never update its row: a promoted learner remains a
-//! learner there, and has its first URLs. A backup restored by 3.4 still has rows of the old cluster's members.
+//! etcd before 3.6 validates configuration changes against this state, which it calls the v2 store, and the database
+//! may disagree with it. etcd 3.5.1 to 3.5.19 writes a member's row when the member is added and never updates it, so a
+//! promoted learner is still recorded as a learner, with its original URLs. A backup restored by etcd 3.4 still
+//! contains rows for the old cluster's members.
 
 use transport_core::raftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, Snapshot, decode_conf_change,
@@ -15,17 +16,18 @@ use crate::{
     v2store::{self, V2StoreError},
 };
 
-/// The state after some entry.
+/// The membership and raft configuration after a given entry.
 pub(crate) struct LoggedState {
     pub membership: Membership,
     pub conf_state: ConfState,
 }
 
 impl LoggedState {
-    /// Applies `entries`, which follow `snapshot`. Returns `None` if the snapshot has neither document nor configuration.
+    /// Replays `entries` on top of `snapshot`. Returns `None` if the snapshot has neither a v2store document nor a
+    /// configuration.
     ///
-    /// `stored` is the membership in the database after the last entry. It shows which additions were accepted: that
-    /// depended on `--max-learners`, which may have changed since.
+    /// `stored` is the database's membership after the last entry. It shows which additions were accepted, since that
+    /// depended on `--max-learners`, which may have changed in the meantime.
     pub(super) fn replay(
         snapshot: Option<&Snapshot>,
         entries: &[Entry],
@@ -58,7 +60,7 @@ impl LoggedState {
         }
         for entry in entries {
             if entry.kind() == Some(EntryType::ConfChange) {
-                // The entry was applied once, so it is well-formed.
+                // The entry has been applied before, so it is well-formed.
                 if let Ok(change) = decode_conf_change(entry.data.clone()) {
                     logged.change(&change, stored);
                 }
@@ -69,8 +71,9 @@ impl LoggedState {
         Ok(Some(logged))
     }
 
-    /// For a snapshot of 3.8, or one whose file is gone. The members are the stored ones, but the configuration still comes
-    /// from the log: after `etcdutl snapshot restore`, the database has that of the old cluster.
+    /// Handles a snapshot without a v2store document, either because it is from 3.8 or because its file is missing. The
+    /// members come from the database, but the configuration still comes from the log, because after
+    /// `etcdutl snapshot restore` the database holds the old cluster's configuration.
     fn without_document(
         snapshot: &Snapshot,
         entries: &[Entry],
@@ -109,7 +112,7 @@ impl LoggedState {
             return;
         }
         if stored.member(id).is_some() {
-            // After its removal, it was forced to become a cluster of its own.
+            // If this member was removed earlier, it was added back by `--force-new-cluster`.
             self.membership.forget_removal(id, &mut Batch::default());
         }
         let Ok(event) = self.membership.apply(change, &mut Batch::default()) else {
@@ -117,7 +120,7 @@ impl LoggedState {
         };
         self.conf_state = self.conf_state.after(change);
         if let MembershipEvent::Promoted { id } = event {
-            // The words of etcd 3.6, which people look for after an upgrade from 3.5.
+            // These messages match etcd 3.6, because operators search for them after upgrading from 3.5.
             match stored.member(id).is_some_and(|member| member.is_learner) {
                 true => tracing::info!(
                     promoted_member_id = %id,
@@ -134,7 +137,7 @@ impl LoggedState {
     /// Applies an entry that sets the cluster version or the attributes of a member.
     fn publish(&mut self, entry: &Entry) {
         let membership = &mut self.membership;
-        // The entry was applied once, so it is well-formed. The member may have been removed since.
+        // The entry has been applied before, so it is well-formed. The member may have been removed since.
         match decode(&entry.data).and_then(|decoded| decoded.effect()) {
             Ok(Effect::ClusterVersion(version)) => {
                 if let Ok(version) = version.parse() {

@@ -1,6 +1,6 @@
-//! What a database file says of its place in the log, for the checks of a start.
+//! Reads a database file's raft log position and membership, for the consistency checks at startup.
 //!
-//! Invariant: reading it changes no file. Opening a store may.
+//! Invariant: unlike opening a store, this never modifies a file.
 
 use std::{ops::ControlFlow, path::Path};
 
@@ -17,10 +17,10 @@ use crate::{
     position::Position,
 };
 
-/// Pages kept in memory while a few rows are read.
+/// Size of the page cache. Only a few rows are read.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// The position and the members in a database file. The default describes a new database.
+/// The raft log position and membership stored in a database file. The default value describes a new database.
 #[derive(Debug, Default)]
 pub struct Stored {
     position: Position,
@@ -37,7 +37,8 @@ impl Stored {
         }
     }
 
-    /// Reads a few rows of a file that no store has open. A missing or empty file counts as a new database.
+    /// Reads this information from a file that is not open in a store. A missing or empty file counts as a new
+    /// database.
     pub fn read(path: &Path) -> Result<Stored, OpenError> {
         let read = || -> Result<Stored, RestoreError> {
             match uninterrupted(|| path.metadata()) {
@@ -62,17 +63,19 @@ impl Stored {
         read().map_err(|error| open_error(path, error))
     }
 
-    /// Index and term of the last entry in the database. etcd 3.4 stores no term; it is 0 then.
+    /// Returns the index and term of the last entry in the database. The term is 0 for etcd 3.4, which does not store
+    /// it.
     pub fn applied(&self) -> (u64, u64) {
         (self.position.index, self.position.term)
     }
 
-    /// The members in the database.
+    /// Returns the members in the database.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// The members after [`Store::correct_membership`](super::Store::correct_membership) with this log.
+    /// Returns the membership that [`Store::correct_membership`](super::Store::correct_membership) would produce from
+    /// this log.
     pub fn corrected_membership(
         &self,
         snapshot: Option<&Snapshot>,
@@ -82,16 +85,16 @@ impl Stored {
         Ok(corrected.map_or_else(|| self.membership.clone(), |logged| logged.membership))
     }
 
-    /// Whether the database is as the restore of a backup has left it: it contains only the entries that add the first
-    /// members, but has data that they cannot have written.
+    /// Returns whether the database was freshly restored from a backup. Such a database has only applied the entries
+    /// that add the initial members, but contains data that those entries cannot have written.
     pub fn is_restored(&self) -> bool {
         let members = self.membership.members().len() as u64;
         let has_data = self.has_keys || self.membership.cluster_version().is_some();
         has_data && self.position.term <= 1 && (1..=members).contains(&self.position.index)
     }
 
-    /// Whether one of the entries that the database lacks is a request of a client. Members write the others at each
-    /// start, and etcd 3.4 does not count them.
+    /// Returns whether any entry that is missing from the database is a client request. Other entries do not count,
+    /// because members write them at every startup and etcd 3.4 does not advance its consistent index for them.
     pub fn lacks_requests(&self, entries: &[Entry]) -> bool {
         let is_request = |entry: &Entry| {
             entry.kind() != Some(EntryType::Normal)

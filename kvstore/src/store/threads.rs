@@ -1,7 +1,7 @@
-//! The two background threads of a store: one writes batches, one compacts.
+//! The store's two background threads: the flush thread and the compaction thread.
 //!
-//! Invariant: both threads are joined before [`Threads`] is dropped. If one ends early, by an error or a panic, apply
-//! and the owner of the store learn about it.
+//! Invariant: both threads are joined before [`Threads`] is dropped. If either exits early because of an error or a
+//! panic, both the apply thread and the store's owner are notified.
 
 use std::{
     any::Any,
@@ -17,7 +17,7 @@ use crate::{
 
 /// The running threads.
 pub(crate) struct Threads {
-    /// The queue of their work.
+    /// The threads' work queue.
     pub backlog: Arc<Backlog>,
     background: Arc<Background>,
     handles: Vec<JoinHandle<()>>,
@@ -63,11 +63,11 @@ impl Threads {
         Ok(())
     }
 
-    /// Ends both threads. Pending changes are written first, or dropped if `discard` is set.
+    /// Stops both threads. Pending changes are committed first, unless `discard` is set.
     pub(super) fn stop(&mut self, discard: bool) -> Result<(), FatalError> {
         self.backlog.close(discard);
         for thread in self.handles.drain(..) {
-            // `spawn` has caught and reported panics.
+            // `spawn` has already caught and reported any panic.
             let _ = thread.join();
         }
         self.backlog.check()
@@ -81,8 +81,8 @@ fn text(panic: &(dyn Any + Send)) -> &str {
 }
 
 impl Drop for Threads {
-    /// Writes what is queued, so that tools which read only the database find everything. After a panic the log
-    /// restores it.
+    /// Commits the queued changes, so that tools that read only the database see them. During a panic they are
+    /// discarded instead, and are later recovered from the raft log.
     fn drop(&mut self) {
         // Errors were reported through `on_fatal`.
         drop(self.stop(panicking()));

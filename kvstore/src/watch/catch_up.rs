@@ -1,9 +1,9 @@
-//! Reads history for the watchers that are behind (unsynced), until they have caught up (etcd: `syncWatchers`).
+//! Reads history for unsynced watchers until they have caught up (etcd: `syncWatchers`).
 //!
-//! They are served in rounds. A round takes the watcher that has waited longest and the others that need nearly the
-//! same revisions. They read one piece of the history together and queue up again. No view of the backend outlives a
-//! round. If the last, short piece is in memory, it is read while the registry is locked, so that nothing is published to
-//! others in between.
+//! Unsynced watchers are served in rounds. Each round takes the watcher that has waited longest, plus any others that
+//! need nearly the same revisions. It reads one chunk of history for all of them, and then requeues them. No backend
+//! view outlives a round. If the final, short chunk is in memory, it is read with the registry locked, so that no new
+//! events are delivered in the meantime.
 
 use std::{sync::Arc, task::Waker};
 
@@ -33,7 +33,7 @@ struct RoundGroup {
     prev_kv: bool,
 }
 
-/// Serves one round. Returns how many events it queued, or `None` if no watcher can make progress.
+/// Runs one round. Returns the number of events queued, or `None` if no watcher can make progress.
 pub(super) fn catch_up(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
@@ -49,7 +49,7 @@ pub(super) fn catch_up(
     let limits = registry.limits_now();
     let read = |source| -> Result<_, ApplyError> {
         let view = keyspace.unpinned_view();
-        // Loaded after the view: this way no compaction that removed rows of it is missed.
+        // Load this after taking the view, so that it covers every compaction that has removed rows from the view.
         let compacted = keyspace.compacted();
         let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
         let span = (round.first.max(compacted), last);
@@ -64,7 +64,7 @@ pub(super) fn catch_up(
         found = MutexGuard::unlocked(registry, || read(RowSource::Disk));
     }
     let found = found.inspect_err(|_| registry.fail_round(&round, wakers))?;
-    // Only `RowSource::Memory` returns no piece.
+    // Only a read from `RowSource::Memory` can return `None`.
     let (piece, compacted) = found.expect("the disk has every piece");
     Ok(Some(registry.end_round(round, piece, compacted, wakers)))
 }
@@ -111,7 +111,8 @@ impl Registry {
         (taken > 0).then_some(round)
     }
 
-    /// Lets the watchers of a round that has failed try one by one. One that has failed alone breaks its stream.
+    /// Handles a failed round by retrying its watchers individually. If a watcher fails on its own, its stream is
+    /// marked as broken.
     fn fail_round(&mut self, round: &Round, wakers: &mut Vec<Waker>) {
         let members = round.groups.iter().flat_map(|group| &group.members);
         let is_alone = members.clone().count() == 1;
@@ -130,7 +131,7 @@ impl Registry {
         }
     }
 
-    /// Whether a watcher still exists and is unsynced.
+    /// Returns whether a watcher still exists and is unsynced.
     fn is_waiting(&self, waiting: WatcherRef) -> bool {
         let watcher = self.watchers.get(waiting.key as usize);
         watcher.is_some_and(|watcher| {
@@ -138,7 +139,7 @@ impl Registry {
         })
     }
 
-    /// Delivers the events of a round and decides for each watcher whether it is synced now.
+    /// Delivers the events of a round, and marks the watchers that have caught up as synced.
     fn end_round(
         &mut self,
         round: Round,
@@ -184,7 +185,7 @@ impl Registry {
         queued
     }
 
-    /// Continues a watcher that was sent everything before `next`. Does nothing if its stream is full.
+    /// Resumes a watcher that has been sent everything before `next`. Does nothing if its stream's queue is full.
     pub(super) fn resume(&mut self, key: u32, next: i64) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let watcher = &mut self.watchers[key as usize];
@@ -200,7 +201,7 @@ impl Registry {
         }
     }
 
-    /// Continues the watchers that were blocked because the queue of their stream was full.
+    /// Resumes the watchers that were blocked because their stream's queue was full.
     pub(super) fn unblock(&mut self, stream: u32) {
         for key in self.streams[stream as usize].watchers.values() {
             let watcher = &mut self.watchers[*key as usize];

@@ -1,6 +1,6 @@
-//! Sends the events of a piece to watchers.
+//! Delivers a chunk of events to watchers.
 //!
-//! Watchers of one interval that need the same events share one batch.
+//! Watchers of the same interval share one batch if they need the same events.
 
 use std::{sync::Arc, task::Waker};
 
@@ -22,19 +22,19 @@ pub(super) struct Delivery<'a> {
     pub watchers: &'a mut Slab<Watcher>,
     pub streams: &'a Slab<Stream>,
     pub wakers: &'a mut Vec<Waker>,
-    /// Notifications that may still be created.
+    /// Number of notifications that may still be created.
     pub budget: usize,
     pub limits: Limits,
     pub batched: &'a BatchedBytes,
-    /// Events that were queued.
+    /// Number of events queued so far.
     pub queued: usize,
-    /// Watchers that were blocked because the queue of their stream was full.
+    /// Number of watchers that were blocked because their stream's queue was full.
     pub blocked: usize,
 }
 
 impl Delivery<'_> {
-    /// Sends events to those `members` of one interval that have this sync state. `hits` are the events of that
-    /// interval. Returns false if the budget ran out; a repeated call sends only the rest.
+    /// Sends an interval's events (`hits`) to those of its `members` that are in the given sync state. Returns `false`
+    /// if the budget ran out. Calling it again sends only the remainder.
     pub(super) fn deliver(
         &mut self,
         events: &[Event],
@@ -62,7 +62,7 @@ impl Delivery<'_> {
                 self.budget -= 1;
                 let queue = match locked.take() {
                     Some((stream, queue)) if stream == watcher.stream => queue,
-                    // Unlock the other queue first: only one is locked at a time.
+                    // Unlock the previous queue first, so that only one is locked at a time.
                     other => {
                         drop(other);
                         self.streams[watcher.stream as usize].queue.lock()
@@ -91,12 +91,12 @@ struct Batches<'a> {
     hits: &'a [Hit],
     bytes: usize,
     batched: &'a BatchedBytes,
-    /// One list of batches per filter, with the hit that it begins at.
+    /// One list of batches per filter combination, with the index of the hit at which it starts.
     made: [Option<(usize, Vec<Arc<EventBatch>>)>; 4],
 }
 
 impl Batches<'_> {
-    /// The events from revision `next` on, without those that the options filter out.
+    /// Returns the batches of events from revision `next` onwards, excluding those that `options` filters out.
     fn from(&mut self, next: i64, options: Options) -> &[Arc<EventBatch>] {
         let (events, hits) = (self.events, self.hits);
         let before = |hit: &Hit| events[hit.event as usize].revision().main < next;

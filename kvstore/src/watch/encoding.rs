@@ -1,9 +1,9 @@
 //! Encodes a notification as `WatchResponse` messages, in fragments if the client accepts them.
 //!
-//! The messages for the watchers of one notification differ only in the watcher's id, so header and events are encoded
+//! The messages for a notification's watchers differ only in the watch ID, so the header and events are encoded only
 //! once.
 //!
-//! Invariant: the encoding equals that of prost for the same `WatchResponse`.
+//! Invariant: the output is identical to prost's encoding of the same `WatchResponse`.
 
 mod cursor;
 
@@ -22,8 +22,8 @@ use crate::{
 };
 
 impl Notification {
-    /// The messages to send. `header` names the responding member; its revision is filled in. If the client accepts
-    /// fragments, events are split into messages of less than `fragment_bytes`.
+    /// Returns the messages to send. `header` identifies the responding member, and its revision is filled in from the
+    /// notification. If the client accepts fragments, events are split into messages smaller than `fragment_bytes`.
     pub fn messages(&self, header: &ResponseHeader, fragment_bytes: usize) -> Messages<'_> {
         Messages {
             notification: self,
@@ -52,7 +52,7 @@ pub struct Messages<'a> {
 }
 
 impl Messages<'_> {
-    /// One message per watcher, or several if the events must be split.
+    /// Iterates over the messages. There is one per watcher, or several if the events are fragmented.
     pub fn iter(&self) -> impl Iterator<Item = WatchMessage<'_>> {
         let content = &self.notification.content;
         let whole = WatchMessage {
@@ -84,7 +84,7 @@ impl Messages<'_> {
     }
 }
 
-/// The header of a response with its encoding.
+/// A response header together with its encoded bytes.
 #[derive(Debug)]
 struct HeaderField {
     header: ResponseHeader,
@@ -92,7 +92,7 @@ struct HeaderField {
     length: u8,
 }
 
-/// Longest header field: its tag and length, then four numbers of up to ten bytes, each with a tag.
+/// Maximum size of the encoded header field: its tag and length, plus four tagged varints of up to ten bytes each.
 const HEADER_BYTES_MAX: usize = 2 + 4 * 11;
 
 impl HeaderField {
@@ -115,28 +115,28 @@ impl HeaderField {
     }
 }
 
-/// One `WatchResponse` that is not encoded yet.
+/// A `WatchResponse` that has not been encoded yet.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchMessage<'a> {
     watch_id: i64,
     content: &'a Content,
     header: &'a HeaderField,
     events: &'a [Event],
-    /// The encoded `events`, or empty if they must be encoded.
+    /// The pre-encoded `events`, or empty if they still have to be encoded.
     encoded_events: &'a [u8],
     /// Whether further events of the same notification follow.
     more: bool,
 }
 
-/// Fields of `WatchResponse`, each with its wire type.
+/// Protobuf tags (field number and wire type) of `WatchResponse`.
 const HEADER: u8 = 1 << 3 | 2;
 const WATCH_ID: u8 = 2 << 3;
 const FRAGMENT: u8 = 7 << 3;
 const EVENTS: u8 = 11 << 3 | 2;
 
 impl<'a> WatchMessage<'a> {
-    /// Splits off a message of less than `bytes`, with at least one event. Returns it and the message with the other
-    /// events.
+    /// Splits off a fragment that is smaller than `bytes` but has at least one event. Returns the fragment, and a
+    /// message with the remaining events if there are any.
     fn part(mut self, bytes: usize) -> (WatchMessage<'a>, Option<WatchMessage<'a>>) {
         let prev_kv = self.prev_kv();
         self.encoded_events = &[];
@@ -168,7 +168,7 @@ impl<'a> WatchMessage<'a> {
         matches!(self.content, Content::Events { prev_kv: true, .. })
     }
 
-    /// The message as a `WatchResponse`.
+    /// Returns the message as a `WatchResponse`.
     pub fn to_pb(&self) -> WatchResponse {
         let mut response = WatchResponse {
             header: Some(self.header.header),
@@ -195,7 +195,7 @@ impl<'a> WatchMessage<'a> {
         response
     }
 
-    /// Length of the bytes that [`Self::encode`] writes.
+    /// Returns the number of bytes that [`Self::encode`] writes.
     pub fn encoded_len(&self) -> usize {
         let Content::Events { prev_kv, .. } = *self.content else {
             return self.to_pb().encoded_len();
@@ -232,7 +232,7 @@ impl<'a> WatchMessage<'a> {
     }
 }
 
-/// The encoded field `events`.
+/// Encodes the `events` field.
 fn encoded(events: &[Event], prev_kv: bool) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(events_len(events, prev_kv));
     encode_events(events, prev_kv, &mut encoded);

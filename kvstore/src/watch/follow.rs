@@ -19,11 +19,11 @@ use crate::{
 pub(super) struct Step {
     /// Whether there is more to deliver.
     pub more: bool,
-    /// Events that were queued.
+    /// Number of events queued.
     pub queued: usize,
 }
 
-/// Sends the next published revisions to synced watchers. `None` if `source` is not enough for them.
+/// Sends the next published revisions to synced watchers. Returns `None` if they cannot be read from `source`.
 pub(super) fn follow(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
@@ -46,7 +46,7 @@ pub(super) fn follow(
             Some(piece) => (piece, limits.step_notifications),
             None if source == RowSource::Memory => return Ok(None),
             None => match read_unlocked(registry, keyspace, span)? {
-                // All watchers at once, so that the piece is not read again.
+                // Deliver to all watchers in one step, to avoid reading the chunk from disk again.
                 Some(piece) => (piece, usize::MAX),
                 None => {
                     return Ok(Some(Step {
@@ -59,8 +59,8 @@ pub(super) fn follow(
     Ok(Some(registry.send(keyspace, piece, notifications, wakers)))
 }
 
-/// Reads a piece while others use the registry. Its hits and previous records are those for the watchers at the return.
-/// `None` if the synced watchers no longer need it.
+/// Reads a chunk without holding the registry lock. Its hits and previous records match the watchers that exist when
+/// this function returns. Returns `None` if the synced watchers no longer need the chunk.
 fn read_unlocked(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
@@ -71,7 +71,7 @@ fn read_unlocked(
     let Some(mut piece) = MutexGuard::unlocked(registry, read)? else {
         return Ok(None);
     };
-    // Each round looks up more records, or is the last.
+    // The loop terminates, because every iteration but the last looks up more records.
     loop {
         let head = registry.head.as_ref();
         if !head.is_some_and(|head| {
@@ -95,8 +95,9 @@ impl Registry {
         self.groups[group as usize].prev_kv > 0
     }
 
-    /// Sends a piece in at most `notifications`. All watchers get a revision before any gets the next one. The exception
-    /// are consecutive revisions that concern watchers of a single interval: they are sent together.
+    /// Sends a chunk using at most `notifications` notifications. Every watcher receives a revision before any watcher
+    /// receives the next one. As an exception, consecutive revisions that only affect a single interval are sent
+    /// together.
     fn send(
         &mut self,
         keyspace: &Arc<Keyspace>,
@@ -148,8 +149,8 @@ impl Registry {
     }
 }
 
-/// How many of the first `hits` are delivered together: either consecutive revisions that concern the same single
-/// interval, or the first revision. Returns 0 only if there are no hits.
+/// Returns how many leading `hits` are delivered together: either consecutive revisions that all affect the same single
+/// interval, or just the first revision. Returns 0 only if there are no hits.
 fn delivered_together(events: &[Event], hits: &[Hit]) -> usize {
     let Some(first) = hits.first() else {
         return 0;

@@ -1,6 +1,6 @@
-//! Finds the watched intervals that hold a key: single keys by hash, ranges in a tree.
+//! Finds the watched intervals that contain a key, using a hash map for single keys and an interval tree for ranges.
 //!
-//! Watchers of the same interval share one entry. A change of a key with 1000 watchers costs one lookup.
+//! Watchers of the same interval share one entry, so a change to a key with 1000 watchers costs a single lookup.
 
 use std::collections::HashMap;
 
@@ -14,13 +14,13 @@ use crate::mvcc::KeyInterval;
 pub(super) enum Interval {
     /// One key.
     One(Bytes),
-    /// The keys from this one up to the end.
+    /// A range of keys, given by its first key and its end.
     Range(Bytes, End),
 }
 
 impl Interval {
-    /// The interval that `key` and `range_end` of a request name; `None` if it can hold no key. The keys are copied,
-    /// because a watcher must not keep the buffer of its request alive.
+    /// Creates the interval specified by a request's `key` and `range_end`, or returns `None` if it is empty. The keys
+    /// are copied so that the watcher does not keep the request buffer alive.
     pub(super) fn new(key: &[u8], range_end: &[u8]) -> Option<Interval> {
         let interval = KeyInterval::new(key, range_end);
         let copy = Bytes::copy_from_slice;
@@ -35,7 +35,7 @@ impl Interval {
     }
 }
 
-/// Maps intervals to numbers.
+/// Maps intervals to numeric IDs.
 #[derive(Default)]
 pub(super) struct IntervalIndex {
     keys: HashMap<Bytes, u32>,
@@ -43,7 +43,7 @@ pub(super) struct IntervalIndex {
 }
 
 impl IntervalIndex {
-    /// The value of `interval`. If it is not in the index, adds it with the value of `new`.
+    /// Returns the value for `interval`, first inserting the result of `new` if the interval is not in the index.
     pub(super) fn get_or_insert(&mut self, interval: &Interval, new: impl FnOnce() -> u32) -> u32 {
         match interval {
             Interval::One(key) => *self.keys.entry(key.clone()).or_insert_with(new),
@@ -62,7 +62,7 @@ impl IntervalIndex {
         }
     }
 
-    /// Calls `found` with the value of each interval that holds `key`.
+    /// Calls `found` with the value of each interval that contains `key`.
     pub(super) fn each_with(&self, key: &[u8], mut found: impl FnMut(u32)) {
         if let Some(value) = self.keys.get(key) {
             found(*value);

@@ -1,37 +1,37 @@
-//! How much the hub does per step, and how much it keeps in memory.
+//! Limits on the watch hub's work per step and on its memory usage.
 
 use super::piece::PieceLimits;
 
 /// The limits of a hub.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Bytes of events that one stream's queue holds. Its watchers read further events from the store later.
+    /// Maximum bytes of events in one stream's queue. Its watchers read any further events from the store later.
     pub queue_bytes: usize,
-    /// Bytes of events in all queues beyond which the limits are [tight](Limits::tight).
+    /// Total bytes of events across all queues above which the [tight](Limits::tight) limits apply.
     pub total_bytes: usize,
-    /// What one delivery of published events reads. It runs on a thread that also serves sockets.
+    /// How much one delivery of published events may read. Delivery runs on a thread that also serves sockets.
     pub step: PieceLimits,
-    /// Notifications per delivery. A revision with more watchers takes several deliveries.
+    /// Maximum number of notifications per delivery. A revision with more watchers takes several deliveries.
     pub step_notifications: usize,
-    /// What one catch-up round reads.
+    /// How much one catch-up round may read.
     pub round: PieceLimits,
-    /// Watchers per catch-up round.
+    /// Maximum number of watchers per catch-up round.
     pub round_watchers: usize,
     /// Watchers share a round if the revisions they need differ by less than this.
     pub round_revisions: i64,
-    /// Most revisions of history that are read while the registry is locked.
+    /// Maximum number of revisions of history that are read with the registry locked.
     pub locked_revisions: i64,
-    /// Bytes of events per message during catch-up. A revision is never split. Many clients refuse messages above 4
-    /// MiB.
+    /// Target size in bytes of the events in one message during catch-up. A revision is never split. Many clients
+    /// reject messages larger than 4 MiB.
     pub batch_bytes: usize,
 }
 
-/// Bytes of events for each stream while all queues together are full.
+/// Per-stream limit in bytes while the queues exceed their total limit.
 const TIGHT_BYTES: usize = 16 << 10;
 
 impl Limits {
-    /// The limits while all queues together are full. A client that reads goes on in small steps, and one that does not
-    /// holds little.
+    /// Returns the limits that apply while the queues exceed their total limit. An active client still makes progress
+    /// in small steps, and a stalled client holds little memory.
     pub(super) fn tight(mut self) -> Limits {
         for bytes in [
             &mut self.queue_bytes,

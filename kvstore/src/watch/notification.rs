@@ -7,10 +7,10 @@ use std::sync::{
 
 use crate::mvcc::Event;
 
-/// The id in responses that concern no single watcher.
+/// The watch ID used in responses that do not refer to a specific watcher.
 pub const NO_WATCHER: i64 = -1;
 
-/// The bytes in all batches of a hub. A batch counts once, however many streams hold it.
+/// The total size in bytes of a hub's event batches. Each batch is counted once, no matter how many streams hold it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BatchedBytes(Arc<AtomicUsize>);
 
@@ -20,7 +20,7 @@ impl BatchedBytes {
     }
 }
 
-/// Events that any number of watchers share.
+/// A batch of events that any number of watchers can share.
 #[derive(Debug)]
 pub struct EventBatch {
     events: Vec<Event>,
@@ -35,7 +35,7 @@ impl Drop for EventBatch {
 }
 
 impl EventBatch {
-    /// A batch of at least one event.
+    /// Creates a batch of at least one event.
     pub(super) fn new(events: Vec<Event>, batched: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
         batched.0.fetch_add(weight, Relaxed);
@@ -47,22 +47,22 @@ impl EventBatch {
         }
     }
 
-    /// The events by revision.
+    /// Returns the events in revision order.
     pub fn events(&self) -> &[Event] {
         &self.events
     }
 
-    /// Bytes of memory that the batch keeps alive.
+    /// Returns the memory in bytes that the batch keeps alive.
     pub fn weight(&self) -> usize {
         self.weight
     }
 
-    /// Main revision of the first event.
+    /// Returns the main revision of the first event.
     pub(super) fn first_revision(&self) -> i64 {
         self.events.first().map_or(0, |event| event.revision().main)
     }
 
-    /// Main revision of the last event.
+    /// Returns the main revision of the last event.
     pub(super) fn last_revision(&self) -> i64 {
         self.events.last().map_or(0, |event| event.revision().main)
     }
@@ -71,17 +71,17 @@ impl EventBatch {
 /// One notification for the client of a watch stream.
 #[derive(Clone, Debug)]
 pub struct Notification {
-    /// The watcher that it concerns, or [`NO_WATCHER`].
+    /// The ID of the watcher that the notification is for, or [`NO_WATCHER`].
     pub watch_id: i64,
-    /// Further watchers of the stream that get the same events.
+    /// The IDs of other watchers on the stream that receive the same events.
     pub others: Vec<i64>,
-    /// The revision in the header. For events it is that of the last one.
+    /// The revision for the response header. For events, this is the revision of the last event.
     pub revision: i64,
-    /// What is reported.
+    /// The notification's payload.
     pub content: Content,
 }
 
-/// What a notification reports.
+/// The payload of a notification.
 #[derive(Clone, Debug)]
 pub enum Content {
     /// The watcher was created.
@@ -90,9 +90,9 @@ pub enum Content {
     Refused(String),
     /// The watcher was canceled by the client.
     Canceled,
-    /// The watcher was canceled: its next revision is compacted. Holds the revision of the compaction.
+    /// The watcher was canceled because its next revision has been compacted. Holds the compaction revision.
     Compacted(i64),
-    /// All events up to the header's revision were sent.
+    /// All events up to the header's revision have been sent.
     Progress,
     /// Watched keys have changed.
     Events {
@@ -100,13 +100,13 @@ pub enum Content {
         batch: Arc<EventBatch>,
         /// Whether the client wants the previous record of each key.
         prev_kv: bool,
-        /// Whether the client accepts the batch in several messages.
+        /// Whether the client allows the batch to be fragmented into several messages.
         fragment: bool,
     },
 }
 
 impl Notification {
-    /// A notification for one watcher.
+    /// Creates a notification for one watcher.
     pub(super) fn new(watch_id: i64, revision: i64, content: Content) -> Notification {
         Notification {
             watch_id,
@@ -116,7 +116,7 @@ impl Notification {
         }
     }
 
-    /// Number of events sent, over all watchers of the notification.
+    /// Returns the number of events sent, summed over all of the notification's watchers.
     pub fn event_count(&self) -> usize {
         match &self.content {
             Content::Events { batch, .. } => batch.events.len() * (1 + self.others.len()),

@@ -5,7 +5,7 @@ use crate::{
     pb::etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType},
 };
 
-/// What the client requested for a watcher.
+/// The options that the client requested for a watcher.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
     pub no_put: bool,
@@ -27,7 +27,7 @@ impl Options {
         }
     }
 
-    /// Whether events of this kind are sent.
+    /// Returns whether events of this kind are sent.
     pub(super) fn wants(self, kind: EventKind) -> bool {
         match kind {
             EventKind::Put => !self.no_put,

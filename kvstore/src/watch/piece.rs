@@ -1,6 +1,6 @@
-//! A piece of history, read for a set of watched intervals.
+//! Reads history in bounded chunks. A [`Piece`] is one such chunk, filtered to a set of watched intervals.
 //!
-//! Both `follow` and `catch_up` read pieces. Invariant: a piece ends with a whole revision.
+//! Both `follow` and `catch_up` use it. Invariant: a chunk always ends on a revision boundary.
 
 use std::ops::ControlFlow;
 
@@ -10,48 +10,49 @@ use crate::{
     mvcc::{Event, EventKind, row::RowHead, view::ReadView},
 };
 
-/// Reading stops at the first end of a revision where one of these is reached.
+/// Limits on the size of a chunk. Reading stops at the first revision boundary after either limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PieceLimits {
-    /// Rows read.
+    /// Number of rows read.
     pub rows: usize,
-    /// Bytes of events found, with their previous records.
+    /// Total size in bytes of the matching events, including their previous records.
     pub bytes: usize,
 }
 
 /// Where a read may get its rows from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RowSource {
-    /// It takes well under a millisecond and never waits, so it may hold the registry or a thread that serves sockets.
+    /// Read only from memory. This takes well under a millisecond and never blocks, so it can run with the registry
+    /// locked or on a thread that serves sockets.
     Memory,
     Disk,
 }
 
-/// Rows of one revision beyond which [`RowSource::Memory`] does not read it.
+/// A [`RowSource::Memory`] read gives up on a revision with more rows than this.
 const BRIEF_REVISION_ROWS: usize = 1024;
 
-/// An event and one interval that holds its key.
+/// A match between an event and an interval that contains its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hit {
-    /// The interval's number in the index.
+    /// The interval's ID in the index.
     pub interval: u32,
     /// The index into [`Piece::events`].
     pub event: u32,
 }
 
-/// The changes of watched keys within some revisions.
+/// The changes to watched keys within a range of revisions.
 pub(super) struct Piece {
-    /// By revision.
+    /// The events, in revision order.
     pub events: Vec<Event>,
-    /// By event.
+    /// The matches, in event order.
     pub hits: Vec<Hit>,
     /// The last revision that was read completely.
     pub reached: i64,
 }
 
 impl Piece {
-    /// Reads from revision `first` at most to `last`. Looks up the previous record of an event if `wants_previous`
-    /// holds for one of its intervals. `None` if `source` is not enough.
+    /// Reads from revision `first` up to at most `last`. Looks up an event's previous record if `wants_previous` is
+    /// true for any of its intervals. Returns `None` if the rows cannot be read from `source`.
     pub(super) fn read(
         view: &ReadView<'_>,
         (index, wants_previous): (&IntervalIndex, impl Fn(u32) -> bool),
@@ -67,7 +68,8 @@ impl Piece {
         Ok(is_whole.then_some(piece))
     }
 
-    /// Reads the events that hit `index`, without previous records. Without an index it reads all events, and no hits.
+    /// Reads the events that match `index`, without their previous records. Without an index, reads all events and
+    /// records no hits.
     pub(super) fn read_rows(
         view: &ReadView<'_>,
         index: Option<&IntervalIndex>,
@@ -119,7 +121,7 @@ impl Piece {
         }))
     }
 
-    /// Replaces the hits with those of `index`.
+    /// Recomputes the hits against `index`.
     pub(super) fn find_hits(&mut self, index: &IntervalIndex) {
         self.hits.clear();
         for (event, found) in (0..).zip(&self.events) {
@@ -129,7 +131,8 @@ impl Piece {
         }
     }
 
-    /// The events whose previous record is wanted and was not looked up, ascending.
+    /// Returns the indexes of the events whose previous record is wanted but has not been looked up, in ascending
+    /// order.
     pub(super) fn lacking_previous(&self, wants_previous: impl Fn(u32) -> bool) -> Vec<usize> {
         let by_event = self.hits.chunk_by(|a, b| a.event == b.event);
         by_event
@@ -139,8 +142,9 @@ impl Piece {
             .collect()
     }
 
-    /// Looks up the previous records of the events `lacking`. The piece ends earlier if they fill it: a deletion is small,
-    /// but what it deleted may be large. Returns false if `source` is not enough.
+    /// Looks up the previous records of the events in `lacking`. The chunk is truncated if they exceed its size limit,
+    /// because a delete event is small but the deleted record may be large. Returns `false` if the rows cannot be read
+    /// from `source`.
     pub(super) fn add_previous(
         &mut self,
         view: &ReadView<'_>,

@@ -1,6 +1,8 @@
-//! Progress notify (etcd's `progress_notify` and `RequestProgress`), for clients whose keys do not change.
+//! Progress notifications (etcd's `progress_notify` and `RequestProgress`), which tell a client the current revision
+//! even if its keys do not change.
 //!
-//! Invariant: a report for revision R is queued after all events up to R of the watchers it covers.
+//! Invariant: a progress notification for revision R is queued after all events up to R for the watchers that it
+//! covers.
 
 use std::task::Waker;
 
@@ -10,9 +12,9 @@ use super::{
 };
 
 impl Registry {
-    /// The client of `stream` requests progress for all its watchers. The response follows once the revision
-    /// `published` is delivered, so that it is not older than the request. As in etcd, there is no response if a
-    /// watcher is behind or begins at a later revision.
+    /// Handles a progress request for all watchers on `stream`. The response is sent once revision `published` has been
+    /// delivered, so that it is at least as recent as the request. As in etcd, there is no response if any watcher is
+    /// unsynced or starts at a later revision.
     pub(super) fn request_progress(
         &mut self,
         stream: u32,
@@ -27,7 +29,7 @@ impl Registry {
         }
     }
 
-    /// Responds to the requests whose revision is delivered.
+    /// Responds to the progress requests whose revision has been delivered.
     pub(super) fn answer_progress(&mut self, wakers: &mut Vec<Waker>) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let mut requests = std::mem::take(&mut self.progress_requested);
@@ -48,7 +50,8 @@ impl Registry {
         self.progress_requested = requests;
     }
 
-    /// Queues a report for each watcher of `stream` that asked for reports and was sent nothing since the last call.
+    /// Queues a progress notification for each watcher on `stream` that enabled `progress_notify` and has received no
+    /// events since the last call.
     pub(super) fn report_progress(&mut self, stream: u32, wakers: &mut Vec<Waker>) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let entry = &self.streams[stream as usize];

@@ -1,7 +1,8 @@
-//! The bounded queue of notifications of one watch stream: backpressure on a slow watcher.
+//! The bounded notification queue of a watch stream, which provides backpressure for slow clients.
 //!
-//! Invariant: no events are accepted once the queue holds `bytes_max`; the last notification may exceed it. Responses
-//! to the client's own requests are always accepted, so the service must not read requests while the queue is full.
+//! Invariant: no events are accepted once the queue holds `bytes_max`, although the last notification may take it over
+//! that limit. Responses to the client's own requests are always accepted, so the service must stop reading requests
+//! while the queue is full.
 
 use std::{collections::VecDeque, sync::Arc, task::Waker};
 
@@ -12,7 +13,7 @@ use super::{
     options::Options,
 };
 
-/// An empty queue with a larger capacity than this frees its memory.
+/// A queue with a larger capacity than this releases its memory when it becomes empty.
 const IDLE_CAPACITY: usize = 16;
 
 struct Entry {
@@ -20,14 +21,14 @@ struct Entry {
     weight: usize,
 }
 
-/// A locked queue, which accepts events.
+/// The queue's state. Events are added through its lock guard.
 pub(super) struct State {
     bytes_max: usize,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Weight of the notification that was taken last. Its sender has it until it asks for the next.
+    /// Size of the most recently dequeued notification. The sender holds it until it asks for the next one.
     in_hand: usize,
-    /// The limit at which events were rejected, until the queue has room again.
+    /// The limit that caused events to be rejected. Cleared once the queue has space again.
     refused_at: Option<usize>,
     waker: Option<Waker>,
     /// Whether the events of a watcher cannot be read.
@@ -37,15 +38,15 @@ pub(super) struct State {
 /// The queue between a stream's watchers and the task that sends to the client.
 pub(super) struct Queue(Mutex<State>);
 
-/// The outcome of asking for a notification.
+/// The result of dequeuing a notification.
 pub(super) struct Taken {
     pub notification: Option<Notification>,
-    /// Whether there is room again after events were rejected.
+    /// Whether the queue has space again after rejecting events.
     pub refill: bool,
 }
 
 impl Queue {
-    /// An empty queue for `bytes_max` of events.
+    /// Creates an empty queue that holds up to `bytes_max` bytes of events.
     pub(super) fn new(bytes_max: usize) -> Queue {
         Queue(Mutex::new(State {
             bytes_max,
@@ -65,24 +66,25 @@ impl Queue {
         state.push(notification, size_of::<Entry>(), wakers);
     }
 
-    /// Notes that the events of a watcher cannot be read. For `wakers` see [`Self::push`].
+    /// Marks the stream as broken because a watcher's events cannot be read. See [`Self::push`] for `wakers`.
     pub(super) fn break_off(&self, wakers: &mut Vec<Waker>) {
         let mut state = self.0.lock();
         state.is_broken = true;
         wakers.extend(state.waker.take());
     }
 
-    /// Whether [`Self::break_off`] was called. It wakes the waker of [`Self::take`].
+    /// Returns whether [`Self::break_off`] has been called. That call also wakes the waker registered by
+    /// [`Self::take`].
     pub(super) fn is_broken(&self) -> bool {
         self.0.lock().is_broken
     }
 
-    /// Locks the queue, to add events.
+    /// Locks the queue so that events can be added.
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
 
-    /// Takes the oldest notification. If there is none, the next one wakes `waker`.
+    /// Dequeues the oldest notification. If there is none, registers `waker` to be woken by the next one.
     pub(super) fn take(&self, waker: Option<&Waker>) -> Taken {
         let mut state = self.0.lock();
         let taken = state.take();
@@ -96,7 +98,7 @@ impl Queue {
         self.0.lock().entries.is_empty()
     }
 
-    /// Whether the queue is full.
+    /// Returns whether the queue is full.
     pub(super) fn is_full(&self) -> bool {
         let state = self.0.lock();
         state.bytes >= state.bytes_max
@@ -120,7 +122,8 @@ impl Queue {
 }
 
 impl State {
-    /// Adds events for a watcher; false if the queue holds `bytes_max`. For `wakers` see [`Queue::push`].
+    /// Adds events for a watcher. Returns `false` if the queue already holds `bytes_max`. See [`Queue::push`] for
+    /// `wakers`.
     pub(super) fn push_events(
         &mut self,
         (watch_id, options): (i64, Options),
@@ -147,7 +150,7 @@ impl State {
                 self.bytes += size_of::<i64>();
                 return true;
             }
-            // The events are in memory only once.
+            // The previous entry shares this batch, so do not count it twice.
             weight -= batch.weight();
         }
         let content = Content::Events {
@@ -169,7 +172,8 @@ impl State {
         wakers.extend(self.waker.take());
     }
 
-    /// The bytes that count against a limit. Under a tight one, a slow client gets one large revision at a time.
+    /// Returns the bytes that count against `limit`. A tight limit also counts the notification being sent, so a slow
+    /// client gets only one large revision at a time.
     fn held(&self, limit: usize) -> usize {
         self.bytes
             + if limit < self.bytes_max {

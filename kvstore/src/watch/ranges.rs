@@ -1,7 +1,7 @@
-//! A set of key ranges that finds those which hold a given key.
+//! A set of key ranges that supports finding all ranges that contain a given key.
 //!
-//! An interval tree: a treap ordered by start and end, in which each node knows the greatest end in its subtree. A
-//! lookup costs the depth of the tree plus the ranges found.
+//! It is an interval tree, implemented as a treap ordered by start and end, in which each node tracks the greatest end
+//! in its subtree. A lookup takes time proportional to the depth of the tree plus the number of ranges found.
 //!
 //! Invariant: `farthest` is the node with the greatest end in the subtree.
 
@@ -13,9 +13,9 @@ use slab::Slab;
 /// The end of a range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum End {
-    /// This key is the first one outside.
+    /// The range ends before this key (exclusive).
     Before(Bytes),
-    /// There is no end.
+    /// The range is unbounded.
     Never,
 }
 
@@ -41,7 +41,7 @@ struct Node {
 }
 
 impl Node {
-    /// The sort key of the tree.
+    /// Returns the sort key of the tree.
     fn place(&self) -> (&[u8], &End) {
         (&self.start, &self.end)
     }
@@ -56,7 +56,7 @@ pub(super) struct Ranges {
 }
 
 impl Ranges {
-    /// The value of a range.
+    /// Returns the value of a range.
     pub(super) fn get(&self, start: &[u8], end: &End) -> Option<u32> {
         let mut at = self.root;
         while let Some(link) = at {
@@ -70,7 +70,7 @@ impl Ranges {
         None
     }
 
-    /// Adds a range. It must not be in the set.
+    /// Adds a range, which must not already be in the set.
     pub(super) fn insert(&mut self, start: Bytes, end: End, value: u32) {
         self.inserted += 1;
         let (smaller, greater) = self.split(self.root, (&start, &end), false);
@@ -95,7 +95,7 @@ impl Ranges {
         removed.map(|link| self.nodes.remove(link as usize).value)
     }
 
-    /// Calls `found` with the value of each range that holds `key`.
+    /// Calls `found` with the value of each range that contains `key`.
     pub(super) fn each_with(&self, key: &[u8], found: &mut impl FnMut(u32)) {
         self.each_below(self.root, key, found);
     }
@@ -118,8 +118,8 @@ impl Ranges {
         }
     }
 
-    /// Splits a tree into the ranges before the given one, and those after it. `included` says whether the range itself is
-    /// in the first part.
+    /// Splits a tree into the ranges before and after the given one. If `included` is set, the range itself goes into
+    /// the first part.
     fn split(&mut self, at: Link, range: (&[u8], &End), included: bool) -> (Link, Link) {
         let Some(link) = at else {
             return (None, None);
@@ -172,7 +172,7 @@ impl Ranges {
     }
 }
 
-/// Turns a counter into an evenly spread priority (the finalizer of splitmix64), which keeps the tree flat.
+/// Hashes a counter into a uniformly distributed priority (the splitmix64 finalizer), which keeps the treap balanced.
 fn scatter(counter: u64) -> u64 {
     let mut mixed = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,7 +1,7 @@
-//! The streams, their watchers, and the intervals that watchers share.
+//! The registry of watch streams, their watchers, and the intervals that watchers share.
 //!
-//! Invariant: a synced watcher was sent every event up to [`Head::delivered`], an unsynced one every event before its
-//! `next`.
+//! Invariant: a synced watcher has been sent every event up to [`Head::delivered`], and an unsynced watcher has been
+//! sent every event before its `next` revision.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -23,17 +23,17 @@ use crate::mvcc::{
     keyspace::{FIRST_REVISION, Keyspace},
 };
 
-/// How many watchers canceled by compaction a stream remembers. Their clients may still cancel them.
+/// Maximum number of compaction-canceled watch IDs that a stream remembers, because the client may still cancel them.
 const ENDED_IDS_MAX: usize = 1024;
 
 /// Whether a watcher is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyncState {
-    /// It is sent events as they are published.
+    /// The watcher receives events as they are published.
     Synced,
-    /// It waits until `catch_up` reads history for it.
+    /// The watcher is waiting for `catch_up` to read history for it.
     Unsynced,
-    /// It is unsynced and the queue of its stream is full.
+    /// The watcher is unsynced, and its stream's queue is full.
     Blocked,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Watcher {
     pub id: i64,
     pub stream: u32,
     pub group: u32,
-    /// The place in the group's `members`.
+    /// The watcher's index in its group's `members`.
     slot: u32,
     /// The requested start revision; 0 means "from now on".
     start: i64,
@@ -54,7 +54,8 @@ pub(super) struct Watcher {
     pub options: Options,
     /// Whether nothing was sent since the last progress interval.
     pub quiet: bool,
-    /// Whether a read for it and others has failed. It catches up alone, which shows whose read that was.
+    /// Whether a shared read has failed for this watcher. It then catches up alone, to determine which watcher needs
+    /// the unreadable rows.
     pub reads_alone: bool,
 }
 
@@ -72,23 +73,23 @@ pub(super) struct Stream {
     pub watchers: HashMap<i64, u32>,
     next_id: i64,
     ended: VecDeque<i64>,
-    /// Whether a progress request is not answered yet.
+    /// Whether a progress request is waiting for its response.
     pub progress_requested: bool,
 }
 
-/// The revision up to which synced watchers were sent everything. Compaction does not pass it.
+/// The delivery position of the synced watchers. It pins its revision, so compaction cannot pass it.
 pub(super) struct Head {
     pub keyspace: Arc<Keyspace>,
-    /// Every synced watcher was sent all events up to this revision.
+    /// Every synced watcher has been sent all events up to this revision.
     pub delivered: i64,
-    /// Some synced watchers were sent the events up to this revision. The others get them before anything newer is
-    /// delivered.
+    /// Some synced watchers have been sent the events up to this revision. The others receive them before anything
+    /// newer is delivered.
     pub partly_delivered: Option<i64>,
     _pin: Pin,
 }
 
 impl Head {
-    /// A head at the published revision.
+    /// Creates a head at the currently published revision.
     fn now(keyspace: &Arc<Keyspace>) -> Head {
         let mut delivered = FIRST_REVISION;
         let pin = keyspace.index.pin(|| {
@@ -132,7 +133,7 @@ pub(super) struct Registry {
     pub streams: Slab<Stream>,
     /// Unsynced watchers in the order in which they are served.
     pub ready: VecDeque<WatcherRef>,
-    /// Streams with an open progress request, and the revision that must be delivered first.
+    /// Pending progress requests, as (revision that must be delivered first, stream).
     pub progress_requested: Vec<(i64, u32)>,
     /// Number of watchers that are not synced.
     pub unsynced: usize,
@@ -140,7 +141,7 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// The limits for what the queues hold now.
+    /// Returns the limits that apply at the queues' current memory usage.
     pub(super) fn limits_now(&self) -> Limits {
         match self.batched.get() < self.limits.total_bytes {
             true => self.limits,
@@ -148,8 +149,8 @@ impl Registry {
         }
     }
 
-    /// The head for the currently published keys. When a snapshot was installed, all watchers become unsynced, because
-    /// the revisions between were not published here.
+    /// Returns the head for the currently published keyspace. If a snapshot has been installed, the watchers become
+    /// unsynced, because this member never published the revisions in between.
     pub(super) fn head_on(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {
         let old = self.head.take();
         match old {
@@ -159,7 +160,7 @@ impl Registry {
         }
     }
 
-    /// Moves the head to the published revision. The synced watchers that it passes become unsynced.
+    /// Moves the head to the published revision. Synced watchers that would miss events become unsynced.
     pub(super) fn restart_head(&mut self, old: &Head, keyspace: &Arc<Keyspace>) -> &mut Head {
         let head = Head::now(keyspace);
         for (key, watcher) in &mut self.watchers {
@@ -176,7 +177,7 @@ impl Registry {
         self.head.insert(head)
     }
 
-    /// The id for a new watcher of `stream`; `None` if the requested one is in use.
+    /// Chooses the ID for a new watcher on `stream`. Returns `None` if the requested ID is already in use.
     pub(super) fn choose_id(&mut self, stream: u32, wanted: i64) -> Option<i64> {
         let stream = &mut self.streams[stream as usize];
         if wanted != 0 {
@@ -189,7 +190,8 @@ impl Registry {
         Some(stream.next_id - 1)
     }
 
-    /// Adds a watcher that begins at revision `start`, or after `present` if that is 0. Call [`Self::head_on`] first.
+    /// Adds a watcher that starts at revision `start`, or just after `present` if `start` is 0. Call [`Self::head_on`]
+    /// first.
     pub(super) fn add(
         &mut self,
         (stream, id): (u32, i64),
@@ -248,14 +250,14 @@ impl Registry {
         }
     }
 
-    /// Allows compaction to remove everything. Call it when there are no watchers.
+    /// Drops the head, so that it no longer blocks compaction. Call this when there are no watchers.
     pub(super) fn release(&mut self) {
         self.head = None;
         self.ready = VecDeque::new();
     }
 
-    /// Cancels a watcher because its next revision was compacted at `compacted`. Its client may still cancel it and
-    /// waits for a response, so the id is remembered.
+    /// Cancels a watcher because the compaction at `compacted` removed its next revision. The ID is remembered, because
+    /// the client may still send a cancel request and wait for the response.
     pub(super) fn end_compacted(&mut self, key: u32, compacted: i64, wakers: &mut Vec<Waker>) {
         let Watcher { id, stream, .. } = self.watchers[key as usize];
         self.remove(key);
@@ -275,13 +277,13 @@ impl Registry {
 }
 
 impl Watcher {
-    /// Whether the watcher was sent every event up to `delivered` and does not begin later.
+    /// Returns whether the watcher has been sent every event up to `delivered` and does not start at a later revision.
     pub(super) fn is_up_to(&self, delivered: i64) -> bool {
         let begun = self.start <= delivered && self.next <= delivered + 1;
         self.sync_state == SyncState::Synced && begun
     }
 
-    /// A reference to this watcher; `key` is its key in the slab.
+    /// Returns a reference to this watcher; `key` is its key in the slab.
     pub(super) fn reference(&self, key: usize) -> WatcherRef {
         WatcherRef {
             key: key as u32,

@@ -1,6 +1,6 @@
-//! Wakes a task from any thread, without a runtime.
+//! A notification primitive that wakes a task from any thread, without depending on an async runtime.
 //!
-//! Invariant: if no task is waiting, the signal ends the next wait at once.
+//! Invariant: if no task is waiting when the signal fires, the next wait completes immediately.
 
 use std::{
     future::poll_fn,

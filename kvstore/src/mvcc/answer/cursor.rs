@@ -1,7 +1,7 @@
-//! Finds the records of a deferred range in key order, batch by batch.
+//! Iterates over the records of a deferred range in key order, one batch at a time.
 //!
-//! Invariant: a cursor holds only the key at which it continues. Two cursors of one read find the same records, however
-//! their batches are cut.
+//! Invariant: a cursor's position is just the key at which it resumes. Two cursors for the same read find the same
+//! records, regardless of their batch boundaries.
 
 use std::ops::{ControlFlow, Range};
 
@@ -23,12 +23,12 @@ use crate::{
     pb::etcdserverpb::{RangeRequest, range_request::SortTarget},
 };
 
-/// The work of a batch whose records are only measured or sorted, in bytes.
+/// The work budget, in bytes, for a batch whose records are only being measured or sorted.
 pub(super) const BATCH_WORK: usize = if cfg!(test) { 512 } else { 256 << 10 };
-/// Most records of such a batch.
+/// Maximum number of records in such a batch.
 pub(super) const BATCH_RECORDS: usize = BATCH_WORK / KEY_BYTES;
 
-/// The row of a put and its length, in 16 bytes.
+/// A compact, 16-byte reference to a put's row: its revision and length.
 #[derive(Clone, Copy)]
 pub(super) struct RowRef {
     main: i64,
@@ -49,20 +49,20 @@ impl RowRef {
 /// A record that passes the filters.
 pub(super) struct Found {
     pub row: RowRef,
-    /// Valid if the request returns it without the row, filters by it or sorts by it.
+    /// Only valid if the request uses `keys_only`, or filters or sorts by create revision or version.
     pub generation: Generation,
-    /// The lease and the place of the key in its batch; valid with `keys_only`.
+    /// The lease ID, and the key's position in the batch's key buffer. Only valid with `keys_only`.
     lease: i64,
     key: Range<usize>,
 }
 
-/// Records that follow each other.
+/// A batch of consecutive records.
 #[derive(Default)]
 pub(super) struct Batch {
     pub found: Vec<Found>,
-    /// Bytes that are read to return them, and some for each key that was visited.
+    /// The number of bytes that must be read to return these records, plus a fixed cost per visited key.
     pub work: usize,
-    /// Whether the whole range has few enough records for the cache.
+    /// Whether the entire range has few enough records to cache.
     pub is_few: bool,
     is_keys_only: bool,
     keys: Vec<u8>,
@@ -79,7 +79,7 @@ impl Batch {
         }
     }
 
-    /// Bytes of a record as a field of the response.
+    /// Returns the encoded length of a record as a field of the response.
     pub(super) fn sent_len(&self, found: &Found) -> usize {
         field_len(match self.is_keys_only {
             true => self.head(found).len(found.row.main),
@@ -87,7 +87,7 @@ impl Batch {
         })
     }
 
-    /// Appends a record without its value, as a field. Only with `keys_only`.
+    /// Appends a record without its value as a protobuf field. Only valid with `keys_only`.
     pub(super) fn write_head(&self, field: u8, found: &Found, to: &mut Vec<u8>) {
         let head = self.head(found);
         to.push(field);
@@ -96,9 +96,9 @@ impl Batch {
     }
 }
 
-/// A place in a range.
+/// A position in a range.
 pub(super) struct Cursor {
-    /// Its `key` is the first one that is not visited yet.
+    /// The remaining range. Its `key` is the first key that has not been visited yet.
     request: RangeRequest,
     end: Revision,
     /// How many more records are wanted.
@@ -108,7 +108,7 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// A cursor for the first `wanted` records.
+    /// Creates a cursor over the first `wanted` records.
     pub(super) fn new(read: &Read, wanted: usize) -> Cursor {
         Cursor {
             request: read.request.clone(),
@@ -131,7 +131,7 @@ impl Cursor {
         KeyInterval::new(&self.request.key, &self.request.range_end)
     }
 
-    /// The number of keys in the whole range, whatever the filters and the limit.
+    /// Returns the number of keys in the entire range, ignoring filters and the limit.
     pub(super) fn count_all(&self, view: &ReadView<'_>) -> Result<usize, ApplyError> {
         Ok(match self.is_at_end {
             true => self.visited,
@@ -139,7 +139,8 @@ impl Cursor {
         })
     }
 
-    /// Visits keys until their work reaches `work`, which must not be 0. The filters may leave none of them.
+    /// Visits keys until the budget `work`, which must not be 0, is used up. The batch may be empty if the filters
+    /// exclude every key.
     pub(super) fn next(&mut self, view: &ReadView<'_>, work: usize) -> Result<Batch, ApplyError> {
         let request = &self.request;
         let mut batch = Batch {
@@ -208,7 +209,7 @@ fn needs_generation(request: &RangeRequest) -> bool {
         || by_generation.contains(&request.sort_target)
 }
 
-/// Reads what the index does not know about the records at these places.
+/// Reads the rows of the records at the given indexes, to fill in the fields that the key index does not store.
 fn complete(view: &ReadView<'_>, batch: &mut Batch, places: &[usize]) -> Result<(), ApplyError> {
     let revision = |place: &usize| batch.found[*place].row.revision();
     let revisions: Vec<Revision> = places.iter().map(revision).collect();

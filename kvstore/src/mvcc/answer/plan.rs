@@ -1,7 +1,7 @@
-//! Lays a deferred response out as parts, and measures it.
+//! Splits a deferred response into parts and computes its length.
 //!
-//! Protobuf writes the fields of a message in the order of their numbers. So a message is what prost encodes for the
-//! fields before the records, then the records, then what it encodes for the fields after them.
+//! Protobuf encodes fields in field number order. A message can therefore be assembled from prost's encoding of the
+//! fields before the records, the records themselves, and prost's encoding of the fields after them.
 
 use std::{collections::VecDeque, iter::Peekable, slice};
 
@@ -24,10 +24,10 @@ use crate::{
     pb::etcdserverpb::{RangeResponse, TxnResponse, response_op::Response},
 };
 
-/// Bytes of records without values that are kept from measuring, so that a short range is not read twice.
+/// Maximum size of the `keys_only` records that are retained while measuring, so that a short range is not read twice.
 const KEPT_BYTES_MAX: usize = if cfg!(test) { 256 } else { 256 << 10 };
 
-/// The key of a field that holds a message.
+/// Returns the tag of a length-delimited field.
 const fn field(number: u8) -> u8 {
     number << 3 | 2
 }
@@ -37,7 +37,7 @@ const PUT_PREV_KV: u8 = field(2);
 const DELETE_PREV_KVS: u8 = field(3);
 const TXN_RESPONSES: u8 = field(3);
 
-/// The field of `ResponseOp` that holds this response.
+/// Returns the tag of the `ResponseOp` field that holds this response.
 fn field_of(response: &Response) -> u8 {
     field(match response {
         Response::ResponseRange(_) => 1,
@@ -75,7 +75,7 @@ impl Layout {
         self.bytes += next.bytes;
     }
 
-    /// This message as a field of another one.
+    /// Wraps this message as a field of an enclosing message.
     fn into_field(mut self, field: u8) -> Layout {
         let head = field_head(field, self.bytes);
         self.bytes += head.len() as u64;
@@ -84,7 +84,7 @@ impl Layout {
     }
 }
 
-/// The records of a read, and what a range says about them.
+/// The records of a read, together with the summary fields of a range response.
 #[derive(Default)]
 struct Records {
     layout: Layout,
@@ -98,9 +98,9 @@ pub(super) struct Planner<'p> {
     view: &'p ReadView<'p>,
     reads: Peekable<slice::Iter<'p, Read>>,
     operation: usize,
-    /// The unused bytes of [`KEPT_BYTES_MAX`].
+    /// How much of the [`KEPT_BYTES_MAX`] budget remains.
     room: usize,
-    /// The longest record that is read from the backend.
+    /// The length of the longest record that will be read from the backend.
     pub record_bytes_max: usize,
 }
 
@@ -193,7 +193,7 @@ impl<'p> Planner<'p> {
                 (batch.found.iter()).for_each(|found| batch.write_head(field, found, kept));
             }
         }
-        // One more record shows that the limit has left some out.
+        // Look for one more record to find out whether the limit truncated the result.
         cursor.wanted = 1;
         while !cursor.is_done() {
             cursor.next(self.view, BATCH_WORK)?;

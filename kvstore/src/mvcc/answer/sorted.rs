@@ -1,6 +1,7 @@
-//! Orders the records of a deferred range by something else than ascending keys.
+//! Sorts the records of a deferred range in any order other than ascending by key.
 //!
-//! Invariant: the memory depends on the number of records, or with a limit on that, and never on the size of values.
+//! Invariant: memory usage depends on the number of records, or on the limit if there is one, but never on the size of
+//! the values.
 
 use std::ops::ControlFlow;
 
@@ -18,14 +19,15 @@ use crate::{
     pb::etcdserverpb::{RangeRequest, range_request::SortTarget},
 };
 
-/// Bytes of values that are compared at once, and at least of each value.
+/// Total number of value bytes compared in one pass, and the minimum number per value.
 const WINDOWS_BYTES: usize = if cfg!(test) { 256 } else { 16 << 20 };
 const WINDOW_BYTES_MIN: usize = 8;
-/// Memory per record: its place in the list, and a copy while that grows or is sorted.
+/// Memory per record: its list entry, plus a copy while the list grows or is sorted.
 const RECORD_BYTES: usize = 2 * size_of::<Ranked>();
-/// Most bytes of a record without its key and value.
+/// Maximum encoded size of a record, excluding its key and value.
 const HEAD_BYTES: usize = 48;
-/// More memory per record for the order of values, besides the window: its handle, and the list of rows to read.
+/// Additional memory per record when sorting by value, excluding the window itself: the window's handle, and an entry
+/// in the list of rows to read.
 const VALUE_BYTES: usize = 96;
 
 /// A record that is being sorted.
@@ -33,39 +35,39 @@ pub(super) struct Ranked {
     /// The sort key.
     rank: i64,
     pub row: RowRef,
-    /// With `keys_only`: the record as a field of the response.
+    /// The record encoded as a response field. Only set with `keys_only`.
     pub head: Box<[u8]>,
 }
 
-/// A part of a value.
+/// A section of a value, used as its sort key in one pass.
 type Window = Box<[u8]>;
 
-/// The records of a range in their order.
+/// The records of a range in sorted order.
 pub(super) struct Sorted {
     pub records: Vec<Ranked>,
-    /// Whether the limit has left records out.
+    /// Whether the limit truncated the result.
     pub more: bool,
-    /// Keys in the range.
+    /// Number of keys in the range.
     pub count: usize,
 }
 
-/// Once so many records are collected, those beyond the limit are dropped.
+/// Returns how many records may accumulate before they are sorted and those beyond the limit are dropped.
 fn records_max(request: &RangeRequest) -> usize {
     limit(request).map_or(usize::MAX, |limit| {
         limit.saturating_mul(2).max(BATCH_RECORDS)
     })
 }
 
-/// Most bytes that a sorted read needs.
+/// An upper bound on the memory that a sorted read needs, in bytes.
 #[derive(Default)]
 pub(super) struct SortMemory {
-    /// While it is sorted.
+    /// Memory needed while sorting.
     pub sorting: usize,
-    /// For its result, until that is sent.
+    /// Memory needed for the result until it has been sent.
     pub result: usize,
 }
 
-/// Finds the need of a read in the index.
+/// Estimates the memory that a read needs, using only the index.
 pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<SortMemory, ApplyError> {
     let request = &read.request;
     let Some(order) = Order::of(request).filter(|_| !request.count_only) else {
@@ -102,7 +104,8 @@ pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<SortMemory, Apply
     Ok(need)
 }
 
-/// Finds and sorts the records of a read. Records of equal rank stay in key order. `field` is for their heads.
+/// Finds and sorts the records of a read. Records that compare equal stay in key order. `field` is the tag used to
+/// encode `keys_only` records.
 pub(super) fn sort(
     view: &ReadView<'_>,
     read: &Read,
@@ -146,8 +149,8 @@ pub(super) fn sort(
     })
 }
 
-/// Sorts by a window at the beginning of each value. Records whose windows are equal are read again, and sorted by the next
-/// window. Fewer records have wider windows, so most values are read once or twice.
+/// Sorts by a fixed-width prefix (window) of each value. Records with equal windows are read again and sorted by the
+/// next window. Smaller groups use wider windows, so most values are read only once or twice.
 fn sort_by_value(
     view: &ReadView<'_>,
     records: &mut [Ranked],
@@ -166,7 +169,7 @@ fn sort_by_value(
         let window = |record: &Ranked| &windows[record.rank as usize];
         group.sort_by(|a, b| order.apply(window(a).cmp(window(b))));
         for tied in group.chunk_by(|a, b| window(a) == window(b)) {
-            // A shorter window is the end of its value.
+            // A short window means that the values have ended, so they are equal.
             if tied.len() > 1 && window(&tied[0]).len() == width {
                 ties.push((place..place + tied.len(), offset + width.max(common)));
             }
@@ -176,7 +179,8 @@ fn sort_by_value(
     Ok(())
 }
 
-/// Reads `width` bytes of each value from `offset` on. Also returns how many bytes all values have in common there.
+/// Reads `width` bytes of each value, starting at `offset`. Also returns the length of the prefix that all values share
+/// from that offset.
 fn read_windows(
     view: &ReadView<'_>,
     records: &[Ranked],

@@ -1,12 +1,12 @@
-//! One level of the tree: children in order, with a separator between neighbours.
+//! An interior node of the tree: an ordered list of children, with a separator key between each adjacent pair.
 //!
-//! Invariant: the keys of a child are not less than the separator before it, and less than the separator after it.
+//! Invariant: a child's keys are greater than or equal to the preceding separator, and less than the following one.
 
 use crate::mvcc::names::Names;
 
-/// Neighbouring children. There is always at least one.
+/// An ordered, non-empty list of children.
 pub(super) struct Branch<T> {
-    /// The nth is between children n and n + 1.
+    /// Separator n lies between children n and n + 1.
     separators: Names,
     children: Vec<T>,
 }
@@ -33,7 +33,7 @@ impl<T> Branch<T> {
         self.children.len()
     }
 
-    /// The child into which a key belongs.
+    /// Returns the index of the child that covers `key`.
     pub(super) fn place_of(&self, key: &[u8]) -> usize {
         match self.separators.search(key) {
             Ok(place) => place + 1,
@@ -41,20 +41,20 @@ impl<T> Branch<T> {
         }
     }
 
-    /// The separator before a child.
+    /// Returns the separator before a child.
     pub(super) fn separator(&self, place: usize) -> Option<Vec<u8>> {
         let before = place.checked_sub(1)?;
         Some(self.separators.get(before).to_vec())
     }
 
-    /// Inserts a child that begins at `separator`. Its keys belonged to another child before.
+    /// Inserts a child that starts at `separator`, taking over that part of its predecessor's key range.
     pub(super) fn insert(&mut self, separator: &[u8], child: T) {
         let place = self.place_of(separator);
         self.separators.insert(place, separator);
         self.children.insert(place + 1, child);
     }
 
-    /// Removes a child; there must be another. A neighbour becomes responsible for its keys.
+    /// Removes a child, which must not be the only one. A sibling takes over its key range.
     pub(super) fn remove(&mut self, place: usize) -> T {
         debug_assert!(self.len() > 1);
         let separator = place.saturating_sub(1);

@@ -1,7 +1,8 @@
-//! The audit of the entries whose revisions are compacted. Only the last write of each key has left a row.
+//! Audits the entries whose revisions have been compacted. For those revisions, only the last write to each key still
+//! has a row.
 //!
-//! Invariant: a key outside of `written` has had the same state from the current entry up to the compaction, unless its lease
-//! has ended.
+//! Invariant: a key that is not in `written` was unchanged from the current entry up to the compaction, unless its
+//! lease was revoked.
 
 use super::{
     History, is_row_of,
@@ -14,15 +15,15 @@ use crate::{
     request::Request,
 };
 
-/// Keys that are checked for one deletion of a range, so that the time does not depend on their number.
+/// Maximum number of keys checked per range delete, so that the cost does not depend on the size of the range.
 const DELETED_KEYS_MAX: usize = 16;
 
-/// Takes the entries from the last to the first.
+/// The audit state for compacted entries, which are processed from last to first.
 pub(super) struct Compacted<'h> {
     history: &'h History<'h>,
     /// The keys that a later entry may have written.
     written: KeySet<'h>,
-    /// The oldest row that an entry has certainly written. The entries must account for all later ones.
+    /// The oldest revision that an entry is known to have written. The entries must account for all later rows.
     oldest: i64,
 }
 
@@ -35,8 +36,8 @@ impl<'h> Compacted<'h> {
         }
     }
 
-    /// Returns whether the keys at the compaction fit the entry: they show its changes, or it may have made none.
-    /// `is_compacted` says that the entry cannot have written a later revision.
+    /// Returns whether the keys at the compaction revision are consistent with the entry: either they reflect its
+    /// changes, or it may have made none. `is_compacted` is true if the entry cannot have written a later revision.
     pub(super) fn step(&mut self, step: &'h Step, is_compacted: bool) -> Result<bool, ApplyError> {
         let is_txn = |operation: &_| matches!(operation, &&request_op::Request::RequestTxn(_));
         let is_nested = step.operations().iter().any(is_txn);
@@ -71,12 +72,13 @@ impl<'h> Compacted<'h> {
         Ok(fits)
     }
 
-    /// Whether none of the entries so far can have written this row, although one of them must have.
+    /// Returns whether this row must have been written by one of the entries seen so far, but none of them could have
+    /// written it.
     pub(super) fn lacks_writer(&self, key: &[u8], revision: i64) -> bool {
         (self.oldest..=self.history.floor).contains(&revision) && !self.written.contains(key)
     }
 
-    /// Whether the keys may have had all these changes.
+    /// Returns whether the keys are consistent with all changes in `branch` having been applied.
     fn shows(&self, step: &Step, branch: &[Change<'_>]) -> Result<bool, ApplyError> {
         let History { floor, steps, .. } = *self.history;
         let view = self.history.at(floor);
@@ -126,7 +128,7 @@ impl<'h> Compacted<'h> {
                 return Ok(true);
             }
         }
-        // A deletion changes nothing if later entries have written all its keys.
+        // A delete may have had no effect if all keys now in its range were written by later entries.
         let chosen = self.history.chosen(step, floor)?;
         let only_deletes = chosen.iter().all(|one| matches!(one, Change::Delete(_)));
         Ok((only_deletes && self.shows(step, &chosen)?)

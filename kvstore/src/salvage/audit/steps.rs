@@ -1,7 +1,8 @@
-//! The requests of the entries, and whether alarms, auth or a missing lease have refused them.
+//! Decodes the entries' requests, and determines whether each was rejected because of an alarm, auth or a missing
+//! lease.
 //!
-//! The database has only the last state of these. That holds back to the entry which has changed it. Before that entry, the
-//! log may show an earlier change; otherwise the answer is unknown.
+//! The database only has the latest state of alarms, auth and leases, which is valid back to the entry that last
+//! changed it. For earlier entries, the log may contain a previous change. If it does not, the outcome is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use crate::{
     request::Request,
 };
 
-/// Whether a request was let through. Of several gates, the highest counts.
+/// Whether a request was accepted (`Open`) or rejected (`Shut`). When several checks apply, the greatest value wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Gate {
     Open,
@@ -36,7 +37,7 @@ pub(super) struct Step {
     pub index: u64,
     pub user: Identity,
     pub request: Request,
-    /// The verdict of alarms and auth.
+    /// The outcome of the alarm and auth checks.
     pub gate: Gate,
 }
 
@@ -63,13 +64,13 @@ impl<'r> Change<'r> {
         matches!(self, Change::Delete(keys) if keys.contains(key))
     }
 
-    /// Whether it is refused if its key does not exist.
+    /// Returns whether the operation is rejected if its key does not exist.
     pub(super) fn needs_key(self) -> bool {
         matches!(self, Change::Put(put) if put.ignore_value || put.ignore_lease)
     }
 }
 
-/// The puts and deletes among these operations.
+/// Returns the puts and deletes among these operations.
 pub(super) fn changes_of(operations: Vec<&request_op::Request>) -> Vec<Change<'_>> {
     let changes = operations
         .into_iter()
@@ -81,7 +82,8 @@ pub(super) fn changes_of(operations: Vec<&request_op::Request>) -> Vec<Change<'_
     changes.collect()
 }
 
-/// The operations of a branch, each nested transaction followed by those of both its branches.
+/// Flattens a branch into a list of operations. Each nested transaction is followed by the operations of both its
+/// branches.
 pub(super) fn flatten(branch: &[RequestOp]) -> Vec<&request_op::Request> {
     let mut all = Vec::new();
     for operation in branch.iter().flat_map(|operation| &operation.request) {
@@ -98,7 +100,7 @@ pub(super) fn flatten(branch: &[RequestOp]) -> Vec<&request_op::Request> {
 }
 
 impl Step {
-    /// The operations of both branches, if it is a transaction.
+    /// Returns the operations of both branches if the request is a transaction.
     pub(super) fn operations(&self) -> Vec<&request_op::Request> {
         match &self.request {
             Request::Txn(txn) => [flatten(&txn.success), flatten(&txn.failure)].concat(),
@@ -106,7 +108,7 @@ impl Step {
         }
     }
 
-    /// All changes that it names.
+    /// Returns all puts and deletes in the request, from both branches of a transaction.
     pub(super) fn changes(&self) -> Vec<Change<'_>> {
         match &self.request {
             Request::Put(put) => vec![Change::Put(put)],
@@ -115,7 +117,7 @@ impl Step {
         }
     }
 
-    /// The keys that it may attach to a lease.
+    /// Returns the keys that the request may attach to a lease.
     fn leased_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.changes()
             .into_iter()
@@ -126,22 +128,23 @@ impl Step {
     }
 }
 
-/// The entries around the last one of a state.
+/// The decoded entries before and after a state's consistent index.
 pub(super) struct Steps {
     reader: Reader,
     all: Vec<Step>,
-    /// So many of them are in the state.
+    /// Number of entries in `all` that the state contains.
     applied: usize,
-    /// By lease and entry: whether that is a grant, and its gate.
+    /// Lease grants and revocations, keyed by lease ID and entry index. Each value holds whether it is a grant, and its
+    /// gate.
     leases: BTreeMap<(i64, u64), (bool, Gate)>,
     /// The keys that an entry may have attached to a lease.
     leased: BTreeSet<Bytes>,
-    /// The last entry that revokes a lease which is older than the entries.
+    /// Index of the last entry that revokes a lease granted before these entries.
     older_lease: u64,
 }
 
 impl Steps {
-    /// `index` is the last entry in the state of `reader`.
+    /// Decodes the entries. `index` is the last entry contained in the state of `reader`.
     pub(super) fn decode(reader: &Reader, index: u64, entries: &[&Entry]) -> Steps {
         let mut all = Vec::new();
         let is_normal = |entry: &&&Entry| entry.kind() == Some(EntryType::Normal);
@@ -153,7 +156,7 @@ impl Steps {
                     request,
                     gate: Gate::Unknown,
                 }),
-                // A newer version has written it, and its effect is unknown.
+                // A newer version wrote this entry, so its effect is unknown.
                 Err(_) if entry.index <= index => all.clear(),
                 _ => {}
             }
@@ -171,7 +174,7 @@ impl Steps {
         steps
     }
 
-    /// The entries that are in the state.
+    /// Returns the entries that are in the state.
     pub(super) fn applied(&self) -> &[Step] {
         &self.all[..self.applied]
     }
@@ -200,7 +203,7 @@ impl Steps {
                 }
             }
             let operation = Operation::from(&step.request);
-            // The permission then depends on the keys that the lease had.
+            // For a non-admin user, the permission depends on which keys were attached to the lease at the time.
             let depends_on_lease = auth.check_admin(&step.user).is_err()
                 && (matches!(operation, Operation::LeaseRevoke(_))
                     || step.leased_keys().next().is_some());
@@ -239,7 +242,7 @@ impl Steps {
         }
     }
 
-    /// Whether a lease existed at an entry. 0 is no lease.
+    /// Determines whether a lease existed at entry `index`. An ID of 0 means no lease, and always passes.
     pub(super) fn lease_gate(&self, id: i64, index: u64) -> Gate {
         let earlier = self.leases.range((id, 0)..(id, index)).next_back();
         let later = self.leases.range((id, index)..=(id, u64::MAX)).next();
@@ -253,18 +256,19 @@ impl Steps {
         if exists { Gate::Open } else { Gate::Shut }
     }
 
-    /// Whether an entry after `index` may have revoked this lease.
+    /// Returns whether an entry after `index` may have revoked this lease.
     pub(super) fn is_revoked_after(&self, id: i64, index: u64) -> bool {
         let mut later = self.leases.range((id, index)..=(id, u64::MAX));
         later.any(|(_, (is_grant, _))| !is_grant)
     }
 
-    /// Whether the end of a lease may have deleted a key after entry `index`.
+    /// Returns whether a lease revocation may have deleted `key` after entry `index`.
     pub(super) fn may_expire_after(&self, key: &Bytes, index: u64) -> bool {
         index < self.older_lease || self.leased.contains(key)
     }
 
-    /// Each lease whose last entry was not refused, with that entry and whether it is a grant.
+    /// For each lease whose last entry was accepted, returns the lease ID, that entry's index, and whether it is a
+    /// grant.
     pub(super) fn last_of_leases(&self) -> impl Iterator<Item = (i64, u64, bool)> {
         let mut before = None;
         let last =
@@ -273,7 +277,7 @@ impl Steps {
             .map(|((id, index), (is_grant, _))| (*id, *index, *is_grant))
     }
 
-    /// The last request that may change users, roles, or whether auth is on.
+    /// Returns the last request that may have changed users or roles, or enabled or disabled auth.
     pub(super) fn last_of_auth(&self) -> Option<&Step> {
         let auth = self.reader.auth();
         self.applied().iter().rfind(|step| {
@@ -282,7 +286,8 @@ impl Steps {
         })
     }
 
-    /// The last entry that asks for a compaction at this revision. Go's server may store a compaction before its index.
+    /// Returns the last entry that requests a compaction at this revision. Later entries are searched too, because etcd
+    /// may persist a compaction before it persists the entry's index.
     pub(super) fn last_compaction_at(&self, revision: i64) -> Option<u64> {
         let compacts = |step: &&Step| matches!(&step.request, Request::Compaction(request) if request.revision == revision);
         self.all.iter().rfind(compacts).map(|step| step.index)

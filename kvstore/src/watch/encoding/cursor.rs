@@ -1,4 +1,4 @@
-//! Encodes a long watch message in pieces, so that a stream whose client does not read holds no copy of it.
+//! Encodes a large watch message incrementally, so that a stream with a stalled client does not hold a full copy of it.
 
 use std::collections::VecDeque;
 
@@ -8,16 +8,16 @@ use prost::encoding::encode_varint;
 use super::{EVENTS, WatchMessage, encode_events};
 use crate::{fields::field_len, mvcc::Event};
 
-/// The part of a [`WatchMessage`] that is not encoded yet. A piece may end within a row.
+/// An incremental encoder for a [`WatchMessage`]. A chunk may end in the middle of a row.
 pub struct MessageCursor<'a> {
-    /// The rest of the head, or of the event that was begun. Rows are shared with their batch.
+    /// The unwritten remainder of the leading fields or of the current event. Rows are shared with their batch.
     begun: VecDeque<Bytes>,
     events: &'a [Event],
     prev_kv: bool,
 }
 
 impl<'a> MessageCursor<'a> {
-    /// A cursor at the first byte of the message.
+    /// Creates a cursor at the start of the message.
     pub fn new(message: &WatchMessage<'a>) -> Self {
         let mut head = BytesMut::new();
         let without_events = WatchMessage {
@@ -33,7 +33,7 @@ impl<'a> MessageCursor<'a> {
         }
     }
 
-    /// Appends the next `bytes`, or all that are left.
+    /// Appends the next `bytes` bytes of the message, or the remainder if it is shorter.
     pub fn read(&mut self, bytes: usize, to: &mut BytesMut) {
         let end = to.len() + bytes;
         while let room @ 1.. = end - to.len() {
