@@ -1,4 +1,4 @@
-# operations.md: "A canary in a Go cluster". The canary is the member that gets /var/lib/etcd.
+# migration.md: "Try a canary member". The canary is the member that gets /var/lib/etcd.
 n1_directory=/srv/n1
 cluster "$UPSTREAM"
 manual 'ETCDCTL_ENDPOINTS=10.0.0.1:2379'

@@ -1,4 +1,4 @@
-# installation.md: "From the source". operations.md: "Flags", "etcdctl and etcdutl" and "Authentication and RBAC".
+# installation.md: "Build from source". operations.md: "Configuration". tools.md and authentication.md.
 mkdir -p ~/.cargo/bin
 ln -s /usr/local/bin/node-bin ~/.cargo/bin/
 manual 'for name in etcd etcdctl etcdutl'
@@ -27,3 +27,4 @@ manual 'etcdctl --user=root user add' <<<$'secret\nwonder\nwonder'
 manual 'etcdctl --user=root user grant-role' <<<secret
 prints '^OK$' manual 'etcdctl --user=alice put' <<<wonder
 if etcdctl --user=alice:wonder put greeting outside; then false; fi
+if manual 'etcdctl --user=alice get /other' <<<wonder; then false; fi

@@ -1,4 +1,4 @@
-# operations.md: "Unix sockets", "Proxies" and "Discovery".
+# unix-sockets.md, proxies.md and discovery.md.
 cp "$SCRATCH/ca.crt" .
 mkdir /run/etcd
 tls="--cert-file=$SCRATCH/tls.crt --key-file=$SCRATCH/tls.key"

@@ -1,4 +1,4 @@
-# troubleshooting.md: "Replace a member".
+# replace-member.md.
 scheme=https
 cluster etcd
 etcdctl put greeting hello
@@ -6,6 +6,7 @@ export ETCDCTL_ENDPOINTS=https://10.0.0.2:2379 ETCDCTL_CACERT=$SCRATCH/ca.crt
 export ETCDCTL_CERT=$SCRATCH/tls.crt ETCDCTL_KEY=$SCRATCH/tls.key
 old=$(member_id n1)
 stop n1
+prints "$old" manual 'etcdctl member list -w table'
 retry manual 'etcdctl member remove OLD_ID' OLD_ID "$old"
 added=$(retry manual 'etcdctl member add n1')
 mv /var/lib/etcd /var/lib/etcd.old

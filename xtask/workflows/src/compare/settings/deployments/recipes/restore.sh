@@ -1,12 +1,12 @@
-# operations.md: "Back up and restore" and "Defragment and compare databases". repair.md.
+# snapshots.md and repair.md. tools.md: "Defragment or hash a database".
 scheme=https
-cp "$SCRATCH/ca.crt" .
-cp "$SCRATCH/tls.crt" root.crt
-cp "$SCRATCH/tls.key" root.key
+export ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 ETCDCTL_CACERT=$SCRATCH/ca.crt
+export ETCDCTL_CERT=$SCRATCH/tls.crt ETCDCTL_KEY=$SCRATCH/tls.key
 cluster etcd
 etcdctl put greeting hello
-manual 'node-bin snapshot save'
-prints 'TOTAL KEYS' manual 'node-bin snapshot status'
+manual 'ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl snapshot save backup.db'
+prints 'TOTAL KEYS' manual 'etcdutl snapshot status -w table backup.db'
+prints 'can be restored' manual 'etcdctl doctor --backup backup.db'
 etcdctl put greeting lost
 stop n1 n2 n3
 
@@ -17,13 +17,20 @@ manual 'node-bin defrag --data-dir=DIR' DIR /var/lib/etcd
 manual 'node-bin hashkv FILE' FILE backup.db
 
 rm -r /var/lib/etcd /srv/n2 /srv/n3
-manual 'node-bin snapshot restore'
+manual 'etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd --name=n1'
 has_member /var/lib/etcd
 for n in 2 3; do
-  manual 'node-bin snapshot restore' /var/lib/etcd /srv/n$n name=n1 name=n$n urls=https://10.0.0.1 urls=https://10.0.0.$n
+  manual 'etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd --name=n1' /var/lib/etcd /srv/n$n name=n1 name=n$n urls=https://10.0.0.1 urls=https://10.0.0.$n
 done
 member etcd 1 --name=n1
 member etcd 2 --name=n2
 member "$UPSTREAM" 3 --name=n3
 ready n1 n2 n3
 prints '^hello$' etcdctl get greeting
+stop n1 n2 n3
+
+rm -r /var/lib/etcd
+manual 'etcdutl snapshot restore backup.db --name=n1'
+member etcd 1 --name=n1
+ready n1
+prints '^"Count" : 1$' manual 'etcdctl get --prefix'

@@ -1,4 +1,4 @@
-# operations.md: "From Go's etcd, and back". monitoring.md and installation.md: checks of a cluster.
+# migration.md: "Switch the members to node-bin". monitoring.md and installation.md: checks of a cluster.
 cluster "$UPSTREAM"
 etcdctl put greeting hello
 stop n1
