@@ -4,6 +4,7 @@ use super::*;
 
 mod errors;
 mod flag_table;
+mod page;
 mod tls;
 
 fn load_words(

@@ -1,0 +1,105 @@
+//! Generates the flags reference, and checks that the file in the repository is up to date.
+
+use std::{env, fs};
+
+use crate::{
+    flags::{Effect, Flag},
+    help::groups,
+};
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/flags.md");
+const UPDATE: &str = "UPDATE_PAGE=1 cargo xtask test node-config page";
+
+fn page() -> String {
+    let mut page = format!(
+        "# Server flags\n\n\
+         This page lists the flags of the `node-bin` server, in the same order as `node-bin --help`. They include every flag of\n\
+         etcd 3.6 and 3.7. Flags that are deprecated, have no effect or are not supported are listed at the end.\n\n\
+         You can also set a flag through its environment variable. Setting both is an error. If you use `--config-file`, all\n\
+         other flags and variables are ignored.\n\n\
+         This page is generated from the code by `{UPDATE}`.\n"
+    );
+    for (heading, flags) in groups() {
+        page.push_str(&format!("\n## {heading}\n"));
+        for flag in flags {
+            page.push_str(&section(flag));
+        }
+    }
+    page
+}
+
+fn section(flag: &Flag) -> String {
+    let help = escaped(flag.help);
+    let description = match flag.effect {
+        Effect::Used => help,
+        Effect::Alias(name) => format!("Deprecated alias for [`--{name}`](#--{name})."),
+        Effect::Gate(gate) => {
+            format!("Deprecated. Use the `{gate}` [feature gate](#--feature-gates) instead.")
+        }
+        Effect::Ignored(reason) => {
+            format!("{help}\n\n**No effect in node-bin:** {}.", escaped(reason))
+        }
+        Effect::Refused(reason) => {
+            format!("{help}\n\n**Not supported:** {}.", escaped(reason))
+        }
+    };
+    let default = match flag.unshown.unwrap_or(flag.default) {
+        "" => "not set".to_owned(),
+        value => format!("`{value}`"),
+    };
+    let (name, variable) = (flag.name, flag.variable());
+    // `ETCD_VERSION` is reserved for container images, and does not set `--version`.
+    let variable = match name {
+        "version" => "none".to_owned(),
+        _ => format!("`{variable}`"),
+    };
+    format!(
+        "\n### `--{name}`\n\n{description}\n\n- Default: {default}\n- Environment variable: {variable}\n"
+    )
+}
+
+/// Converts plain text to Markdown.
+fn escaped(text: &str) -> String {
+    let line = |line: &str| {
+        let words: Vec<String> = line.split(' ').map(escaped_word).collect();
+        words.join(" ")
+    };
+    let lines: Vec<String> = text.lines().map(line).collect();
+    lines.join("\n")
+}
+
+/// Flags, paths and quoted values become code spans, which also protects them from smart punctuation.
+fn escaped_word(word: &str) -> String {
+    let bare = word.trim_end_matches(['.', ',', ';', ':']);
+    let punctuation = &word[bare.len()..];
+    let is_quoted = bare.starts_with('\'') && bare.ends_with('\'');
+    if is_quoted || bare.starts_with("--") || bare.contains(['/', '=', '_', '*']) {
+        return format!("`{}`{punctuation}", bare.trim_matches('\''));
+    }
+    let mut text = String::new();
+    for letter in word.chars() {
+        if "\\`<>[]|#~&".contains(letter) {
+            text.push('\\');
+        }
+        text.push(letter);
+    }
+    text
+}
+
+#[test]
+fn the_page_is_current() {
+    let page = page();
+    if env::var_os("UPDATE_PAGE").is_some() {
+        fs::write(FILE, &page).unwrap();
+    }
+    let is_current = fs::read_to_string(FILE).is_ok_and(|file| file == page);
+    assert!(is_current, "docs/flags.md is stale; run `{UPDATE}`");
+}
+
+#[test]
+fn text_is_escaped_for_markdown() {
+    assert_eq!(
+        escaped("Set --cors to * or 'none'.\nSee <this>."),
+        "Set `--cors` to `*` or `none`.\nSee \\<this\\>."
+    );
+}
