@@ -1,6 +1,6 @@
-//! What a user probably meant: corrections of values, flag names and stray words.
+//! Suggestions for mistyped values, unknown flags and stray arguments.
 //!
-//! Invariant: a suggested value is one that the setting accepts.
+//! Invariant: a suggested value is always valid for its setting.
 
 use std::fmt::Display;
 
@@ -12,7 +12,7 @@ use super::{
     value::Kind,
 };
 
-/// Old flags of etcd, and what to do instead.
+/// Flags that etcd has removed, each with advice on what to do instead.
 const REMOVED: [(&str, &str); 9] = [
     ("ca-file", "use --trusted-ca-file"),
     ("peer-ca-file", "use --peer-trusted-ca-file"),
@@ -25,10 +25,10 @@ const REMOVED: [(&str, &str); 9] = [
     ("proxy", "there is no v2 proxy; remove the flag"),
 ];
 
-/// Names that are less alike than this are not suggested.
+/// Minimum similarity for a flag name to be suggested.
 const ALIKE_MIN: f64 = 0.85;
 
-/// Adds to the reason why a value is refused what would be right.
+/// Extends the reason for rejecting a value with a hint about valid values.
 pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String {
     match correction(flag, text) {
         Some(right) => format!("{reason}; did you mean {right:?}?"),
@@ -39,7 +39,7 @@ pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String 
     }
 }
 
-/// The values that a setting accepts, in words. Empty if the reason of a refusal says it.
+/// Describes the values that a setting accepts. Empty if the parse error already does.
 pub(crate) fn expected(flag: &Flag) -> &'static str {
     match flag.kind {
         Kind::Uint if flag.takes_human_forms() => human::SIZE,
@@ -54,7 +54,7 @@ pub(crate) fn expected(flag: &Flag) -> &'static str {
     }
 }
 
-/// The value that was probably meant, if the setting accepts it.
+/// Guesses the value that the user intended. Returns it only if it is valid for the setting.
 fn correction(flag: &Flag, text: &str) -> Option<String> {
     let is_around = |c: char| c.is_whitespace() || "\"'“”‘’`,;".contains(c);
     let bare = text.trim_matches(is_around);
@@ -98,11 +98,11 @@ fn switch(text: &str) -> Option<String> {
     Some(on.to_string())
 }
 
-/// A number without separators, or with its unit converted to the one of the flag.
+/// Removes separators from a number, or converts it to the flag's unit.
 fn number(flag: &Flag, text: &str) -> Option<String> {
     let text = text.replace([',', ' ', '\''], "");
     if flag.help.contains("in bytes") {
-        // etcd's guides write 8GB for 8 GiB.
+        // etcd's documentation writes 8GB to mean 8 GiB.
         return human::size_with_kilo(&text, 1024).map(|bytes| bytes.to_string());
     }
     let end = text
@@ -121,7 +121,7 @@ fn number(flag: &Flag, text: &str) -> Option<String> {
     number.checked_mul(factor).map(|number| number.to_string())
 }
 
-/// A URL with scheme and port, and without a path.
+/// Adds a missing scheme and port to a URL, and removes its path.
 fn with_port(flag: &Flag, url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let host = rest.split('/').next().unwrap_or_default();
@@ -139,7 +139,7 @@ fn with_port(flag: &Flag, url: &str) -> String {
     }
 }
 
-/// What to write instead of an unknown flag; empty if nothing is known.
+/// Suggests a replacement for an unknown flag. Empty if there is no suggestion.
 pub(crate) fn instead_of(name: &str) -> String {
     if let Some((_, instead)) = REMOVED.iter().find(|(removed, _)| *removed == name) {
         return format!("; {instead}");
@@ -157,7 +157,7 @@ pub(crate) fn instead_of(name: &str) -> String {
     }
 }
 
-/// Why a word that is no flag may be on the command line, after `before`; empty if nothing is known.
+/// Suggests why the non-flag argument `word` follows `before` on the command line. Empty if there is no suggestion.
 pub(crate) fn about_stray(word: &str, before: Option<&str>) -> String {
     let before = before.unwrap_or_default();
     let flag = find(before.trim_start_matches('-'));

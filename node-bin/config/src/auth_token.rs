@@ -1,22 +1,22 @@
-//! Value of `--auth-token`: the type of tokens and the options of JWT, for example
+//! Parses `--auth-token`, which selects the token type and the JWT options, for example
 //! `jwt,sign-method=RS256,priv-key=key.pem` (etcd: server/auth/store.go, `decomposeOpts`).
 
-/// Type of the tokens that users get when they log in.
+/// The type of token issued to users when they authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
     /// Random tokens, stored by every member.
     Simple,
-    /// Signed tokens and their options, each given once.
+    /// Signed JWTs, with their options. Each option appears at most once.
     Jwt(Vec<(String, String)>),
     /// No tokens.
     None,
 }
 
 impl AuthToken {
-    /// Parses the flag.
+    /// Parses the flag's value.
     ///
     /// # Errors
-    /// The reason why the text is refused.
+    /// Returns a message that explains why the value is invalid.
     pub fn parse(text: &str) -> Result<AuthToken, String> {
         let mut parts = text.split(',');
         let kind = parts.next().unwrap_or_default();

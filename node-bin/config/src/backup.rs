@@ -1,18 +1,18 @@
-//! The settings of `--backup-url`. The start checks the URL and the keys, because that needs the disk.
+//! Continuous backup settings. The URL and keys are validated later, at startup, because that requires disk access.
 
 use super::{LoadError, invalid, settings::Settings};
 
-/// Where a member sends its continuous backup.
+/// The destination and encryption keys of the continuous backup.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackupConfig {
-    /// `--backup-url`.
+    /// The value of `--backup-url`.
     pub url: String,
-    /// Public keys of age. Empty for plain text.
+    /// The age public keys to encrypt to. Empty if the backup is unencrypted.
     pub recipients: Vec<String>,
 }
 
-/// `None` without `--backup-url`.
+/// Reads the backup settings. Returns `None` if `--backup-url` is not set.
 pub(super) fn read(settings: &Settings) -> Result<Option<BackupConfig>, LoadError> {
     let url = settings.text("backup-url").trim();
     let mut recipients = settings.list("backup-recipient");

@@ -1,7 +1,7 @@
-//! `--initial-cluster`, and the checks before a member bootstraps or joins a cluster (etcd: server/config/config.go,
-//! `VerifyBootstrap`; api/membership/cluster.go).
+//! Parses `--initial-cluster` and validates it before a member bootstraps or joins a cluster (etcd:
+//! server/config/config.go, `VerifyBootstrap`; api/membership/cluster.go).
 //!
-//! Invariant: every member computes the same ids from the same list, in any order.
+//! Invariant: all members derive the same IDs from the same list, regardless of its order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use transport_core::{ClusterId, MemberId};
 pub use super::resolve::{Resolver, SystemResolver, same_urls};
 use super::url::{self, Url, UrlError};
 
-/// Why a cluster cannot be bootstrapped or joined. The texts are etcd's.
+/// An error that prevents bootstrapping or joining a cluster. The messages match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
     /// The list contains an invalid URL.
@@ -25,7 +25,7 @@ pub enum ClusterError {
          by its --name"
     )]
     LocalMissing(String),
-    /// The list has a URL of this member that it does not advertise.
+    /// The list contains a URL for this member that the member does not advertise.
     #[error(
         "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={advertised} ({reason})"
     )]
@@ -53,10 +53,10 @@ pub enum ClusterError {
     /// The list is empty.
     #[error("initial cluster unset and no discovery URL found")]
     Empty,
-    /// Two members have the same id, or one has id 0.
+    /// Two members have the same ID, or a member has ID 0.
     #[error("member exists with identical ID {0}")]
     DuplicateId(MemberId),
-    /// The running cluster has another number of members than the list.
+    /// The running cluster and the list have different numbers of members.
     #[error("error validating peerURLs {0}: member count is unequal")]
     MemberCount(String),
     /// A member of the running cluster is not in the list.
@@ -69,7 +69,7 @@ pub enum ClusterError {
         existing: String,
         /// The missing member.
         id: MemberId,
-        /// Its URLs.
+        /// The missing member's peer URLs.
         urls: String,
         /// Why the last entry of the list did not match.
         reason: String,
@@ -83,7 +83,7 @@ pub struct InitialCluster {
 }
 
 impl InitialCluster {
-    /// Parses `name=url,…`; a name that occurs several times has several URLs.
+    /// Parses `name=url,…`. Repeating a name gives that member several URLs.
     pub fn parse(text: &str) -> Result<InitialCluster, ClusterError> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
@@ -134,7 +134,7 @@ impl InitialCluster {
         }
     }
 
-    /// The members of a new cluster by ascending id, which is the order of the first log entries.
+    /// Returns the members of a new cluster, sorted by ID. The initial log entries add them in this order.
     pub fn members(&self, token: &str) -> Result<Vec<Member>, ClusterError> {
         let members = self.members.iter().map(|(name, urls)| {
             let peer_urls = url::strings(urls);
@@ -147,7 +147,7 @@ impl InitialCluster {
         });
         let mut members: Vec<Member> = members.collect();
         members.sort_by_key(|member| member.id);
-        // No member may have id 0.
+        // 0 is not a valid member ID.
         let mut before = MemberId(0);
         for member in &members {
             if member.id == before {
@@ -158,7 +158,7 @@ impl InitialCluster {
         Ok(members)
     }
 
-    /// The id of a new cluster with these members.
+    /// Computes the ID of a new cluster with these members.
     pub fn cluster_id(members: &[Member]) -> ClusterId {
         ClusterId::derive(&members.iter().map(|member| member.id).collect::<Vec<_>>())
     }
@@ -171,7 +171,7 @@ impl InitialCluster {
         urls
     }
 
-    /// Matches the listed members with those of the running cluster by URL, to learn their ids. Blocking.
+    /// Learns the IDs of the listed members by matching their URLs against the running cluster's members. May block.
     pub fn join(
         &self,
         existing: &[(MemberId, Vec<String>)],

@@ -1,7 +1,7 @@
-//! Parser for the command line, by the rules of Go's `flag` package: `-name x`, `--name=x`, `--switch`,
-//! `--switch=false`. The first argument that is no flag ends the flags.
+//! A command-line parser that follows Go's `flag` package: `-name x`, `--name=x`, `--switch`, `--switch=false`. Parsing
+//! stops at the first non-flag argument.
 //!
-//! Invariant: the error texts begin with Go's, and end with what would be right.
+//! Invariant: each error message starts with Go's message and ends with a hint on how to fix the error.
 
 use super::{
     LoadError::{self, Usage},
@@ -14,13 +14,13 @@ use super::{
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct CommandLine {
-    /// The given settings.
+    /// The settings specified by flags.
     pub settings: Settings,
-    /// The first argument that is no flag.
+    /// The first non-flag argument.
     pub stray: Option<String>,
-    /// The argument before it.
+    /// The argument that precedes `stray`.
     pub before_stray: Option<String>,
-    /// Whether `-h` or `--help` was given; the arguments after it were not read.
+    /// Whether `-h` or `--help` was passed. Any arguments after it are not parsed.
     pub help: bool,
 }
 

@@ -1,6 +1,8 @@
-//! The discovery flags (etcd: server/embed/config.go, `Validate`).
+//! Validates the discovery flags (etcd: server/embed/config.go, `Validate`).
 //!
-//! Only a new member uses them. One that has its data finds the others there. Invariant: the error texts are etcd's.
+//! Only a new member uses discovery. An initialized member reads the membership from its data directory.
+//!
+//! Invariant: the error messages match etcd's.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -8,57 +10,58 @@ use transport_http::tls::TlsSettings;
 
 use super::{LoadError, invalid, settings::Settings, table::NO_V2};
 
-/// How a new member finds the others without `--initial-cluster`.
+/// How a new member discovers its peers when `--initial-cluster` is not used.
 #[derive(Clone, Debug)]
 pub enum Discovery {
-    /// In another etcd cluster, where they register.
+    /// Through another etcd cluster, in which the members register.
     Service(Box<DiscoveryService>),
-    /// In the SRV records of a domain.
+    /// Through the SRV records of a domain.
     Dns(DnsDiscovery),
-    /// This flag does not tell how, for this reason. It is accepted because a member that has its data ignores it.
+    /// A flag that cannot be used for discovery, and the reason. It is not rejected during parsing, because an
+    /// initialized member ignores it.
     Unusable(&'static str, &'static str),
 }
 
 /// The settings of the v3 discovery service.
 #[derive(Clone, Debug)]
 pub struct DiscoveryService {
-    /// Names the new cluster.
+    /// The token that identifies the new cluster.
     pub token: String,
-    /// URLs of the service's members. The scheme may be missing.
+    /// The endpoints of the discovery service. The URL scheme is optional.
     pub endpoints: Vec<String>,
     /// Whether endpoints without a scheme use TLS.
     pub is_secure: bool,
-    /// The certificates for the service.
+    /// TLS settings for connecting to the service.
     pub tls: TlsSettings,
-    /// The user at the service; empty without a login.
+    /// The user to authenticate as. Empty if authentication is not used.
     pub user: String,
-    /// The password of that user.
+    /// The user's password.
     pub password: String,
-    /// Time for connecting.
+    /// Timeout for connecting.
     pub dial_timeout: Duration,
-    /// Time for a request.
+    /// Timeout for each request.
     pub request_timeout: Duration,
-    /// Interval of pings.
+    /// Interval between keepalive pings.
     pub keepalive_time: Duration,
-    /// Time for the response to a ping.
+    /// Timeout for a ping to be acknowledged.
     pub keepalive_timeout: Duration,
 }
 
 /// The settings of DNS discovery.
 #[derive(Clone, Debug)]
 pub struct DnsDiscovery {
-    /// The domain with the records.
+    /// The domain to query for SRV records.
     pub domain: String,
-    /// Follows the name of the service; may be empty.
+    /// Suffix of the service name. May be empty.
     pub service_name: String,
-    /// The name server; `None` for those of the system.
+    /// The name server to query, or `None` to use the system's.
     pub server: Option<SocketAddr>,
 }
 
-/// The flags that name a discovery service.
+/// The flags that select a discovery mechanism.
 const SERVICES: [&str; 3] = ["discovery", "discovery-srv", "discovery-endpoints"];
 
-/// Flags of the v3 discovery service that exclude those of v2.
+/// The v3 discovery flags that conflict with v2 discovery.
 const V3: [&str; 7] = [
     "discovery-endpoints",
     "discovery-token",
@@ -69,7 +72,7 @@ const V3: [&str; 7] = [
     "discovery-password",
 ];
 
-/// Checks the flags. Returns what replaces `--initial-cluster`, if anything does.
+/// Validates the discovery flags and returns the mechanism that replaces `--initial-cluster`, if any.
 pub(super) fn read(settings: &Settings) -> Result<Option<Discovery>, LoadError> {
     let is_set = |name: &&'static str| match *name {
         "discovery-endpoints" => settings.is_given(name),

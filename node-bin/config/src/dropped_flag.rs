@@ -66,7 +66,7 @@ fn names_file(args: &[String], variables: &[(String, String)]) -> bool {
         || command_line::parse(args).is_ok_and(|line| !line.settings.text("config-file").is_empty())
 }
 
-/// The configuration, if a member would start with it.
+/// Returns the configuration, if these arguments would start a member.
 fn config(args: &[String], variables: &[(String, String)]) -> Option<Box<Config>> {
     match load(args, variables, &mut Vec::new()) {
         Ok(Outcome::Run(config)) => Some(config),

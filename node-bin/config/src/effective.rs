@@ -1,6 +1,8 @@
-//! The settings as the log line `starting an etcd server` shows them.
+//! The effective settings, as reported in the `starting an etcd server` log line.
 //!
-//! The table of settings marks those that are logged as given. Invariant: a value is the one that the member uses.
+//! The flag table marks the settings that are logged verbatim.
+//!
+//! Invariant: each logged value is the one that the member actually uses.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use super::{
 use crate::version;
 
 impl Config {
-    /// The fields of the log line. `is_initialized` tells whether the data directory has a member.
+    /// Returns the fields of the log line. `is_initialized` says whether the data directory already holds a member.
     pub fn logged(&self, is_initialized: bool) -> Map<String, Value> {
         let settings = &self.given;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -72,7 +74,7 @@ impl Config {
             "v2-deprecation": stage,
         });
         if is_initialized {
-            // The log has the members; the flags are not read.
+            // The membership comes from the WAL, so these flags are unused.
             for name in ["initial-cluster", "initial-cluster-token"] {
                 fields[name] = "".into();
             }

@@ -1,6 +1,7 @@
-//! Settings from environment variables: `ETCD_FOO_BAR` sets `--foo-bar` (etcd: pkg/flags/flag.go, `SetFlagsFromEnv`).
+//! Reads settings from environment variables: `ETCD_FOO_BAR` sets `--foo-bar` (etcd: pkg/flags/flag.go,
+//! `SetFlagsFromEnv`).
 //!
-//! Invariant: a setting given by a flag and by a variable is an error, never a silent choice.
+//! Invariant: specifying a setting both as a flag and as a variable is an error. Neither silently takes precedence.
 
 use super::{
     LoadError, advice,
@@ -9,10 +10,10 @@ use super::{
     table::flags,
 };
 
-/// Container images set this variable; it is no setting.
+/// A variable that container images set. It does not correspond to a setting.
 const RESERVED: &str = "ETCD_VERSION";
-/// `DEFAULT_ETCD_FOO_BAR` counts if neither `ETCD_FOO_BAR` nor any flag is given. Container images need it: flags in an
-/// image would be in conflict with the variables of its user.
+/// `DEFAULT_ETCD_FOO_BAR` applies only if `ETCD_FOO_BAR` is unset and no flags are passed. Container images use this
+/// for their defaults, because flags built into an image would conflict with the user's environment variables.
 const DEFAULT: &str = "DEFAULT_";
 
 /// Adds the settings from `variables` to those of the command line.

@@ -1,22 +1,22 @@
 //! The feature gates of `--feature-gates` (etcd: server/features/etcd_features.go).
 //!
-//! Invariant: the names are those of etcd 3.6 and 3.7, so all servers accept the same configurations.
+//! Invariant: the gate names are those of etcd 3.6 and 3.7, so node-bin accepts the same configurations.
 
 use std::{collections::BTreeMap, fmt};
 
-/// The stage of features that are off by default, as the label of a metric.
+/// Metric label for the stage of features that are disabled by default.
 const ALPHA: &str = "ALPHA";
-/// The stage of features that are on by default.
+/// Metric label for the stage of features that are enabled by default.
 const BETA: &str = "BETA";
 
 /// A feature gate.
 #[derive(Clone, Copy, Debug)]
 pub struct Gate {
-    /// Its name.
+    /// The gate's name.
     pub name: &'static str,
-    /// Its stage, as the label of its metric.
+    /// The feature's maturity stage, as it appears in the metric label.
     pub stage: &'static str,
-    /// Whether it is on by default.
+    /// Whether the feature is enabled by default.
     pub default: bool,
     /// Whether this server implements the feature. If not, setting the gate has no effect.
     pub has_effect: bool,
@@ -44,15 +44,15 @@ pub const GATES: [Gate; 9] = [
     gate("TxnModeWriteWithSharedBuffer", BETA, true, false),
 ];
 
-/// Gates of 3.7, which have no effect here. `AllAlpha` and `AllBeta` do not change them, as in 3.6.
+/// Gates added in etcd 3.7, which have no effect in node-bin. As in 3.6, `AllAlpha` and `AllBeta` do not affect them.
 const LATER: [&str; 2] = ["FastLeaseKeepAlive", "PriorityRequest"];
 
-/// The configured values of the gates that are set, by name.
+/// The explicitly configured feature gates, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeatureGates(BTreeMap<&'static str, bool>);
 
 impl FeatureGates {
-    /// Parses `Name=bool,…`; the errors are etcd's.
+    /// Parses `Name=bool,…`. The error messages match etcd's.
     pub fn parse(text: &str) -> Result<FeatureGates, String> {
         let mut gates = FeatureGates::default();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
@@ -74,12 +74,12 @@ impl FeatureGates {
         Ok(gates)
     }
 
-    /// Whether a gate is configured to be on; an unknown name is off.
+    /// Whether a gate is enabled in the configuration. Returns `false` for an unknown name.
     pub fn enabled(&self, name: &str) -> bool {
         find(name).is_some_and(|gate| self.value(gate).unwrap_or(gate.default))
     }
 
-    /// The configured value. `AllAlpha` and `AllBeta` apply to gates that are not set themselves.
+    /// Returns the configured value. `AllAlpha` and `AllBeta` apply to gates that are not set explicitly.
     fn value(&self, gate: &Gate) -> Option<bool> {
         let all = if gate.stage == ALPHA {
             "AllAlpha"
@@ -89,7 +89,7 @@ impl FeatureGates {
         self.0.get(gate.name).or(self.0.get(all)).copied()
     }
 
-    /// Whether a feature is on in this server. A gate without effect keeps its default.
+    /// Whether a feature is actually enabled. A gate that has no effect always reports its default.
     pub fn in_effect(&self, gate: &Gate) -> bool {
         if gate.has_effect {
             self.enabled(gate.name)
@@ -98,7 +98,7 @@ impl FeatureGates {
         }
     }
 
-    /// The gates that were changed without effect.
+    /// Returns the gates that the user changed but that have no effect.
     pub fn without_effect(&self) -> impl Iterator<Item = &'static str> {
         let changed = GATES
             .iter()
@@ -112,7 +112,7 @@ fn find(name: &str) -> Option<&'static Gate> {
     GATES.iter().find(|gate| gate.name == name)
 }
 
-/// The gates that are set themselves or by `AllAlpha` or `AllBeta`, for the log line at start.
+/// Formats the gates set explicitly or through `AllAlpha` or `AllBeta`, for the startup log line.
 impl fmt::Display for FeatureGates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let set = GATES

@@ -1,8 +1,9 @@
-//! The configuration file in YAML or JSON (etcd: server/embed/config.go, `configFromFile`). Keys are flag names; TLS
-//! settings and those of the v3 discovery service have sections of their own.
+//! Parses the YAML or JSON configuration file (etcd: server/embed/config.go, `configFromFile`). Keys are flag names,
+//! except that the TLS and v3 discovery settings are nested in their own sections.
 //!
-//! Invariant: a value of the wrong type is refused, never converted. Exception: durations, lists and sizes may be texts
-//! like those of the flags; Go accepts only nanoseconds and lists. Texts of our own settings need no quotes.
+//! Invariant: a value of the wrong type is rejected, never coerced. As an exception, durations, lists and sizes may be
+//! strings in flag syntax, where etcd accepts only nanoseconds and lists. String values of settings specific to
+//! node-bin need no quotes.
 
 mod placement;
 
@@ -24,16 +25,16 @@ use super::{
     yaml::{self, Document},
 };
 
-/// Largest configuration file in bytes.
+/// Maximum size of a configuration file, in bytes.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Prefix of the flags for the v3 discovery service. Their section has sections itself.
+/// Prefix of the v3 discovery flags. Their section contains nested sections.
 const DISCOVERY: &str = "discovery-";
 
-/// Flags that have no effect in a file. Those for the v3 discovery service have one in their section only.
+/// Flags that have no effect in a file. The v3 discovery flags take effect only inside their section.
 const FLAGS_ONLY: [&str; 3] = ["config-file", "discovery-fallback", "version"];
 
-/// Flags with the prefix `discovery-` that are keys of a file.
+/// Flags that start with `discovery-` but are top-level keys in a file.
 const DISCOVERY_KEYS: [&str; 3] = ["discovery-proxy", "discovery-srv", "discovery-srv-name"];
 
 const CLIENT_SECTION: &str = "client-transport-security";
@@ -49,7 +50,8 @@ const SECTIONS: [(&str, &str); 4] = [
     (SOCKET_SECTION, "socket-"),
 ];
 
-/// Our own settings whose texts YAML takes for something else: `off` is false, and an id may be a number.
+/// Settings specific to node-bin whose values YAML may not parse as strings: `off` is a boolean, and an ID may look
+/// like a number.
 const UNQUOTED: [&str; 2] = ["auto-compaction-at-quota", "self-heal-cluster-id"];
 
 /// Keys that differ from their flag names.
@@ -66,12 +68,12 @@ const RENAMED: [(&str, &str); 7] = [
     ),
 ];
 
-/// What a file contains.
+/// The parsed contents of a configuration file.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ConfigFile {
     pub settings: Settings,
     pub notes: Vec<Note>,
-    /// Lines that may not do what their author meant. Each text names its line.
+    /// Warnings about likely mistakes, each with its line number.
     pub warnings: Vec<String>,
 }
 
@@ -123,7 +125,7 @@ pub(crate) fn parse(name: &str, bytes: &[u8]) -> Result<ConfigFile, LoadError> {
     }
 }
 
-/// Adds the warnings about a file to an error, because they may name its cause.
+/// Appends a file's warnings to an error, because they may reveal its cause.
 pub(crate) fn with_warnings(mut error: LoadError, warnings: &[String]) -> LoadError {
     if let LoadError::Invalid(message) | LoadError::Terminal(message) = &mut error {
         message.extend(warnings.iter().map(|warning| format!(". Note: {warning}")));
@@ -135,7 +137,7 @@ struct Reader<'a> {
     name: &'a str,
     document: &'a Document,
     file: &'a mut ConfigFile,
-    /// Keys outside of their places, with their flags and values. They are read after all others.
+    /// Keys found in the wrong section, with their flags and values. They are processed after all other keys.
     misplaced: Vec<(String, &'static Flag, &'a Json)>,
 }
 
@@ -209,7 +211,7 @@ impl<'a> Reader<'a> {
     }
 
     fn insert(&mut self, name: &str, key: &str, json: &'a Json) -> Result<(), LoadError> {
-        // The flags about client certificates have the prefix `client-`, which the keys lack.
+        // Flags for client certificates have a `client-` prefix that the keys do not.
         let name = match name {
             "cert-allowed-cn" => "client-cert-allowed-cn",
             "cert-allowed-hostname" => "client-cert-allowed-hostname",
@@ -255,7 +257,7 @@ fn is_of_v3_discovery(flag: &str) -> bool {
     flag.starts_with(DISCOVERY) && !DISCOVERY_KEYS.contains(&flag)
 }
 
-/// Whether this key, with the names of its sections, is the place of the flag.
+/// Whether `path`, a key qualified by its sections, is the correct location for the flag.
 fn is_in_place(flag: &Flag, path: &str) -> bool {
     match (placement::home(flag.name), path.split_once('.')) {
         (("", _), inner) => inner.is_none(),
@@ -271,7 +273,7 @@ fn renamed(key: &str) -> &str {
         .map_or(key, |(_, to)| to)
 }
 
-/// Converts the value of one key. The error says what would be right.
+/// Converts the value of one key. The error describes the expected value.
 fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
     let is_right = match (flag.kind, json) {
         (Kind::Bool, json) => json.is_boolean(),
@@ -281,13 +283,13 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
         (Kind::Uint32, json) => json.as_u64().is_some_and(|n| n <= u64::from(u32::MAX)),
         (Kind::Int, json) => json.is_i64(),
         (Kind::List | Kind::Set, Json::Array(words)) => words.iter().all(Json::is_string),
-        // Go reads a text only for `host-whitelist`. For the others, this form is ours.
+        // etcd accepts a string only for `host-whitelist`. For other keys, this is a node-bin extension.
         (Kind::List | Kind::Set, Json::String(text))
             if flag.name != "host-whitelist" && human::list(text).next().is_some() =>
         {
             return convert(flag, &human::list(text).collect());
         }
-        // Validated later, with etcd's error text.
+        // Validated later, to produce etcd's error message.
         (Kind::OneOf(_) | Kind::SomeOf(_), json) => json.is_string(),
         (_, Json::String(text)) => {
             return flag
@@ -306,7 +308,7 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
 }
 
 fn wrong_type(flag: &Flag, json: &Json) -> String {
-    // The message goes to the log.
+    // The message is logged, so it must not contain a password.
     let reason = match flag.name.ends_with("password") {
         true => "invalid value".into(),
         false => format!("invalid value {json}"),

@@ -1,7 +1,8 @@
-//! Description of a setting: its name, type, default, effect and help text.
+//! The definition of a setting: its name, type, default, effect and help text.
 //!
-//! `table` lists all settings. Invariant: a setting without effect carries the reason, so that it is never dropped
-//! silently.
+//! The `table` module lists all settings.
+//!
+//! Invariant: every setting that has no effect carries a reason, so it is never ignored silently.
 
 use serde_json::Value;
 
@@ -10,41 +11,42 @@ use super::{
     value::{Kind, ValueError, parse},
 };
 
-/// What a setting does in this server.
+/// How node-bin treats a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It takes effect.
+    /// The setting is supported.
     Used,
-    /// It is accepted but has no effect, for this reason. Not for a flag that promises security or consistency.
+    /// The setting is accepted but has no effect, for the given reason. Never use this for a flag that promises
+    /// security or consistency.
     Ignored(&'static str),
-    /// Only a member that has its data accepts it, without effect. The reason is for a new member.
+    /// An initialized member ignores the setting. A new member rejects it with the given reason.
     Refused(&'static str),
-    /// An old name of this setting.
+    /// A deprecated alias for the named setting.
     Alias(&'static str),
-    /// An old name of this feature gate.
+    /// A deprecated flag for the named feature gate.
     Gate(&'static str),
 }
 
 /// One setting, and the flag that sets it.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
-    /// Its name, without leading dashes.
+    /// The flag's name, without leading dashes.
     pub name: &'static str,
-    /// The type of its value.
+    /// The type of the value.
     pub kind: Kind,
-    /// Its default, as the help text shows it.
+    /// The default as shown in the help text.
     pub default: &'static str,
-    /// Its default, if the help text shows another or none.
+    /// The actual default, if the help text shows a different one or none.
     pub unshown: Option<&'static str>,
-    /// What it does in this server.
+    /// How node-bin treats the setting.
     pub effect: Effect,
-    /// Description in the help text. Old names have none.
+    /// The description in the help text. Empty for deprecated aliases.
     pub help: &'static str,
-    /// Its field in the log line `starting an etcd server`, if that shows the given value or the default.
+    /// The field name in the `starting an etcd server` log line, if the value is logged there verbatim.
     pub log_name: Option<&'static str>,
 }
 
-/// Our own settings that are sizes or lists. They also take the forms that people type: units, and spaces after commas.
+/// Size and list settings that are specific to node-bin. They also accept units, and spaces after commas.
 const HUMAN: [&str; 6] = [
     "backup-recipient",
     "client-cert-allowed-cn",
@@ -88,43 +90,43 @@ pub(crate) const fn flag(
     }
 }
 
-/// A setting that was `experimental` in etcd 3.5, under that name.
+/// Defines the `experimental-` alias that a setting had in etcd 3.5.
 pub(crate) const fn old(name: &'static str, kind: Kind, default: &'static str) -> Flag {
     let (_, target) = name.split_at("experimental-".len());
     flag(name, kind, default, Effect::Alias(target), "")
 }
 
-/// The switch of etcd 3.5 for a feature gate.
+/// Defines an etcd 3.5 boolean flag that a feature gate has replaced.
 pub(crate) const fn gate(name: &'static str, default: &'static str, gate: &'static str) -> Flag {
     flag(name, Kind::Bool, default, Effect::Gate(gate), "")
 }
 
-/// A flag that etcd accepts and ignores.
+/// Defines a flag that etcd accepts and ignores.
 pub(crate) const fn obsolete(name: &'static str) -> Flag {
     let reason = "it has had no meaning since etcd 3.0";
     flag(name, Kind::Anything, "", Effect::Ignored(reason), "")
 }
 
 impl Flag {
-    /// Shows the setting in the log line at the start.
+    /// Includes the setting in the startup log line.
     pub const fn logged(self) -> Flag {
         let name = self.name;
         self.logged_as(name)
     }
 
-    /// As [`logged`](Flag::logged), but under the name that the field has in etcd's log.
+    /// Like [`logged`](Flag::logged), but uses the field name from etcd's log.
     pub const fn logged_as(mut self, name: &'static str) -> Flag {
         self.log_name = Some(name);
         self
     }
 
-    /// Sets the default that the help text does not show.
+    /// Sets the actual default, where the help text does not show it.
     pub const fn otherwise(mut self, default: &'static str) -> Flag {
         self.unshown = Some(default);
         self
     }
 
-    /// Name of the environment variable.
+    /// Returns the name of the corresponding environment variable.
     pub fn variable(&self) -> String {
         let name = self.name.to_ascii_uppercase().replace('-', "_");
         format!("{ENV_PREFIX}{name}")

@@ -1,7 +1,9 @@
-//! The texts of `--help`, `--version` and an error about the command line, and what completions and the manual page say
-//! about the flags of a member.
+//! The output of `--help` and `--version`, the usage summary, and the flag descriptions for shell completions and the
+//! manual page.
 //!
-//! Depends on `table`. Invariant: the first line of the version begins as etcd's, because scripts read it.
+//! Flag descriptions come from `table`.
+//!
+//! Invariant: the version output starts like etcd's, because scripts parse its first line.
 
 use clap::{Arg, ArgAction};
 
@@ -12,34 +14,34 @@ use super::{
 };
 use crate::version;
 
-/// Headings after those of the sections, for flags that a reader rarely looks for.
-const OLD: &str = "Old spellings";
-const IGNORED: &str = "Accepted without effect";
+/// Headings for rarely needed flags, which are listed after the regular sections.
+const OLD: &str = "Deprecated aliases";
+const IGNORED: &str = "Accepted but ignored";
 const REFUSED: &str = "Not supported";
 
-/// The ways to call the program. This text also follows an error about the command line.
+/// Returns the usage summary, which is also printed after a command-line error.
 pub fn usage() -> &'static str {
     "Usage:
 
   node-bin [flags]
-    Run a member.
+    Start a cluster member.
   node-bin --config-file FILE
-    Run a member with the settings of a file. Other flags and ETCD_* variables are then ignored.
+    Start a member from a configuration file. Other flags and ETCD_* variables are ignored.
   node-bin --help | --version
     Print all flags, or the version.
 
   node-bin etcdctl|etcdutl
-    Run a tool of etcd. A link with its name does the same.
+    Run etcdctl or etcdutl. You can also invoke node-bin through a link with that name.
   node-bin doctor
-    Find out what is wrong with a cluster.
+    Diagnose problems in a cluster.
   node-bin snapshot save|restore|status
-    Save a backup, restore one, or check it.
+    Save, restore or verify a snapshot.
   node-bin defrag
-    Shrink the database of a stopped member.
+    Defragment the database of a stopped member.
   node-bin hashkv
     Print the hash of a database.
   node-bin completion bash|zsh|fish
-    Print completions for a shell.
+    Print a shell completion script.
   node-bin man
     Print the manual page.
 "
@@ -48,8 +50,8 @@ pub fn usage() -> &'static str {
 /// The text of `--help`.
 pub(super) fn help() -> String {
     let mut text = usage().to_owned();
-    text += "\nEvery command has a --help of its own. The flags of a member follow, each with its default.\n\
-             A variable can set a flag too: ETCD_DATA_DIR is --data-dir.\n";
+    text += "\nRun any command with --help for its options. The server flags are listed below with their defaults.\n\
+             Flags can also be set through environment variables, such as ETCD_DATA_DIR for --data-dir.\n";
     for (heading, flags) in groups() {
         text += &format!("\n{heading}:\n");
         for flag in flags {
@@ -60,7 +62,7 @@ pub(super) fn help() -> String {
     text
 }
 
-/// The flags of the help text under their headings.
+/// Returns the flags shown in the help text, grouped by heading.
 pub fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Flag>)> {
     let sections = SECTIONS.iter().filter(|(heading, _)| *heading != HIDDEN);
     let headings = sections.clone().map(|(heading, _)| *heading);
@@ -79,13 +81,13 @@ pub fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Flag>)> {
     groups.filter(|(_, flags)| !flags.is_empty())
 }
 
-/// The flags of the help text that have an effect, without old spellings.
+/// Returns the documented flags that have an effect, excluding deprecated aliases.
 pub fn used_flags() -> impl Iterator<Item = &'static Flag> {
     let shown = groups().flat_map(|(_, flags)| flags);
     shown.filter(|flag| flag.effect == Effect::Used)
 }
 
-/// A flag's default as etcd's help shows it, with a space before it. Empty if the flag has none.
+/// Formats a flag's default as in etcd's help, with a leading space. Empty if there is no default.
 fn default(flag: &Flag) -> String {
     let is_number = matches!(flag.kind, Kind::Bool | Kind::Uint | Kind::Duration);
     if flag.default.is_empty() && is_number {
@@ -95,24 +97,24 @@ fn default(flag: &Flag) -> String {
     }
 }
 
-/// What a flag does, and why it is ignored or refused if it is.
+/// Describes a flag, including the reason if it is ignored or rejected.
 fn meaning(flag: &Flag) -> String {
     match flag.effect {
         Effect::Used => flag.help.to_owned(),
-        Effect::Alias(setting) => format!("Old spelling of --{setting}."),
-        Effect::Gate(gate) => format!("Old spelling of --feature-gates={gate}."),
+        Effect::Alias(setting) => format!("Deprecated alias for --{setting}."),
+        Effect::Gate(gate) => format!("Deprecated alias for --feature-gates={gate}."),
         Effect::Ignored(reason) => format!("{}\nNo effect: {reason}.", flag.help),
-        Effect::Refused(reason) => format!("{}\nRefused: {reason}.", flag.help),
+        Effect::Refused(reason) => format!("{}\nNot supported: {reason}.", flag.help),
     }
 }
 
-/// Describes a flag to clap, which writes the completions and the manual page.
+/// Converts a flag to a clap argument, for generating completions and the manual page.
 pub fn argument(flag: &'static Flag) -> Arg {
     let argument = Arg::new(flag.name).long(flag.name).help(meaning(flag));
     match (flag.kind, flag.default) {
         (Kind::Bool, "true") => {
             let help = format!(
-                "{}\nOn by default; --{}=false turns it off.",
+                "{}\nEnabled by default; use --{}=false to disable it.",
                 flag.help, flag.name
             );
             argument.action(ArgAction::SetTrue).long_help(help)
@@ -126,8 +128,8 @@ pub fn argument(flag: &'static Flag) -> Arg {
     }
 }
 
-/// The text of `--version`. Scripts parse the first line and expect the other three. `announced` is the version that a
-/// server with the same flags announces; empty means the default.
+/// The output of `--version`. Scripts parse the first line and expect the other three. `announced` is the version that
+/// a server with the same flags would report, or empty for the default.
 pub(super) fn version(announced: &str) -> String {
     let announced = announced.parse().unwrap_or(version::ANNOUNCED);
     let (sha, rustc) = (version::build_with_commit(), version::COMPILER);

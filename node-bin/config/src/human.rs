@@ -1,30 +1,30 @@
-//! Lists and sizes as people type them, for the flags, variables and keys that Go's etcd does not have.
+//! Lenient parsing of lists and sizes, for settings that are specific to node-bin.
 //!
-//! Go's own settings keep Go's syntax, so that both servers read them alike.
+//! Settings shared with etcd keep etcd's syntax, so that both servers interpret them identically.
 
-/// What a size looks like, for error messages.
+/// Describes the size syntax in error messages.
 pub(crate) const SIZE: &str = "a size, such as 500MB, 1.5GiB or 500Mi";
 
-/// The items of a list. Commas and line breaks separate them. Spaces around an item, and empty items, do not count.
+/// Splits a list at commas and line breaks, trims each item and skips empty ones.
 pub fn list(text: &str) -> impl Iterator<Item = &str> {
     let items = text.split([',', '\n']).map(str::trim);
     items.filter(|item| !item.is_empty())
 }
 
-/// A size in bytes, rounded down. `k`, `M`, `G` and `T` are powers of 1000, and `Ki` to `Ti` powers of 1024. The `B`
-/// after them, spaces before the unit, and case do not matter.
+/// Parses a size into bytes, rounding down. `k`, `M`, `G` and `T` are powers of 1000, and `Ki` to `Ti` are powers
+/// of 1024. Units are case-insensitive, may end in `B`, and may be preceded by spaces.
 pub(crate) fn size(text: &str) -> Option<u64> {
     size_with_kilo(text, 1000)
 }
 
-/// As [`size`], with this many bytes in a `kB`.
+/// Like [`size`], but a `kB` is `kilo` bytes.
 pub(crate) fn size_with_kilo(text: &str, kilo: u64) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let unit = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == '.');
     let number = &text[..text.len() - unit.len()];
     let unit = unit.trim_start();
     let factor = match unit.strip_suffix('b').unwrap_or(unit).as_bytes() {
-        // `1.000` is a thousand in many countries, and no byte has a fraction.
+        // `1.000` means one thousand in many locales, and a byte count cannot be fractional.
         [] if number.contains('.') => return None,
         [] => 1,
         [letter] => kilo.pow(power(*letter)?),

@@ -1,8 +1,10 @@
-//! A part of the server `node-bin`: flags, environment variables or a file become one checked [`Config`].
+//! Configuration for the `node-bin` server. Turns flags, environment variables or a configuration file into a validated
+//! [`Config`].
 //!
-//! [`load()`] is the entry point. The table of settings (`table`) describes all three sources and the help text;
-//! `validate` holds etcd's rules, and `cluster` those for `--initial-cluster`. Invariant: a `Config` has passed every
-//! check that needs neither disk nor network.
+//! [`load()`] is the entry point. A single table of settings (`table`) drives all three sources and the help text.
+//! `validate` implements etcd's validation rules, and `cluster` those for `--initial-cluster`.
+//!
+//! Invariant: a loaded `Config` has passed every check that requires neither disk nor network access.
 
 #![forbid(unsafe_code)]
 
@@ -80,13 +82,13 @@ pub enum AutoCompaction {
 /// Value of `--metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricsDetail {
-    /// No histograms of gRPC calls.
+    /// All metrics except the gRPC request histograms.
     Basic,
     /// All metrics.
     Extensive,
 }
 
-/// Lowest level that is logged.
+/// The minimum severity to log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     /// Details for debugging.
@@ -97,11 +99,11 @@ pub enum LogLevel {
     Warn,
     /// Failures.
     Error,
-    /// Errors that end the process.
+    /// Errors that terminate the process.
     Fatal,
 }
 
-/// Who connects to a port.
+/// The type of traffic that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     /// Other members.
@@ -126,14 +128,14 @@ pub enum LogOutput {
     Stderr,
     /// Standard output.
     Stdout,
-    /// Appended to a file.
+    /// A file, opened for appending.
     File(PathBuf),
 }
 
 /// Rotation of log files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRotation {
-    /// Size in bytes at which a new file is started.
+    /// File size that triggers rotation, in bytes.
     pub size_max: u64,
     /// Days to keep old files; 0 means forever.
     pub days_max: u64,
@@ -141,10 +143,10 @@ pub struct LogRotation {
     pub files_max: u64,
 }
 
-/// Settings of the log.
+/// Logging settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// Lowest level that is logged.
+    /// The minimum severity to log.
     pub level: LogLevel,
     /// Format of log lines.
     pub format: LogFormat,
@@ -165,23 +167,22 @@ impl Default for LogConfig {
     }
 }
 
-/// Where traces go, and how many.
+/// Distributed tracing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TracingConfig {
     /// Address of the collector.
     pub address: String,
-    /// The name of this service in its spans.
+    /// The service name reported in spans.
     pub service_name: String,
-    /// May be empty.
+    /// The service instance ID reported in spans. May be empty.
     pub instance_id: String,
-    /// Recorded calls per million, of those whose callers have no trace.
+    /// Number of requests sampled per million, among those that arrive without a trace context.
     pub sampling_rate: u32,
 }
 
-/// All settings of a member. Each field has the name of its flag.
+/// The complete configuration of a member. Fields are named after the corresponding flags.
 ///
-/// The fields are private, so the compiler warns about a setting that is never read. For the same reason there is no
-/// `PartialEq`.
+/// Most fields are public, because the server's other crates read them.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)] // each field is the flag of its name, documented in `table`
 pub struct Config {
@@ -195,7 +196,7 @@ pub struct Config {
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
     pub initial_cluster: String,
-    /// What a new member uses instead of `initial_cluster`.
+    /// The discovery mechanism that a new member uses instead of `initial_cluster`.
     pub discovery: Option<Discovery>,
     pub initial_cluster_state: ClusterState,
     pub initial_cluster_token: String,
@@ -217,9 +218,9 @@ pub struct Config {
     pub downgrade_check_time: Option<Duration>,
     pub compact_hash_check_time: Duration,
     pub max_request_bytes: u64,
-    /// `None` means a default that follows the memory limit.
+    /// `None` selects a default based on the memory limit.
     pub max_in_flight_bytes: Option<u64>,
-    /// 0 for no limit.
+    /// 0 means no limit.
     pub snapshot_bytes_per_second: u64,
     pub snapshot_compression: bool,
     pub max_txn_ops: usize,
@@ -238,20 +239,20 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     pub pre_vote: bool,
     pub force_new_cluster: bool,
-    /// Whether to start even if that loses data of the v2 API.
+    /// Whether to start even if that discards v2 API data.
     pub drop_v2_data: bool,
     pub unsafe_no_fsync: bool,
     pub auto_compaction: AutoCompaction,
     pub space: space::SpaceConfig,
-    /// `None` without `--self-heal`.
+    /// `None` unless `--self-heal` is set.
     pub healing: Option<healing::HealingConfig>,
-    /// `None` without `--backup-url`.
+    /// `None` unless `--backup-url` is set.
     #[doc(hidden)]
     pub backup: Option<backup::BackupConfig>,
-    /// Lines of `--config-file` that may not do what their author meant.
+    /// Warnings about likely mistakes in `--config-file`.
     #[doc(hidden)]
     pub file_warnings: Vec<String>,
-    /// How many times faster the clocks of `space`, `healing` and `backup` run; 1 except in tests.
+    /// Speed-up factor for the timers of `space`, `healing` and `backup`. Always 1 outside tests.
     pub upkeep_speed: u32,
     pub auth_token: AuthToken,
     pub auth_token_ttl: Duration,
@@ -262,24 +263,25 @@ pub struct Config {
     pub cors: BTreeSet<String>,
     pub host_whitelist: BTreeSet<String>,
     pub metrics: MetricsDetail,
-    /// `None` without `--enable-distributed-tracing`.
+    /// `None` unless `--enable-distributed-tracing` is set.
     pub tracing: Option<TracingConfig>,
     pub features: FeatureGates,
     pub log: LogConfig,
-    /// The version that this member reports to others.
+    /// The etcd version that this member reports.
     pub server_version: Version,
-    /// Size of a segment of the write-ahead log; `None` means the default.
+    /// Size of a WAL segment. `None` selects the default.
     pub wal_segment_bytes: Option<u64>,
-    /// The settings as the user wrote them, for the log.
+    /// The settings as the user specified them, for logging.
     pub(crate) given: Settings,
 }
 
-/// Request timeout without the time for two elections: queues, computation, disk (etcd: server/config/config.go).
+/// The part of the request timeout that covers queueing, computation and disk I/O. Two election timeouts are added to
+/// it (etcd: server/config/config.go).
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
 impl Config {
-    /// The highest version that this member may announce: that of `--announced-server-version`, or the newest one that it
-    /// knows.
+    /// Returns the highest version that this member may report: `--announced-server-version` if set, otherwise the
+    /// newest supported version.
     pub fn highest_version(&self) -> Version {
         match self.given.text("announced-server-version") {
             "" => version::NEWEST.max(self.server_version),
@@ -302,7 +304,7 @@ impl Config {
         Duration::from_millis(self.election_ticks() * self.heartbeat_ms)
     }
 
-    /// Time after which a request fails with a timeout.
+    /// How long a request may take before it times out.
     pub fn request_timeout(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout()
     }
@@ -344,16 +346,16 @@ impl Config {
     }
 }
 
-/// Why a configuration is refused.
+/// An error in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
     /// The command line is invalid. Printed on the terminal together with [`usage`].
     #[error("{0}")]
     Usage(String),
-    /// The file contains an error that etcd prints on the terminal.
+    /// An error in the configuration file that etcd prints to the terminal instead of logging it.
     #[error("{0}")]
     Terminal(String),
-    /// The same setting is given by a flag and by an environment variable.
+    /// A setting is specified both as a flag and as an environment variable.
     #[error(
         "conflicting environment variable is shadowed by corresponding command-line flag \
          (either unset environment variable or disable flag))"
@@ -362,7 +364,7 @@ pub enum LoadError {
         /// The variable.
         variable: String,
     },
-    /// A setting is invalid, or two settings exclude each other.
+    /// A setting is invalid, or two settings conflict.
     #[error("{0}")]
     Invalid(String),
 }
@@ -371,12 +373,12 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, LoadError> {
     Err(LoadError::Invalid(message.into()))
 }
 
-/// `--listen-client-urls` without `--advertise-client-urls`.
+/// The error message for setting `--listen-client-urls` without `--advertise-client-urls`.
 pub const ADVERTISE_UNSET: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
 
 impl LoadError {
-    /// The exit code, as etcd's.
+    /// Returns the exit code that etcd uses for this error.
     pub fn exit_code(&self) -> u8 {
         if matches!(self, LoadError::Usage(_)) {
             2

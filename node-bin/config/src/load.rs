@@ -1,11 +1,11 @@
-//! From the command line, the environment or a file to a [`Config`].
+//! Builds a [`Config`] from the command line, the environment or a configuration file.
 
 use super::{
     Config, LoadError, Note, advice, command_line, environment, file, help, settings::Settings,
     table::flags, validate,
 };
 
-/// Result of reading a command line.
+/// The action that a command line requests.
 #[derive(Debug)]
 pub enum Outcome {
     /// Run a member.
@@ -14,9 +14,9 @@ pub enum Outcome {
     Print(String),
 }
 
-/// Reads the command line (without the program name), the environment, and the configuration file if one is named.
+/// Reads the command line (without the program name), the environment, and the configuration file if one is specified.
 ///
-/// `notes` receives the messages for the log, which does not exist yet; those about an error stand there, too.
+/// Logging is not initialized yet, so log messages are appended to `notes`, even if loading fails.
 pub fn load(
     args: &[String],
     variables: &[(String, String)],
@@ -34,7 +34,7 @@ pub fn load(
     }
     let mut settings = line.settings;
     if settings.get("version") {
-        // An invalid variable stops only a server.
+        // An invalid variable is fatal only when starting a server.
         let _ = environment::apply(&mut settings, variables);
         let announced = settings.text("announced-server-version");
         return Ok(Outcome::Print(help::version(announced)));
@@ -76,7 +76,7 @@ pub fn load(
     }
 }
 
-/// Reports the flags and variables that are given beside a configuration file.
+/// Reports the flags and variables that are ignored because a configuration file is used.
 fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Iterator<Item = Note> {
     let is_set = |variable: String| {
         (variables.iter()).any(|(name, text)| *name == variable && !text.is_empty())

@@ -1,6 +1,6 @@
 //! The log settings (etcd: server/embed/config_logging.go, `setupLogging`).
 //!
-//! Invariant: the error texts begin as etcd's, because users search for them.
+//! Invariant: error messages start with etcd's wording, because users search for it.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use super::{
     settings::{Note, Settings},
 };
 
-/// The flag with the limits of log rotation.
+/// The flag that configures log rotation.
 const ROTATION: &str = "log-rotation-config-json";
 
-/// Reads and checks the log settings.
+/// Reads and validates the logging settings.
 pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConfig, LoadError> {
     match settings.text_or_default("logger") {
         "zap" => {}
@@ -55,7 +55,7 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
     let rotation = is_rotated
         .then(|| rotation(settings, &outputs, notes))
         .transpose()?;
-    // `/dev/null` silences the log, whatever the other outputs are.
+    // `/dev/null` disables logging, regardless of the other outputs.
     if given.contains("/dev/null") {
         outputs.clear();
     }
@@ -118,7 +118,7 @@ fn rotation(
     }
     let text = settings.text_or_default(ROTATION);
     let limits = serde_json::from_str(text).and_then(|keys: Map<String, Value>| {
-        // As in Go, the case of the keys does not matter.
+        // Keys are case-insensitive, as in etcd.
         let keys = keys.into_iter();
         let keys = keys.map(|(key, value)| (key.to_ascii_lowercase(), value));
         serde_json::from_value::<Limits>(keys.collect())
@@ -137,7 +137,7 @@ fn rotation(
         let reason = "old log files are named by the time in UTC";
         notes.push(Note::Ignored { name, reason });
     }
-    // A negative limit is none, as in etcd.
+    // A negative value means no limit, as in etcd.
     let limit = |number: i64| u64::try_from(number).unwrap_or(0);
     let megabytes = match limit(limits.maxsize) {
         0 => 100,

@@ -1,6 +1,6 @@
-//! Comparison of URLs that may name the same host in different ways (etcd: pkg/netutil/netutil.go).
+//! Compares URLs that may refer to the same host by different names (etcd: pkg/netutil/netutil.go).
 //!
-//! Invariant: equal texts are never resolved, so a consistent configuration needs no name server at start.
+//! Invariant: identical URLs are never resolved, so a consistent configuration does not need DNS at startup.
 
 use std::{
     collections::BTreeSet,
@@ -14,17 +14,17 @@ use transport_http_net::internal::lookup;
 
 use super::url::Url;
 
-/// Time for resolving names while URLs are compared.
+/// Timeout for name resolution when comparing URLs.
 const RESOLVE_TIME: Duration = Duration::from_secs(30);
 
-/// Pause between two attempts to resolve a name.
+/// Delay between attempts to resolve a name.
 const RESOLVE_RETRY: Duration = Duration::from_secs(1);
 
 /// Resolves `host:port` to addresses. Blocking.
 pub trait Resolver {
-    /// All addresses of a host.
+    /// Returns all addresses of a host.
     fn resolve(&self, host_port: &str) -> io::Result<BTreeSet<SocketAddr>>;
-    /// Waits before the next attempt; returns false when the time is up.
+    /// Waits before the next attempt. Returns `false` once the timeout has expired.
     fn pause(&self) -> bool;
 }
 
@@ -35,14 +35,14 @@ pub struct SystemResolver {
 }
 
 impl SystemResolver {
-    /// Starts the 30 seconds.
+    /// Creates a resolver whose 30-second timeout starts now.
     pub fn start() -> SystemResolver {
         SystemResolver {
             deadline: Instant::now() + RESOLVE_TIME,
         }
     }
 
-    /// Tries each name once.
+    /// Creates a resolver that does not retry.
     #[doc(hidden)]
     pub fn once() -> SystemResolver {
         let deadline = Instant::now();
@@ -62,8 +62,8 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// Checks that two lists of URLs name the same addresses: the texts are equal, or the host names have an address in
-/// common. The error describes the difference. Blocking (etcd: pkg/netutil, `URLStringsEqual`).
+/// Checks that two URL lists are equivalent: either the URLs are identical, or their hosts resolve to a common address.
+/// The error describes the difference. May block (etcd: pkg/netutil, `URLStringsEqual`).
 pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result<(), String> {
     if a.len() != b.len() {
         let list = |urls: &[String]| {

@@ -1,6 +1,6 @@
-//! The settings that were given by flags, variables or a file, and the messages about them.
+//! Raw settings collected from flags, environment variables or a file, and the log messages about them.
 //!
-//! Invariant: every value is stored under the name of an existing flag and has its type.
+//! Invariant: every value is stored under the name of a known flag and has that flag's type.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -17,7 +17,7 @@ use super::{
     value::Kind,
 };
 
-/// Flags that a later release of etcd removes, with etcd's text. `write-only-skip-check` still has an effect.
+/// Flags that a later etcd release removes, with etcd's warning for each. `write-only-skip-check` still has an effect.
 const LEAVING: [(&str, &str); 2] = [
     (
         "max-snapshots",
@@ -30,52 +30,52 @@ const LEAVING: [(&str, &str); 2] = [
     ),
 ];
 
-/// The given settings. A setting that was not given has the default of the table.
+/// The settings that the user specified. All others take their defaults from the flag table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Settings {
     given: BTreeMap<&'static str, Value>,
-    /// The variable, or the line of the file, that set a value. Empty for the command line.
+    /// The variable or file line that each value came from. Command-line values have no entry.
     places: BTreeMap<&'static str, String>,
 }
 
-/// A message about the settings. It is collected because the log does not exist yet.
+/// A message about the configuration, held back until logging is initialized.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
     /// An environment variable was used.
     VariableUsed {
-        /// Its name.
+        /// The variable's name.
         name: String,
-        /// Its value.
+        /// The variable's value.
         value: String,
     },
-    /// A variable has our prefix but is no setting.
+    /// A variable starts with `ETCD_` but does not match any setting.
     VariableUnknown(String),
-    /// `ETCD_VERSION` was found, which is no setting.
+    /// `ETCD_VERSION` is set. It does not correspond to a setting.
     VariableReserved {
-        /// Its name.
+        /// The variable's name.
         name: &'static str,
-        /// Its value.
+        /// The variable's value.
         value: String,
     },
     /// The settings come from this file.
     FileUsed(String),
-    /// This key in the file is no setting.
+    /// The file contains this unknown key.
     KeyUnknown(String),
-    /// A setting without effect was given.
+    /// A setting was specified but has no effect.
     Ignored {
-        /// Its name.
+        /// The setting's name.
         name: &'static str,
-        /// The reason.
+        /// Why it has no effect.
         reason: &'static str,
     },
-    /// An old name was used.
+    /// A deprecated flag was used.
     Deprecated {
-        /// The old name.
+        /// The deprecated name.
         name: &'static str,
-        /// What to write instead.
+        /// The replacement.
         instead: String,
     },
-    /// A flag was used that a later release of etcd removes. The text is etcd's.
+    /// A flag was used that a later etcd release removes. Contains etcd's warning.
     Leaving(&'static str),
     /// This timeout was raised to its minimum.
     Raised(&'static str),
@@ -85,7 +85,7 @@ pub enum Note {
     SharedPort,
     /// The member has the default name.
     DefaultName(String),
-    /// This feature gate was changed without effect.
+    /// This feature gate was changed, but has no effect.
     GateWithoutEffect(&'static str),
     /// `--quota-backend-bytes` is above the recommended size.
     LargeQuota {
@@ -96,23 +96,23 @@ pub enum Note {
     },
     /// Lease checkpoints are enabled without being persisted.
     CheckpointWithoutPersist,
-    /// `--auto-tls` is ignored because a certificate was given.
+    /// `--auto-tls` is ignored because a certificate was provided.
     AutoTlsIgnored(Audience),
-    /// There is a certificate, but this URL does not use TLS.
+    /// A certificate is configured, but this URL does not use TLS.
     CertificateUnused(Audience, String),
     /// Client certificates are required, but this URL does not use TLS.
     CertAuthUnused(Audience, String),
-    /// This cipher suite is not supported and left out.
+    /// This cipher suite is unsupported and was skipped.
     SuiteIgnored(String),
-    /// The address of this host replaced a default.
+    /// The detected address of this host replaced the default host.
     DefaultHost(String),
     /// The default data directory is used.
     DefaultDataDir(String),
 }
 
 impl Settings {
-    /// Sets a value; a later one replaces an earlier one. As in etcd, an empty list of URLs keeps the earlier one, and
-    /// feature gates add up. So do the limits of prefixes, and the recipients of a backup.
+    /// Sets a value, replacing any earlier one. As in etcd, an empty URL list keeps the earlier value, and feature
+    /// gates accumulate. Prefix quotas and backup recipients also accumulate.
     pub(crate) fn insert(&mut self, flag: &'static Flag, value: Value) {
         match (self.given.get_mut(flag.name), value) {
             (Some(_), Value::Null) => {}
@@ -130,13 +130,13 @@ impl Settings {
         }
     }
 
-    /// Sets a value from an environment variable or a file. `place` is for error messages.
+    /// Sets a value from an environment variable or a file. `place` identifies the source in error messages.
     pub(crate) fn insert_from(&mut self, place: String, flag: &'static Flag, value: Value) {
         self.insert(flag, value);
         self.places.insert(flag.name, place);
     }
 
-    /// Adds to an error message where the settings in it come from.
+    /// Appends the source of each setting that an error message mentions.
     pub(crate) fn locate(&self, message: String) -> String {
         let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
         let is_named = |name: &str| {
@@ -156,8 +156,8 @@ impl Settings {
         format!("{message} ({})", places.join(", "))
     }
 
-    /// Replaces old names by the current ones, merges old switches into the feature gates, and reports settings without
-    /// effect. Errors about a setting that is given under two names are etcd's.
+    /// Maps deprecated aliases to their current names, merges deprecated boolean flags into the feature gates, and
+    /// reports settings that have no effect. Specifying a setting under both names fails with etcd's error.
     pub(crate) fn resolve(&mut self) -> Result<Vec<Note>, LoadError> {
         let mut notes = Vec::new();
         let gates = self.text("feature-gates").to_owned();
@@ -210,12 +210,12 @@ impl Settings {
         Ok(notes)
     }
 
-    /// Whether a setting was given.
+    /// Whether the user specified a setting.
     pub(crate) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
-    /// Whether a setting was given with a value that is neither its default nor empty.
+    /// Whether the user specified a non-empty value that differs from the default.
     pub(crate) fn is_changed(&self, flag: &Flag) -> bool {
         match self.given.get(flag.name) {
             None => false,
@@ -225,7 +225,7 @@ impl Settings {
         }
     }
 
-    /// The given value, or the default from the table.
+    /// Returns the specified value, or the default from the flag table.
     pub(crate) fn value(&self, name: &str) -> Value {
         let flag = find(name);
         debug_assert!(flag.is_some(), "{name} is not in the table");
@@ -233,29 +233,29 @@ impl Settings {
         given.cloned().or(flag.map(default_of)).unwrap_or_default()
     }
 
-    /// A setting as the type that its kind suggests. A number that the type lacks is 0.
+    /// Returns a setting as a `T`, which must match the flag's type. A number that does not fit in `T` becomes 0.
     pub(crate) fn get<T: DeserializeOwned + Default>(&self, name: &str) -> T {
         serde_json::from_value(self.value(name)).unwrap_or_default()
     }
 
-    /// As [`get`](Settings::get), but 0 means the default, and so does a negative number.
+    /// Like [`get`](Settings::get), but returns the default if the value is 0 or negative.
     pub(crate) fn positive<T: DeserializeOwned + Default + PartialEq>(&self, name: &str) -> T {
         let given = Some(self.get(name)).filter(|value| *value != T::default());
         given.unwrap_or_else(|| Settings::default().get(name))
     }
 
-    /// A duration.
+    /// Returns a duration setting.
     pub(crate) fn duration(&self, name: &str) -> Duration {
         Duration::from_nanos(self.get(name))
     }
 
-    /// A text; empty if it was not given.
+    /// Returns a string setting, or an empty string if it is not set.
     pub(crate) fn text(&self, name: &str) -> &str {
         let given = self.given.get(name).and_then(Value::as_str);
         given.unwrap_or_default()
     }
 
-    /// A text, or its default.
+    /// Returns a string setting, or its default.
     pub(crate) fn text_or_default(&self, name: &str) -> &str {
         match find(name) {
             Some(flag) if !self.is_given(name) => flag.default,
@@ -263,19 +263,19 @@ impl Settings {
         }
     }
 
-    /// A path; `None` if it is empty or was not given.
+    /// Returns a path setting, or `None` if it is empty or not set.
     pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name).into()).filter(|path: &PathBuf| !path.as_os_str().is_empty())
     }
 
-    /// A list of texts without empty entries.
+    /// Returns a list setting, without empty items.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let mut list: Vec<String> = self.get(name);
         list.retain(|word| !word.is_empty());
         list
     }
 
-    /// A list of URLs.
+    /// Returns a URL list setting.
     pub(crate) fn urls(&self, name: &str) -> Vec<Url> {
         let urls: Vec<String> = self.get(name);
         urls.iter().filter_map(|url| url.parse().ok()).collect()
@@ -283,7 +283,7 @@ impl Settings {
 
     /// The feature gates.
     pub(crate) fn gates(&self) -> FeatureGates {
-        // Cannot fail: the text was checked when it was set.
+        // Cannot fail: the value was validated when it was set.
         FeatureGates::parse(self.text("feature-gates")).unwrap_or_default()
     }
 }

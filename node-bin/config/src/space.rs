@@ -1,10 +1,10 @@
-//! The settings by which a member keeps its database below the quota.
+//! Settings that keep the database within its space quota.
 
 use std::time::Duration;
 
 use super::{LoadError, duration, human, invalid, settings::Settings};
 
-/// What a member does about its space.
+/// How a member manages its storage space.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SpaceConfig {
@@ -16,14 +16,15 @@ pub struct SpaceConfig {
     pub prefixes: Vec<(String, u64)>,
 }
 
-/// Whether a member gives up history near the quota.
+/// Which history a member compacts when the database approaches its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionAtQuota {
-    /// Never.
+    /// Do not compact.
     Off,
-    /// History that `--auto-compaction-retention` does not keep. Without a retention, only under Kubernetes.
+    /// Compact the history that `--auto-compaction-retention` does not retain. If no retention is set, compact only in
+    /// a Kubernetes cluster.
     Auto,
-    /// History that is older than this.
+    /// Compact history older than this.
     After(Duration),
 }
 
@@ -60,10 +61,10 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
     })
 }
 
-/// The parts of `PREFIX=SIZE`. A prefix may contain `=`.
+/// Splits `PREFIX=SIZE`. The prefix may itself contain `=`.
 fn limit(given: &str) -> Option<(&str, u64)> {
     let (prefix, size) = given.rsplit_once('=')?;
-    // In `/a/=1GB /b/=2GB` the comma is missing. No key has the prefix `/a/=1GB /b/`.
+    // Reject `/a/=1GB /b/=2GB`: a comma is missing, and `/a/=1GB /b/` is not the intended prefix.
     let is_limit = |rest: &str| {
         let parts = rest.trim_start().split_once([' ', '\t', ';', ',']);
         parts.is_some_and(|(size, _)| human::size(size).is_some())

@@ -1,8 +1,8 @@
 //! DNS discovery: finds the members of a new cluster in the SRV records (RFC 2782) of a domain (etcd:
 //! client/pkg/srv/srv.go, `GetCluster`).
 //!
-//! The records have hosts and ports, but no names of members. Only this member's name matters at the start: its record
-//! is the one that leads to the same address as one of its advertised URLs.
+//! SRV records contain hosts and ports, but no member names. Only the local member's name matters at startup. Its
+//! record is the one that resolves to the same address as one of its advertised URLs.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -15,20 +15,20 @@ use crate::{
     discovery::DnsDiscovery,
 };
 
-/// Scheme of the peer URLs, and the service with their records.
+/// The URL schemes and SRV service names for peer URLs.
 pub const PEERS: Services = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
-/// The same for the client URLs.
+/// The URL schemes and SRV service names for client URLs.
 pub const CLIENTS: Services = [("https", "etcd-client-ssl"), ("http", "etcd-client")];
 
 type Services = [(&'static str, &'static str); 2];
 
-/// Why the records describe no cluster. The texts are etcd's.
+/// An error in DNS discovery. The messages match etcd's.
 #[derive(Debug, thiserror::Error)]
 pub enum SrvError {
-    /// There are no records, or they cannot be read.
+    /// The lookup failed or returned no records.
     #[error("error setting up initial cluster: error querying DNS SRV records for {0}")]
     Lookup(String),
-    /// No record leads to this member.
+    /// No record resolves to this member.
     #[error(
         "error setting up initial cluster: cannot find local etcd member {name:?} in SRV records {found}; one of them \
          must lead to an address in --initial-advertise-peer-urls={advertised}{reason}"
@@ -40,7 +40,7 @@ pub enum SrvError {
         found: String,
         /// The URLs of this member.
         advertised: String,
-        /// What else may be wrong.
+        /// Another possible cause.
         reason: String,
     },
     /// A record has an invalid host.
@@ -84,7 +84,7 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
     Ok(urls)
 }
 
-/// Gives this member's URL its name, and the others numbers. Blocking.
+/// Builds the initial cluster, using `name` for this member's URL and numbers as the names of the others. May block.
 pub fn initial_cluster(
     name: &str,
     advertised: &[Url],
@@ -116,7 +116,7 @@ pub fn initial_cluster(
                 continue;
             }
             Some(_) => Some(name.to_owned()),
-            // A name that is a number belongs to this member.
+            // Skip the number if it is this member's name.
             None => numbers.find(|number| number != name),
         };
         let node = format!("{}={url}", member.unwrap_or_default());

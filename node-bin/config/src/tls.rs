@@ -1,8 +1,10 @@
-//! The TLS flags for members and for clients (etcd: server/embed/etcd.go, `configurePeerListeners`,
-//! `configureClientListeners` and `createMetricsListener`).
+//! The peer and client TLS flags (etcd: server/embed/etcd.go, `configurePeerListeners`, `configureClientListeners` and
+//! `createMetricsListener`).
 //!
-//! Invariant: every https URL to listen on has a certificate. The files are read later, those for clients only if there
-//! is such a URL. A flag that restricts who may connect to such a URL does so, or is refused.
+//! Invariant: every HTTPS listen URL has a certificate. A flag that restricts access to such a URL is either enforced
+//! or rejected.
+//!
+//! The files are read later. The client TLS files are read only if an HTTPS URL needs them.
 
 use transport_http::tls::{TlsError, TlsSettings, TlsVersion};
 
@@ -12,7 +14,7 @@ use super::{
     url::Url,
 };
 
-/// ALPN protocols of the client port. Members do not use ALPN.
+/// ALPN protocols of the client port. Peer connections do not use ALPN.
 const CLIENT_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
 /// TLS settings of the peer port or the client port.
@@ -20,19 +22,19 @@ const CLIENT_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 pub struct TlsConfig {
     /// The values of the flags.
     pub settings: TlsSettings,
-    /// Whether this member generates its certificate.
+    /// Whether this member generates a self-signed certificate.
     pub auto: bool,
     /// Validity of a generated certificate, in years.
     pub self_signed_years: u64,
 }
 
 impl TlsConfig {
-    /// Whether there is a certificate, given or generated.
+    /// Whether a certificate is configured or will be generated.
     pub(crate) fn has_certificate(&self) -> bool {
         !self.settings.is_empty() || self.auto
     }
 
-    /// Whether the flags ask callers for a certificate.
+    /// Whether the flags require client certificates.
     pub(crate) fn demands_certificates(&self) -> bool {
         self.settings.client_cert_auth || self.settings.trusted_ca_file.is_some()
     }
@@ -43,7 +45,7 @@ impl TlsConfig {
     }
 }
 
-/// Reads the TLS settings of the peer port and checks them against the URLs to listen on.
+/// Reads the peer TLS settings and validates them against the listen URLs.
 pub(super) fn read_peers(
     settings: &Settings,
     config: &Config,
@@ -70,7 +72,7 @@ pub(super) fn read_peers(
     Ok(tls)
 }
 
-/// Reads the TLS settings of the client port and checks them against the URLs to listen on.
+/// Reads the client TLS settings and validates them against the listen URLs.
 pub(super) fn read_clients(
     settings: &Settings,
     config: &Config,
@@ -118,8 +120,8 @@ pub(super) fn read_clients(
     Ok(tls)
 }
 
-/// Refuses a restriction of a TLS port that would not be enforced. Go's server starts, and lets everybody in. The
-/// prefixes are those of [`read`].
+/// Rejects an access restriction on a TLS port if it would not be enforced. etcd starts in this case and accepts every
+/// client. See [`read`] for the prefixes.
 fn check_restrictions(tls: &TlsConfig, [own, clients]: [&str; 2]) -> Result<(), LoadError> {
     let given = &tls.settings;
     let flag = if given.client_cert_auth {
@@ -151,8 +153,8 @@ fn is_any_secure<const N: usize>(urls: [&Vec<Url>; N]) -> bool {
     urls.into_iter().flatten().any(|url| url.is_secure())
 }
 
-/// Reads the flags that both ports have, and those that apply to both. The names of a port's flags begin with `own`;
-/// those about the certificates of its clients begin with `clients`, except `OWNclient-cert-auth`.
+/// Reads the TLS flags of one port, and the flags shared by both ports. The port's flags start with `own`. Those for
+/// its clients' certificates start with `clients`, except `{own}client-cert-auth`.
 fn read(
     settings: &Settings,
     [own, clients]: [&str; 2],
@@ -181,7 +183,7 @@ fn read(
     };
     let (cipher_suites, unsupported) = supported(&tls.cipher_suites);
     if cipher_suites.is_empty() && uses_tls {
-        // The check refuses them.
+        // Validation rejects these settings.
         return Ok(tls);
     }
     notes.extend(unsupported.into_iter().map(Note::SuiteIgnored));
@@ -191,7 +193,8 @@ fn read(
     })
 }
 
-/// Separates the cipher suites that etcd accepts but this server does not support. Templates list them with others.
+/// Splits off the cipher suites that etcd accepts but node-bin does not support. Deployment templates often list them
+/// alongside supported ones.
 fn supported(names: &[String]) -> (Vec<String>, Vec<String>) {
     names.iter().cloned().partition(|name| {
         let alone = TlsSettings {
@@ -228,7 +231,7 @@ fn checked(
     })
 }
 
-/// The first https URL, if there is no certificate.
+/// Returns the first HTTPS URL if no certificate is configured.
 fn without_certificate<'a>(tls: &TlsConfig, listen: &'a [Url]) -> Option<&'a Url> {
     let mut secure = listen.iter().filter(|url| url.is_secure());
     secure.next().filter(|_| !tls.has_certificate())

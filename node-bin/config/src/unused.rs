@@ -1,7 +1,7 @@
-//! Settings that take effect only together with others.
+//! Reports settings that have no effect because another setting they depend on is missing.
 //!
-//! Invariant: a setting that is not at its default changes the configuration, is reported, or is refused. A test tries
-//! each one of the table alone. `tls` refuses those that would leave a TLS port open to everybody.
+//! Invariant: a non-default setting either changes the configuration, is reported, or is rejected. A test checks this
+//! for each flag in isolation. The `tls` module rejects settings that would leave a TLS port unprotected.
 
 use super::{
     AuthToken, AutoCompaction, Config, TlsConfig,
@@ -12,7 +12,7 @@ use super::{
     url::Url,
 };
 
-/// Reports the given settings that lack what they need.
+/// Reports the specified settings whose prerequisites are missing.
 pub(super) fn report(settings: &Settings, config: &Config, notes: &mut Vec<Note>) {
     for flag in flags().filter(|flag| flag.effect == Effect::Used && settings.is_changed(flag)) {
         let name = flag.name;
@@ -20,7 +20,7 @@ pub(super) fn report(settings: &Settings, config: &Config, notes: &mut Vec<Note>
     }
 }
 
-/// Why a setting has no effect in this configuration; `None` if it has one.
+/// Returns the reason why a setting has no effect in this configuration, or `None` if it takes effect.
 fn lack(name: &str, config: &Config) -> Option<&'static str> {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
     let verifies = |tls: &TlsConfig| tls.demands_certificates() && !tls.auto;

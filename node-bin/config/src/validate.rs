@@ -1,8 +1,8 @@
-//! etcd's rules about settings, in etcd's order and words, and the defaults that depend on other settings (etcd:
-//! server/embed/config.go, `Validate`).
+//! Validates settings with the same rules, order and messages as etcd, and computes defaults that depend on other
+//! settings (etcd: server/embed/config.go, `Validate`).
 //!
-//! Invariant: no disk access and no network traffic; only the routing table is read, when a default needs this host's
-//! address.
+//! Invariant: validation performs no disk or network I/O. It only consults the routing table, when a default needs this
+//! host's address.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
@@ -23,32 +23,32 @@ use super::{
 };
 use crate::version::{self, Version};
 
-/// Longest election timeout, in ms; etcd's tuning guide explains it.
+/// Maximum election timeout, in milliseconds. See etcd's tuning guide for the rationale.
 const ELECTION_MS_MAX: u64 = 50_000;
 
-/// Minimum of the read and write timeouts between members.
+/// Minimum read and write timeout for peer connections.
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Minimum interval of progress notifications (etcd: v3rpc/watch.go, `minWatchProgressInterval`).
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Traces are counted per million.
+/// The sampling rate is expressed per million requests.
 pub const SAMPLING_RATE_MAX: u32 = 1_000_000;
 
-/// Largest database that etcd recommends.
+/// The maximum database size that etcd recommends.
 const QUOTA_RECOMMENDED: i64 = 8 << 30;
 
-/// Smallest segment of the write-ahead log; the header records of a segment do not fit into less.
+/// Minimum WAL segment size. A smaller segment could not hold its header records.
 const SEGMENT_BYTES_MIN: u64 = 4096;
 
-/// Smallest budget for all that is in flight. A smaller number was probably meant as MiB.
+/// Minimum memory budget for in-flight requests and responses. A smaller value was probably meant as MiB.
 const IN_FLIGHT_BYTES_MIN: u64 = 8 << 20;
 
-/// Lowest limit of the rate of snapshots, in bytes per second. A receiver gives up on a much slower sender.
+/// Minimum snapshot rate limit, in bytes per second. The receiver times out if the sender is much slower.
 const SNAPSHOT_RATE_MIN: u64 = 64 << 10;
 
-/// Checks the settings and builds the configuration. With `advertise_unset`, the default of `--advertise-client-urls`
-/// must not be used.
+/// Validates the settings and builds the configuration. If `advertise_unset` is true, the default for
+/// `--advertise-client-urls` must not be used.
 pub(super) fn build(
     settings: &Settings,
     advertise_unset: bool,
@@ -101,9 +101,9 @@ pub(super) fn build(
         max_txn_ops: settings.get("max-txn-ops"),
         enable_console: settings.get("enable-console"),
         enable_grpc_gateway: settings.get("enable-grpc-gateway"),
-        // As in etcd, the profiles belong to the log level too.
+        // As in etcd, the debug log level also enables profiling.
         enable_pprof: settings.get("enable-pprof") || settings.text("log-level") == "debug",
-        // As in grpc-go, 0 is no limit.
+        // As in grpc-go, 0 means no limit.
         max_concurrent_streams: match settings.get("max-concurrent-streams") {
             0 => u32::MAX,
             given => given,
@@ -263,7 +263,8 @@ fn check_bind(flag: &str, urls: &[Url]) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// Checks the path of a Unix socket. Go's members find each other by name and port only, so a peer URL has no other path.
+/// Validates the path of a Unix socket. etcd dials peers by name and port only, so a peer URL cannot have any other
+/// path.
 fn check_socket(flag: &str, url: &Url) -> Result<(), LoadError> {
     if url.address().is_empty() {
         return invalid(format!(
@@ -331,7 +332,7 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, LoadError> {
             ));
         }
     };
-    // etcd counts revisions as nanoseconds, so it accepts a duration for them, too.
+    // etcd stores the revision count as nanoseconds, so it also accepts a duration here.
     let number = text.parse::<u64>().ok();
     let amount = match number.filter(|number| *number <= i64::MAX as u64) {
         Some(hours) if is_periodic => hours.checked_mul(3600).map(Duration::from_secs),
@@ -431,7 +432,7 @@ fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Op
     }
     let name = defaults.text_or_default("name");
     let cluster = defaults.text_or_default("initial-cluster");
-    // A discovery service gets this member's part of the list.
+    // With a discovery service, the list contains only this member, and is registered there.
     let is_alone = matches!(config.discovery, Some(Discovery::Service(_)));
     if is_alone || config.name != name && config.initial_cluster == cluster {
         let given = Some(&*config.name).filter(|given| !given.is_empty());

@@ -1,7 +1,7 @@
 //! Types and values of settings, and their syntax on the command line.
 //!
-//! Invariant: a value is accepted exactly if Go's `flag` package and etcd's flag types accept it, and the error texts
-//! are theirs.
+//! Invariant: a value is accepted if and only if Go's `flag` package and etcd's flag types accept it, and the error
+//! messages match theirs.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use super::{
 /// Type of a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// `true` or `false`; the flag without a value means true.
+    /// `true` or `false`. A flag without a value means `true`.
     Bool,
     /// An unsigned integer of up to 64 bits.
     Uint,
@@ -27,7 +27,7 @@ pub enum Kind {
     Int,
     /// A duration in Go's syntax.
     Duration,
-    /// Any text.
+    /// An arbitrary string.
     Text,
     /// A comma-separated list; the order is kept.
     List,
@@ -47,7 +47,7 @@ pub enum Kind {
     Anything,
 }
 
-/// Why a text is no value of its type, in Go's words.
+/// An error from parsing a value, with the same message as in Go.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
     #[error("parse error")]
@@ -66,8 +66,8 @@ pub(crate) enum ValueError {
     Gates(String),
 }
 
-/// Parses a value of the given type. Durations are stored in nanoseconds. Null means the default: an empty list of URLs,
-/// or an obsolete flag.
+/// Parses a value of the given type. Durations are stored in nanoseconds. An empty URL list or an obsolete flag yields
+/// null, which selects the default.
 pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
     match kind {
         Kind::Bool => Ok(parse_bool(text).ok_or(Syntax)?.into()),
@@ -80,7 +80,7 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
         Kind::Int => Ok(parse_int(text)?.into()),
         Kind::Duration => {
             let duration = duration::parse_setting(text).ok_or(Syntax)?;
-            // Go's durations have 63 bits.
+            // A non-negative Go duration fits in 63 bits.
             Ok((duration.as_nanos() as u64).into())
         }
         Kind::Text => Ok(text.into()),
@@ -105,7 +105,7 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
     }
 }
 
-/// A set of texts as the value of a setting.
+/// Converts a set of strings to a setting value.
 pub(crate) fn set<'a>(words: impl IntoIterator<Item = &'a str>) -> Value {
     words
         .into_iter()

@@ -1,19 +1,18 @@
-//! The version that this member reports, and that of its own build.
+//! The etcd version that this member reports, and the version of the node-bin build.
 //!
-//! Invariant: the reported version is a plain `x.y.z`; etcd's members refuse anything else or crash on it.
+//! Invariant: the reported version is a plain `x.y.z`. etcd members reject other forms or crash on them.
 
 use std::sync::OnceLock;
 
 pub use transport_core::handshake::{Version, VersionError};
 
-/// The default of `--announced-server-version`. Where etcd's versions differ, this server follows the rules of this
-/// one.
+/// The default for `--announced-server-version`. Where etcd versions behave differently, node-bin follows this one.
 pub const ANNOUNCED: Version = Version::new(3, 6, 18);
 
-/// The version that a member announces instead if its cluster has that version already.
+/// The version that a member reports instead if its cluster already runs that version.
 pub(crate) const NEWEST: Version = Version::new(3, 7, 5);
 
-/// The version for which the tools stand: that of the member, if its variable is set.
+/// Returns the version that the tools report. It honors the environment variable for `--announced-server-version`.
 pub fn announced() -> Version {
     let given = std::env::var("ETCD_ANNOUNCED_SERVER_VERSION");
     let given = given.ok().and_then(|version| version.parse().ok());
@@ -25,13 +24,13 @@ pub fn short(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
-/// The name and the version of this program. The text after `Git SHA:` begins with it.
+/// The program's name and version, which `--version` prints after `Git SHA:`.
 pub const BUILD: &str = concat!("node-bin-", env!("CARGO_PKG_VERSION"));
 
-/// It is set at run time: as a constant, it would rebuild all crates of the server after each commit.
+/// Set at run time, because a constant would force every server crate to be rebuilt after each commit.
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
-/// Sets the commit of this build. Only the first call counts.
+/// Sets the commit of this build. Only the first call has an effect.
 #[doc(hidden)]
 pub fn set_commit(commit: &'static str) {
     COMMIT.get_or_init(|| commit);
@@ -43,7 +42,7 @@ pub fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or_default()
 }
 
-/// The text after `Git SHA:`. The commit is build metadata, as in Semantic Versioning.
+/// Returns the value of `Git SHA:`, with the commit appended as Semantic Versioning build metadata.
 pub(crate) fn build_with_commit() -> String {
     match commit() {
         "" => BUILD.into(),
@@ -51,10 +50,10 @@ pub(crate) fn build_with_commit() -> String {
     }
 }
 
-/// The oldest compiler that can build this crate, for `--version`.
+/// The minimum supported Rust version, shown by `--version`.
 pub const COMPILER: &str = env!("CARGO_PKG_RUST_VERSION");
 
-/// The architecture as Go names it.
+/// Returns Go's name for the target architecture.
 pub fn go_arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

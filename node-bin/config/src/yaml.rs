@@ -1,7 +1,8 @@
-//! A YAML reader for configuration files. It produces JSON values; JSON is valid YAML, so it reads both.
+//! A YAML parser for configuration files that produces JSON values. It also reads JSON, which is valid YAML.
 //!
-//! Types are those of Go's library, so both servers read the same settings from a file.
-//! Invariant: depth and number of values are limited, so nested aliases cannot exhaust the memory.
+//! Scalars get the same types as in etcd's YAML library, so both servers read the same settings from a file.
+//!
+//! Invariant: nesting depth and value count are bounded, so nested aliases cannot exhaust memory.
 
 use std::collections::HashMap;
 
@@ -10,30 +11,30 @@ use serde_json::{Map, Number, Value};
 
 use super::value::{self, Kind};
 
-/// Largest number of values in a file; an aliased value counts for each use.
+/// Maximum number of values in a file. An aliased value counts once per use.
 const VALUES_MAX: usize = 100_000;
 
-/// A text that is copied counts as one more value for so many bytes. Aliases copy texts, and paths copy keys.
+/// A copied string counts as one extra value per this many bytes. Aliases copy strings, and key paths copy keys.
 const BYTES_PER_VALUE: usize = 256;
 
-/// Largest depth of nested values.
+/// Maximum nesting depth.
 const DEPTH_MAX: usize = 64;
 
 /// The first document of a file.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Document {
-    /// Its value; null if the file is empty.
+    /// The document's value, or null if the file is empty.
     pub value: Value,
-    /// The line of each key, from 1. Keys within a section are written `section.key`.
+    /// The 1-based line number of each key. Keys within a section are written as `section.key`.
     pub lines: HashMap<String, usize>,
-    /// The text of each key's value, if it has neither quotes nor a tag.
+    /// The source text of each value that is neither quoted nor tagged, by key.
     pub unquoted: HashMap<String, String>,
 }
 
-/// A line, and why it may not do what its author meant.
+/// A line number and a warning about a likely mistake on that line.
 pub(crate) type Doubt = (usize, String);
 
-/// Why a file is no YAML that can be read.
+/// An error from parsing a YAML file.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(crate) enum YamlError {
     #[error("line {0}: {1}")]
@@ -69,7 +70,7 @@ pub(crate) fn parse(bytes: &[u8], doubts: &mut Vec<Doubt>) -> Result<Document, Y
             Event::DocumentStart(_) => {
                 let first = reader.next()?;
                 let value = reader.value(first, 0, "")?;
-                // Fails if something follows that does not belong to the document.
+                // Fails if the document is followed by invalid trailing content.
                 reader.next()?;
                 reader.note_second_document();
                 break value;
@@ -84,7 +85,8 @@ pub(crate) fn parse(bytes: &[u8], doubts: &mut Vec<Doubt>) -> Result<Document, Y
     })
 }
 
-/// Text that is copied from a web page may have such spaces. For YAML they are letters.
+/// Warns about unusual Unicode spaces, which often come from text copied from a web page. YAML treats them as ordinary
+/// characters.
 fn unusual_space((number, line): (usize, &str)) -> Option<Doubt> {
     let mut before_comment = line.chars().take_while(|c| *c != '#');
     let space = before_comment.find(|c| c.is_whitespace() && !c.is_ascii())?;
@@ -95,7 +97,7 @@ fn unusual_space((number, line): (usize, &str)) -> Option<Doubt> {
     Some((number, doubt))
 }
 
-/// Decodes the file. Some editors of Windows save UTF-16 with a byte order mark.
+/// Decodes the file. Some Windows editors save UTF-16 with a byte order mark.
 fn text(bytes: &[u8]) -> Result<String, YamlError> {
     let unit = match bytes {
         [0xff, 0xfe, ..] => Some(u16::from_le_bytes as fn([u8; 2]) -> u16),
@@ -126,7 +128,7 @@ fn text(bytes: &[u8]) -> Result<String, YamlError> {
     }
 }
 
-/// Replaces tabs between a key and its value. Go's library accepts them, this one does not.
+/// Replaces tabs between a key and its value. etcd's YAML library accepts them, but the parser used here does not.
 fn without_tab(line: &str) -> String {
     match line.split_once(":\t") {
         Some((key, value)) if key.trim_start().bytes().all(is_of_key) => {
@@ -163,7 +165,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Like Go's server, this one reads only the first document, and accepts errors in the next.
+    /// Like etcd, node-bin reads only the first document and tolerates errors in the next one.
     fn note_second_document(&mut self) {
         if !matches!(self.next(), Ok(Event::DocumentStart(_))) {
             return;
@@ -175,7 +177,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the value that begins with this event. `path` is the key that it belongs to.
+    /// Reads the value that starts with this event. `path` is the key that it belongs to.
     fn value(&mut self, event: Event<'a>, depth: usize, path: &str) -> Result<Value, YamlError> {
         self.count(1)?;
         if depth > DEPTH_MAX {
@@ -227,7 +229,7 @@ impl<'a> Reader<'a> {
 
     fn mapping(&mut self, depth: usize, path: &str) -> Result<Value, YamlError> {
         let mut map = Map::new();
-        // Merged keys are not among them: they are there to be replaced.
+        // Merged keys are not tracked here, because overriding them is not a mistake.
         let mut own_lines = HashMap::new();
         loop {
             let (key, is_plain) = match self.next()? {
@@ -286,7 +288,7 @@ fn size(value: &Value) -> usize {
     }
 }
 
-/// The name of a key within the section `path`, as in [`Document::lines`].
+/// Returns the qualified name of a key in the section `path`, as used in [`Document::lines`].
 pub(crate) fn key_path(path: &str, key: &str) -> String {
     if path.is_empty() {
         key.into()
@@ -323,7 +325,7 @@ fn number(text: &str) -> Option<Number> {
         .bytes()
         .all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
     let float: f64 = text.parse().ok().filter(|_| is_decimal)?;
-    // 8.589934592e+09 is a whole number, too.
+    // 8.589934592e+09 also counts as an integer.
     whole(&float.to_string()).or_else(|| Number::from_f64(float))
 }
 

@@ -1,15 +1,15 @@
-//! Why a proxy does not start.
+//! Proxy startup errors.
 
 use node_host::listen::ListenError;
 use transport_http::{UrlError, tls::TlsError};
 
-/// Why a proxy does not start.
+/// An error that prevents a proxy from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
-    /// An address cannot be used.
+    /// The proxy cannot listen on an address.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// An endpoint is no valid URL.
+    /// An endpoint is not a valid URL.
     #[error(transparent)]
     Url(#[from] UrlError),
     /// The certificate files are invalid.
@@ -18,7 +18,7 @@ pub enum ProxyError {
     /// Another flag is invalid.
     #[error("{0}")]
     Flag(String),
-    /// The process lacks what it needs to run.
+    /// The process could not be initialized.
     #[error("cannot start: {0}")]
     Start(String),
 }

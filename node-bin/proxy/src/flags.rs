@@ -1,6 +1,7 @@
-//! The flags of `grpc-proxy` that its port for clients shares with a member, and those that it does not implement.
+//! The `grpc-proxy` flags that are shared with the server's client port, and the upstream flags that are not
+//! implemented.
 //!
-//! Invariant: such a flag is logged or refused, unless it has its default.
+//! Invariant: an unimplemented flag with a non-default value is always logged or rejected.
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use node_config::{Config, Note, features::parse_bool, help};
@@ -10,7 +11,7 @@ use node_telemetry::log;
 use self::Unsupported::{Ignored, Refused};
 use crate::ProxyError;
 
-/// Flags of a member with the same meaning.
+/// Server flags that have the same meaning for the proxy.
 const SHARED: [&str; 12] = [
     "cert-file",
     "key-file",
@@ -26,16 +27,16 @@ const SHARED: [&str; 12] = [
     "grpc-keepalive-timeout",
 ];
 
-/// What becomes of a flag that this proxy does not implement.
+/// How to handle a flag that this proxy does not implement.
 #[derive(Clone, Copy)]
 enum Unsupported {
-    /// It tunes a limit or a log that this proxy does not have. The log gives this reason.
+    /// The flag tunes a limit or log that this proxy does not have. It is ignored, and this reason is logged.
     Ignored(&'static str),
-    /// It promises security or consistency. The error gives this cause and way out.
+    /// The flag promises security or consistency. It is rejected with this explanation and suggested fix.
     Refused(&'static str),
 }
 
-/// The flags of Go's proxy that this one does not implement, with their defaults. A switch has the default `false`.
+/// The upstream proxy flags that are not implemented, with their defaults. Boolean flags default to `false`.
 const MISSING: [(&str, &str, Unsupported); 6] = [
     (
         "max-send-bytes",
@@ -75,20 +76,20 @@ const MISSING: [(&str, &str, Unsupported); 6] = [
     ),
 ];
 
-/// The given flags of [`SHARED`] and [`MISSING`].
+/// The flags from [`SHARED`] and [`MISSING`] that the user specified.
 pub(crate) struct MemberFlags {
     shared: Vec<(&'static str, String)>,
-    /// Only those that are not at their default.
+    /// The unimplemented flags that have non-default values.
     missing: Vec<(&'static str, Unsupported)>,
 }
 
 impl MemberFlags {
-    /// Whether a certificate or a key is given.
+    /// Whether a certificate or key was specified.
     pub(crate) fn has_certificate(&self) -> bool {
         (self.shared.iter()).any(|(name, _)| ["cert-file", "key-file"].contains(name))
     }
 
-    /// The configuration of a member with these flags and `more`. Logs the flags that have no effect.
+    /// Builds a server configuration from these flags and `more`. Logs the flags that have no effect.
     pub(crate) fn config(&self, more: &[String]) -> Result<Config, ProxyError> {
         let refuse = |text: String| Err(ProxyError::Flag(text));
         for &(name, verdict) in &self.missing {
@@ -115,7 +116,7 @@ impl MemberFlags {
     }
 }
 
-/// Logs that a flag has no effect, as a member does.
+/// Logs that a flag has no effect, in the same format as the server.
 pub(crate) fn ignore(name: &'static str, reason: &'static str) {
     log::note(&Note::Ignored { name, reason });
 }

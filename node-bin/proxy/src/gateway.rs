@@ -1,7 +1,9 @@
-//! `gateway start`: passes TCP connections to the members of a cluster (etcd: server/proxy/tcpproxy/userspace.go).
+//! `gateway start`: a TCP proxy that forwards connections to the members of a cluster (etcd:
+//! server/proxy/tcpproxy/userspace.go).
 //!
-//! It reads nothing of what it passes, so TLS goes through it. Invariant: a member that could not be reached is the last
-//! choice until `--retry-delay` has passed.
+//! The gateway does not inspect traffic, so TLS passes through unchanged.
+//!
+//! Invariant: an unreachable member is tried only as a last resort until `--retry-delay` has elapsed.
 
 use std::{
     io,
@@ -29,9 +31,9 @@ use crate::{ProxyError, flags::ignore, ready};
 
 /// Timeout for connecting to a member.
 const DIAL_DEADLINE: Duration = Duration::from_secs(5);
-/// Pause after accepting a connection has failed, for example because there are too many open files.
+/// Delay after `accept` fails, for example because there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Bytes that a connection may hold in each direction.
+/// Buffer size for each direction of a connection.
 const BUFFER_BYTES: usize = 32 << 10;
 
 #[derive(Args)]
@@ -39,19 +41,19 @@ pub struct Gateway {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:23790")]
     listen_addr: String,
-    /// Addresses of the members, separated by commas
+    /// Comma-separated list of member addresses
     #[arg(long, default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Time for which a member that cannot be reached gets no connections
+    /// How long to avoid a member after failing to connect to it
     #[arg(long, value_parser = duration::flag, default_value = "1m")]
     retry_delay: Duration,
-    /// Has no effect. In Go it verifies only the endpoints of `--discovery-srv`, which is refused here
+    /// Has no effect. etcd uses it only to verify endpoints from `--discovery-srv`, which is not supported
     #[arg(long, hide = true)]
     trusted_ca_file: Option<String>,
 }
 
 impl Gateway {
-    /// Passes connections on until the process ends.
+    /// Forwards connections until the process exits.
     pub async fn serve(self) -> Result<(), ProxyError> {
         if (self.trusted_ca_file.as_ref()).is_some_and(|file| !file.is_empty()) {
             let reason =
@@ -99,7 +101,7 @@ impl Gateway {
     }
 }
 
-/// The `host:port` of an endpoint, which may be a URL.
+/// Extracts `host:port` from an endpoint, which may be a URL.
 fn address(endpoint: &str) -> Option<&str> {
     let endpoint = endpoint.trim().trim_end_matches('/');
     let address = ["http://", "https://"]
@@ -112,14 +114,14 @@ fn address(endpoint: &str) -> Option<&str> {
 
 struct Member {
     address: String,
-    /// When it could not be reached, if it was not reached since.
+    /// When the last connection attempt failed. Cleared after a successful one.
     failed: Mutex<Option<Instant>>,
 }
 
 struct Members {
     members: Vec<Member>,
     retry_delay: Duration,
-    /// Counts connections, so that each goes to the next member.
+    /// Connection counter for round-robin balancing.
     next: AtomicUsize,
 }
 
@@ -134,7 +136,7 @@ impl Members {
             .map(drop)
     }
 
-    /// Connects to the next member that can be reached.
+    /// Connects to the next reachable member.
     async fn connect(&self) -> io::Result<TcpStream> {
         let (before, after) = self
             .members

@@ -1,8 +1,8 @@
-//! `grpc-proxy start`: passes gRPC calls to a member, and publishes a cluster's metrics and health (etcd:
+//! `grpc-proxy start`: forwards gRPC requests to a member, and exposes the cluster's metrics and health (etcd:
 //! server/etcdmain/grpc_proxy.go).
 //!
-//! Unlike Go's, it has no cache, so every answer comes from a member. `relay` passes calls on, `watch` and `hub` join watches.
-//! The port for clients is that of a member.
+//! Unlike etcd's proxy, it has no cache, so every response comes from a member. `relay` forwards requests, and `watch`
+//! and `hub` coalesce watches. The client port uses the same implementation as the server's.
 
 mod hub;
 mod members;
@@ -55,17 +55,18 @@ use crate::{
     ready,
 };
 
-/// Timeout of the read that checks the cluster's health, as in Go.
+/// Timeout for the health check's read, as in etcd.
 const HEALTH_DEADLINE: Duration = Duration::from_secs(1);
-/// Timeout for the metrics of a member.
+/// Timeout for scraping a member's metrics.
 const SCRAPE_DEADLINE: Duration = Duration::from_secs(10);
-/// Largest text of metrics.
+/// Maximum size of a metrics response.
 const SCRAPE_BYTES_MAX: usize = 64 << 20;
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a call without a deadline tries other members. Its client decides how long it waits for an answer.
+/// How long a request without a deadline is retried on other members. The client decides how long to wait for the
+/// response.
 const RETRY_TIME: Duration = Duration::from_secs(1);
-/// Largest request, unless `--max-recv-bytes` is larger. Members refuse far smaller ones by default.
+/// Maximum request size, unless `--max-recv-bytes` is larger. By default, members have a much lower limit.
 const REQUEST_BYTES_MIN: usize = 32 << 20;
 
 #[derive(Args)]
@@ -73,52 +74,52 @@ pub struct GrpcProxy {
     /// Address to listen on for gRPC and HTTP
     #[arg(long, default_value = "127.0.0.1:23790")]
     listen_addr: String,
-    /// One more URL for /metrics and /health; https uses the certificate for clients
+    /// Additional URL that serves /metrics and /health; an https URL uses the proxy's server certificate
     #[arg(long, default_value = "")]
     metrics_addr: String,
-    /// URLs of the members, separated by commas
+    /// Comma-separated list of member endpoints
     #[arg(long, default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Interval of replacing the endpoints with the URLs of the cluster's members; 0 never does
+    /// Interval at which the endpoints are refreshed from the cluster's member list; 0 disables this
     #[arg(long, value_parser = duration::flag, default_value = "0")]
     endpoints_auto_sync_interval: Duration,
-    /// Address that clients see as the only member; empty shows the members
+    /// Address to advertise to clients as the only member; if empty, clients see the real members
     #[arg(long, default_value = "127.0.0.1:23790")]
     advertise_client_url: String,
-    /// Prefix of all keys of the clients; they do not see it, nor other keys
+    /// Prefix added transparently to every key; clients cannot access keys outside it
     #[arg(long, default_value = "")]
     namespace: String,
-    /// Prefix of the keys under which proxies register; clients see them all as the members
+    /// Key prefix under which proxies register; clients see all registered proxies as the members
     #[arg(long, default_value = "")]
     resolver_prefix: String,
-    /// Seconds for which a proxy that has ended stays registered
+    /// How long a stopped proxy remains registered, in seconds
     #[arg(long, default_value = "0")]
     resolver_ttl: i64,
-    /// Largest request of a client, if above 32 MiB
+    /// Maximum size of a client request in bytes; values below 32 MiB have no effect
     #[arg(long, default_value = "0")]
     max_recv_bytes: usize,
-    /// CA file that verifies the members' certificates
+    /// CA file used to verify the members' certificates
     #[arg(long)]
     cacert: Option<String>,
-    /// Client certificate for the members
+    /// Client certificate to present to the members
     #[arg(long)]
     cert: Option<String>,
-    /// Key of the client certificate
+    /// Private key for the client certificate
     #[arg(long)]
     key: Option<String>,
-    /// Accept any certificate of a member
+    /// Skip verification of the members' certificates
     #[arg(long)]
     insecure_skip_tls_verify: bool,
-    /// Interval of pings to a member; at least 10s
+    /// Interval between keepalive pings to a member; at least 10s
     #[arg(long, value_parser = duration::flag, default_value = "0")]
     dial_keepalive_time: Duration,
-    /// Timeout for the response to a ping
+    /// Timeout for a keepalive ping to be acknowledged
     #[arg(long, value_parser = duration::flag, default_value = "20s")]
     dial_keepalive_timeout: Duration,
-    /// Folder for the certificate of --auto-tls
+    /// Directory for the certificate that --auto-tls generates
     #[arg(long, default_value = "default.proxy")]
     data_dir: String,
-    /// Generate a self-signed certificate for clients
+    /// Serve clients over TLS with a generated self-signed certificate
     #[arg(long)]
     auto_tls: bool,
     #[command(flatten)]
@@ -126,9 +127,9 @@ pub struct GrpcProxy {
 }
 
 impl GrpcProxy {
-    /// Serves clients until the process ends.
+    /// Serves clients until the process exits.
     pub async fn serve(self) -> Result<(), ProxyError> {
-        // A member reads the certificate only for an https URL. The address does not matter here.
+        // The server configuration loads the certificate only for an HTTPS URL. The address itself does not matter.
         let is_secure = self.auto_tls || self.port.has_certificate();
         let url = if is_secure {
             "https://localhost:1"
@@ -206,7 +207,8 @@ impl GrpcProxy {
         ]);
         (config.timeout, config.request_bytes_max) = (Duration::MAX, usize::MAX);
         config.response_window = *WINDOW_BYTES as u32;
-        // A member with `--client-cert-auth` would take all clients of the proxy for the user in its certificate.
+        // With `--client-cert-auth`, a member would authenticate all of the proxy's clients as the user named in the
+        // proxy's certificate.
         let connector = |protocol| {
             Tls::load_nameless(config.tls_for(protocol), &recorder).map(TlsConnector::new)
         };
@@ -215,7 +217,7 @@ impl GrpcProxy {
         let first = config.endpoints.first().ok_or(UrlError::None)?;
         let scraped = endpoint::parse(first, config.prefers_tls())?;
         let cluster = Client::new(config).map_err(|error| ProxyError::Flag(error.to_string()))?;
-        // Dashboards read the counters of Go's cache.
+        // Dashboards expect the cache counters of etcd's proxy.
         for metric in [
             declared::CACHE_HITS,
             declared::CACHE_KEYS,
@@ -260,12 +262,12 @@ struct Proxy {
     cluster: Client,
     hub: Arc<Hub>,
     namespace: Namespace,
-    /// Its URL is empty if clients see the members.
+    /// The advertised URL is empty if clients see the real members.
     advertised: Advertised,
     request_bytes_max: usize,
-    /// For the metrics of [`Proxy::scraped`]: members without TLS serve them over HTTP/1.1 only.
+    /// Fetches metrics from [`Proxy::scraped`]. Members without TLS serve metrics only over HTTP/1.1.
     http: HttpClient,
-    /// Always the same member: the counters of several would jump.
+    /// The member to scrape. It never changes, because switching members would make the counters jump.
     scraped: PeerUrl,
     metrics: Metrics,
 }
@@ -307,7 +309,7 @@ impl Proxy {
                 let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
                 build_response(StatusCode::OK, content_type, self.metrics.render())
             }
-            // Both depend on the same: whether a member answers.
+            // Both endpoints check whether a member responds.
             "/health" | "/proxy/health" => self.health().await,
             _ => not_found(),
         }
@@ -328,11 +330,11 @@ impl Proxy {
         }
     }
 
-    /// Reads a key, which need not exist.
+    /// Checks health by reading a key, which does not have to exist.
     async fn health(&self) -> Response {
         let cluster = self.cluster.with_timeout(HEALTH_DEADLINE);
         match cluster.get("a").await.as_ref().map_err(Error::cause) {
-            // The member answers.
+            // The member responded, so it counts as healthy.
             Ok(_)
             | Err(Error::Status {
                 code: Code::PermissionDenied,

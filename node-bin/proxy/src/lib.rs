@@ -1,4 +1,4 @@
-//! A part of the server `node-bin`: `gateway start` and `grpc-proxy start`, which run between clients and a cluster.
+//! The proxies of `node-bin`: `gateway start` and `grpc-proxy start`, which run between clients and a cluster.
 
 #![forbid(unsafe_code)]
 
@@ -19,13 +19,13 @@ use tokio::{
 pub use self::error::ProxyError;
 use self::{gateway::Gateway, grpc::GrpcProxy};
 
-/// The command line of a proxy.
+/// The proxy commands.
 #[derive(Subcommand)]
 pub enum Proxy {
-    /// Passes TCP connections to a cluster
+    /// Forwards TCP connections to a cluster
     #[command(subcommand)]
     Gateway(GatewayCommand),
-    /// Passes gRPC calls to a cluster
+    /// Forwards gRPC requests to a cluster
     #[command(subcommand)]
     GrpcProxy(GrpcProxyCommand),
 }
@@ -33,19 +33,19 @@ pub enum Proxy {
 /// The commands of `gateway`.
 #[derive(Subcommand)]
 pub enum GatewayCommand {
-    /// Passes TCP connections to the members of a cluster
+    /// Starts a TCP proxy that forwards connections to the members of a cluster
     Start(Gateway),
 }
 
 /// The commands of `grpc-proxy`.
 #[derive(Subcommand)]
 pub enum GrpcProxyCommand {
-    /// Passes gRPC calls to a cluster, and publishes its metrics and health
+    /// Starts a gRPC proxy that forwards requests to a cluster and exposes its metrics and health
     Start(Box<GrpcProxy>),
 }
 
 impl Proxy {
-    /// Runs the proxy until a signal ends the process.
+    /// Runs the proxy until a signal terminates the process.
     pub fn run(self) -> Result<(), ProxyError> {
         match self {
             Proxy::Gateway(GatewayCommand::Start(gateway)) => serve(gateway.serve()),
@@ -54,7 +54,8 @@ impl Proxy {
     }
 }
 
-/// Runs a proxy until it fails. A signal ends the process at once, with the status that a shell shows for that signal.
+/// Runs a proxy until it fails. On a signal, the process exits immediately with the status that a shell reports for
+/// that signal.
 fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), ProxyError> {
     open_files::raise_limit();
     let cannot_start = |error: io::Error| ProxyError::Start(error.to_string());
@@ -77,7 +78,7 @@ fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), Prox
     })
 }
 
-/// Tells systemd that clients are served.
+/// Notifies systemd that the proxy is ready to serve clients.
 fn ready() {
     if let Err(error) = systemd::notify("READY=1") {
         tracing::error!(%error, "failed to notify systemd for readiness");

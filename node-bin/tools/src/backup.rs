@@ -1,6 +1,6 @@
-//! `backup list|log|export|verify|prune`: the commands for what `--backup-url` has sent.
+//! `backup list|log|export|verify|prune`: commands that operate on the continuous backup written by `--backup-url`.
 //!
-//! Results go to the standard output, and progress to the standard error. `node_backup` does the work.
+//! Results go to standard output and progress to standard error. The implementation is in `node_backup`.
 
 mod entries;
 mod export;
@@ -28,37 +28,37 @@ use crate::{ToolError, output::Format, progress};
 
 #[derive(Subcommand)]
 pub(crate) enum Backup {
-    /// Lists the histories, with the states that each can export
+    /// Lists the histories in a backup, and the states that can be exported from each
     List(Source),
-    /// Prints who has changed what and when, without values
+    /// Prints who changed which keys and when, without the values
     Log {
         #[command(flatten)]
         source: Source,
         #[command(flatten)]
         log: Log,
     },
-    /// Writes a state of a history as a snapshot file
+    /// Exports the state at one point in a history as a snapshot file
     Export {
         #[command(flatten)]
         source: Source,
         #[command(flatten)]
         export: Export,
     },
-    /// Reads and replays whole histories, and compares the replay with each base and with the other histories
+    /// Replays entire histories and checks the result against each base snapshot and the other histories
     Verify {
         #[command(flatten)]
         source: Source,
-        /// One history, from `backup list`; by default all
+        /// History to verify, as shown by `backup list`; defaults to all
         history: Option<HistoryId>,
     },
-    /// Deletes objects that only old states need, after it has verified and compared the histories
+    /// Verifies and compares the histories, then deletes objects needed only for states outside the retention period
     Prune {
         #[command(flatten)]
         source: Source,
-        /// All states of this last time stay, such as 168h
+        /// Retention period, such as 168h; every state within it remains exportable
         #[arg(long, value_parser = times::span)]
         keep: Duration,
-        /// Delete; without it, only print what would go
+        /// Delete the objects; without this option, they are only listed
         #[arg(long)]
         yes: bool,
     },
@@ -66,27 +66,27 @@ pub(crate) enum Backup {
 
 #[derive(Args)]
 pub(crate) struct Source {
-    /// s3://bucket/path or file:///path
+    /// Location of the backup: s3://bucket/path or file:///path
     url: String,
-    /// File with the private key, from age-keygen; may be repeated. `list` needs none
+    /// Private key file from age-keygen; may be repeated. Not needed for `list`
     #[arg(long)]
     identity: Vec<PathBuf>,
-    /// Output format; all but json give text
+    /// Output format; every format except json prints plain text
     #[arg(short, long, default_value = "simple")]
     write_out: Format,
 }
 
 #[derive(Args)]
 pub(crate) struct Log {
-    /// One history, from `backup list`; by default all
+    /// History to show, as listed by `backup list`; defaults to all
     history: Option<HistoryId>,
-    /// Only changes that may concern keys with this prefix
+    /// Show only changes that may affect keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
-    /// Only changes since this time, such as 2026-12-29T06:00:00Z, or of this last time, such as 1h
+    /// Show only changes since this time, given as a timestamp (2026-12-29T06:00:00Z) or an age (1h)
     #[arg(long, value_name = "TIME", value_parser = times::past)]
     since: Option<u64>,
-    /// Only changes that have deleted keys
+    /// Show only changes that deleted keys
     #[arg(long)]
     deletes: bool,
 }
@@ -94,7 +94,7 @@ pub(crate) struct Log {
 impl Backup {
     pub(crate) fn run(self) -> Result<(), ToolError> {
         let bar = match self {
-            // A bar would mix with the lines.
+            // A progress bar would interleave with the output.
             Backup::Log { .. } if io::stdout().is_terminal() => ProgressBar::hidden(),
             _ => progress::bar(0),
         };
@@ -134,7 +134,7 @@ impl Backup {
 
 fn printed(outcome: io::Result<()>) -> Result<(), ToolError> {
     match outcome {
-        // A reader such as `head` has seen enough.
+        // The reader, such as `head`, has closed the pipe.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         outcome => outcome.map_err(ToolError::Print),
     }
@@ -149,7 +149,7 @@ impl Source {
         }
         let bar = bar.clone();
         archive.progress = Box::new(move |progress| {
-            // The work must go on without a terminal.
+            // Keep working even if the terminal is gone.
             let say = |line: &str| drop(bar.suspend(|| writeln!(io::stderr(), "{line}")));
             match progress {
                 Progress::Step(name, bytes) => {
@@ -209,7 +209,7 @@ impl Log {
     }
 }
 
-/// Returns the report, and how the command ends after it.
+/// Returns the report, and the result that the command exits with after printing it.
 fn verify(
     archive: &Archive,
     only: Option<HistoryId>,

@@ -1,4 +1,4 @@
-//! The options of `etcdctl` for the connection of a command-line tool.
+//! The `etcdctl` connection options, shared by the command-line tools.
 
 use std::{io, slice, sync::Arc, time::Duration};
 
@@ -20,11 +20,11 @@ use crate::{
     warn,
 };
 
-/// Longest time for a call unless `--command-timeout` is given.
+/// Default request timeout, used unless `--command-timeout` is set.
 pub(crate) const SHORT: Duration = Duration::from_secs(5);
-/// The same for the commands that have no timeout in etcdctl, and the longest silence within a stream.
+/// Default timeout for commands that have none in upstream etcdctl. Also the idle timeout for streams.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
-/// Time for connecting with `--dial-timeout=0`. grpc-go gives up on an attempt after as long.
+/// Connection timeout for `--dial-timeout=0`. It matches grpc-go's timeout for one connection attempt.
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 /// Why a request to a member failed.
@@ -33,27 +33,27 @@ pub(crate) enum ClientError {
     /// A snapshot must come from a single member.
     #[error("snapshot must be requested to one selected node, not multiple [{0}]")]
     Endpoints(String),
-    /// The connection cannot be established, or the request has failed.
+    /// The connection or the request failed.
     #[error("{0}")]
     Call(#[from] Error),
-    /// The user has no password.
+    /// No password was provided for the user.
     #[error("--user needs a password: NAME:PASSWORD, or --password")]
     Password,
     /// The password cannot be read from the terminal.
     #[error("cannot read the password: {0}")]
     Prompt(io::Error),
-    /// The time for the whole command is over.
+    /// The command timed out.
     #[error("not finished within --command-timeout={}", duration::format(*.0))]
     Timeout(Duration),
-    /// The member stopped sending.
+    /// The member stopped sending data.
     #[error("the member has sent nothing for {0:?}")]
     Silent(Duration),
-    /// The user or the system has ended the command.
+    /// The command was interrupted by a signal.
     #[error("interrupted")]
     Interrupted,
 }
 
-/// The message of an error without the cause of a timeout, as Go's tool prints it.
+/// Formats an error as upstream etcdctl does, omitting the cause of a timeout.
 pub(crate) fn terse(error: &Error) -> String {
     match error {
         Error::Timeout(_) => Error::Timeout(None).to_string(),
@@ -61,57 +61,57 @@ pub(crate) fn terse(error: &Error) -> String {
     }
 }
 
-/// Whether a member has answered with this error. In etcd's API, the message of a status identifies it.
+/// Whether a member returned this error. In etcd's API, errors are identified by their status message.
 pub(crate) fn is_status(error: &Error, known: ApplyError) -> bool {
     matches!(error, Error::Status { message, .. } if *message == known.to_string())
 }
 
-/// The options that select members and the credentials. The environment variables are those of `etcdctl`.
+/// Options for endpoints and credentials. They use the same environment variables as `etcdctl`.
 #[derive(Args, Clone)]
 pub(crate) struct Connection {
-    /// URLs of the members, separated by commas
+    /// Comma-separated list of member endpoints
     #[arg(long, default_value = "127.0.0.1:2379", env = "ETCDCTL_ENDPOINTS")]
     endpoints: Vec<String>,
-    /// CA file that verifies the member's certificate
+    /// CA file used to verify server certificates
     #[arg(long, env = "ETCDCTL_CACERT")]
     cacert: Option<String>,
     /// Client certificate
     #[arg(long, env = "ETCDCTL_CERT")]
     cert: Option<String>,
-    /// Key of the client certificate
+    /// Private key for the client certificate
     #[arg(long, env = "ETCDCTL_KEY")]
     key: Option<String>,
-    /// Accept any certificate
+    /// Skip verification of server certificates
     #[arg(long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY")]
     insecure_skip_tls_verify: bool,
     /// Use plain HTTP for endpoints without a scheme, unless a certificate is given
     #[arg(long, default_value = "true", env = "ETCDCTL_INSECURE_TRANSPORT")]
     insecure_transport: bool,
-    /// User, as NAME or NAME:PASSWORD
+    /// User to authenticate as, given as NAME or NAME:PASSWORD
     #[arg(long, env = "ETCDCTL_USER")]
     user: Option<String>,
-    /// Password of the user
+    /// Password for --user
     #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// JWT token, in place of a user
+    /// JWT to authenticate with instead of a user name and password
     #[arg(long, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     auth_jwt_token: Option<HeaderValue>,
-    /// Timeout for connecting; 0 for 20s
+    /// Connection timeout; 0 means 20s
     #[arg(long, value_parser = duration::flag, default_value = "2s", env = "ETCDCTL_DIAL_TIMEOUT")]
     dial_timeout: Duration,
-    /// Timeout for the whole command; without it, only a member that stops responding is an error
+    /// Timeout for the whole command; if unset, the command times out only when a member stops responding
     #[arg(long, value_parser = duration::flag, env = "ETCDCTL_COMMAND_TIMEOUT")]
     command_timeout: Option<Duration>,
-    /// Interval of pings; at least 10s, or 0 for none
+    /// Interval between keepalive pings; at least 10s, or 0 to disable them
     #[arg(long, value_parser = duration::flag, default_value = "10s", env = "ETCDCTL_KEEPALIVE_TIME")]
     keepalive_time: Duration,
-    /// Timeout for the response to a ping
+    /// Timeout for a keepalive ping to be acknowledged
     #[arg(long, value_parser = duration::flag, default_value = "6s", env = "ETCDCTL_KEEPALIVE_TIMEOUT")]
     keepalive_timeout: Duration,
-    /// Largest size of a request; 0 for 2 MiB
+    /// Maximum request size in bytes; 0 means 2 MiB
     #[arg(long, default_value = "0", env = "ETCDCTL_MAX_REQUEST_BYTES")]
     max_request_bytes: usize,
-    /// Largest size of a response; 0 for 2 GiB
+    /// Maximum response size in bytes; 0 means 2 GiB
     #[arg(long, default_value = "0", env = "ETCDCTL_MAX_RECV_BYTES")]
     max_recv_bytes: usize,
 }
@@ -123,7 +123,7 @@ fn no_discovery(domain: &str) -> Result<String, &'static str> {
     }
 }
 
-/// The options of every command of `etcdctl`, with those that have no effect here.
+/// Returns all global `etcdctl` options, including those that have no effect in node-bin.
 pub(crate) fn all_options() -> Vec<Arg> {
     let texts = ["discovery-srv-name", "timeout"];
     let switches = ["hex", "insecure-discovery", "debug"];
@@ -137,17 +137,17 @@ pub(crate) fn all_options() -> Vec<Arg> {
 }
 
 impl Connection {
-    /// The given endpoints.
+    /// Returns the configured endpoints.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         endpoint::split(&list::items(&self.endpoints))
     }
 
-    /// Puts other endpoints in the place of the given ones.
+    /// Replaces the configured endpoints.
     pub(crate) fn set_endpoints(&mut self, endpoints: Vec<String>) {
         self.endpoints = endpoints;
     }
 
-    /// The connection to the destination of a copy.
+    /// Returns the connection options for the destination of `make-mirror`.
     pub(crate) fn destination(
         &self,
         endpoint: String,
@@ -168,7 +168,7 @@ impl Connection {
         }
     }
 
-    /// The same connection without a user and a token.
+    /// Returns a copy of these options without the user or token.
     pub(crate) fn anonymous(&self) -> Connection {
         Connection {
             user: None,
@@ -178,7 +178,7 @@ impl Connection {
         }
     }
 
-    /// The connection of a caller who has nothing to show. It sends no secret, so it trusts any certificate.
+    /// Returns options for a client without any credentials. It sends no secrets, so it skips certificate verification.
     pub(crate) fn stranger(&self, url: &PeerUrl) -> Connection {
         Connection {
             insecure_skip_tls_verify: url.is_https(),
@@ -186,17 +186,17 @@ impl Connection {
         }
     }
 
-    /// Whether its clients log in.
+    /// Whether clients authenticate as a user.
     pub(crate) fn has_user(&self) -> bool {
         self.token().is_none() && self.user.as_ref().is_some_and(|user| !user.is_empty())
     }
 
-    /// An endpoint as URL.
+    /// Parses an endpoint into a URL.
     pub(crate) fn url(&self, given: &str) -> Result<PeerUrl, Error> {
         Ok(endpoint::parse(given, self.config().prefers_tls())?)
     }
 
-    /// A connector for this protocol. It obeys `HTTPS_PROXY`.
+    /// Creates a connector for this protocol that honors `HTTPS_PROXY`.
     pub(crate) fn connector(&self, protocol: &str) -> Result<TlsConnector, Error> {
         let tls = Tls::load(self.config().tls_for(protocol), &SharedRecorder::default())?;
         Ok(match Tunnel::from_env() {
@@ -205,20 +205,21 @@ impl Connection {
         })
     }
 
-    /// A client whose calls may take `usual` time, unless the command line has one. Asks for the password if necessary.
+    /// Creates a client, prompting for the password if necessary. Its request timeout is `usual` unless the command
+    /// line sets one.
     pub(crate) fn client(&self, usual: Duration, input: Input) -> Result<Client, ClientError> {
         let mut config = self.config();
         config.timeout = self.limit().unwrap_or(usual.max(self.dial_timeout));
         config.user = self.user(input)?;
-        // Otherwise the client loads certificates only if it needs them.
+        // Without a tunnel, the client loads certificates only if it needs them.
         if Tunnel::from_env().is_some() {
             config.connector = Some(Arc::new(self.connector("h2")?));
         }
         Ok(Client::new(config)?)
     }
 
-    /// The same client for work that takes as long as it takes, unless the command line has a time. It still gives up on
-    /// a member that is down.
+    /// Returns a copy of the client for long-running requests, with no timeout unless the command line sets one. It
+    /// still fails if a member is down.
     pub(crate) fn unhurried(&self, client: &Client) -> Client {
         match self.limit() {
             Some(limit) => client.with_timeout(limit),
@@ -228,7 +229,7 @@ impl Connection {
         }
     }
 
-    /// Runs `work` until `--command-timeout`.
+    /// Runs `work`, subject to `--command-timeout`.
     pub(crate) async fn in_time<T>(
         &self,
         work: impl Future<Output = Result<T, ClientError>>,
@@ -248,7 +249,7 @@ impl Connection {
         Ok(next.map_err(|_| ClientError::Silent(limit))??)
     }
 
-    /// `--command-timeout`. 0 means "not set".
+    /// Returns `--command-timeout`, treating 0 as unset.
     pub(crate) fn limit(&self) -> Option<Duration> {
         self.command_timeout.filter(|limit| !limit.is_zero())
     }
@@ -259,7 +260,7 @@ impl Connection {
             [&self.cacert, &self.cert, &self.key],
             self.insecure_skip_tls_verify,
         );
-        // These stay if their options are 0.
+        // These values apply if the corresponding options are 0.
         (config.dial_timeout, config.keepalive_time) = (DIAL_TIMEOUT_MAX, Duration::MAX);
         config.set_time_flags([
             self.dial_timeout,
@@ -282,7 +283,7 @@ impl Connection {
         given.filter(|token| !token.is_empty())
     }
 
-    /// The user; none if there is a token. Asks for the password if necessary.
+    /// Returns the user, or `None` if a token is set. Prompts for the password if necessary.
     fn user(&self, input: Input) -> Result<Option<User>, ClientError> {
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
         let (user, secret) = (text(&self.user), text(&self.password));
@@ -309,7 +310,7 @@ impl Connection {
     }
 }
 
-/// A client for each of these endpoints alone.
+/// Creates a separate client for each endpoint.
 pub(crate) fn each_member(
     client: &Client,
     endpoints: Vec<String>,

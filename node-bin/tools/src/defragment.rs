@@ -24,7 +24,7 @@ use super::{
     path, runtime, warn,
 };
 
-/// Defragments the database of a stopped member, or of running ones, to free disk space
+/// Defragments the database of a stopped member, or of running members, to free disk space
 #[derive(Args)]
 pub(crate) struct Defragment {
     /// Data directory of a stopped member
@@ -67,7 +67,7 @@ impl Defragment {
     }
 }
 
-/// Warns if `--cluster` is given beside `--data-dir`.
+/// Warns if `--cluster` is combined with `--data-dir`.
 pub(crate) fn warn_of_members(is_cluster: bool) {
     if is_cluster {
         warn::no_effect("cluster", "--data-dir names one stopped member");
@@ -86,7 +86,7 @@ pub(crate) fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Defragments one member after the other. Returns how many have failed, which does not stop the rest.
+/// Defragments the members one at a time, continuing after failures. Returns the number of failures.
 pub(crate) async fn defragment_all(
     connection: &Connection,
     members: Vec<(String, Client)>,
@@ -101,7 +101,7 @@ pub(crate) async fn defragment_all(
         let took = duration::format(began.elapsed());
         match done {
             Ok(_) => {
-                // The work goes on if nobody reads about it.
+                // Keep working even if the output is closed.
                 let _ = writeln!(
                     io::stdout(),
                     "Finished defragmenting etcd member[{url}]. took {took}"

@@ -1,7 +1,9 @@
-//! `doctor`: says in sentences what is wrong with a cluster, ours or Go's.
+//! `doctor`: diagnoses a node-bin or etcd cluster and explains its findings in plain language.
 //!
-//! [`observe`] asks the members, and `node-checks` judges. Invariant: no request changes a key or an alarm, and all of
-//! them work without a leader, except those of a login and of `--writers`.
+//! [`observe`] collects data from the members, and `node-checks` evaluates it.
+//!
+//! Invariant: no request modifies a key or an alarm. All requests work without a leader, except for authentication and
+//! `--writers`.
 
 mod backup;
 mod observe;
@@ -36,16 +38,16 @@ use crate::{
     runtime,
 };
 
-/// The exit statuses beside 0.
+/// The non-zero exit statuses.
 const UNKNOWN: u8 = 1;
 pub(crate) const WRONG_ARGUMENT: u8 = 2;
 const WARNINGS: u8 = 3;
 const PROBLEMS: u8 = 4;
 
-/// The version of the JSON output. It changes only if a field goes or changes its meaning.
+/// The version of the JSON output. It changes only when a field is removed or changes its meaning.
 const FORMAT: u32 = 1;
 
-/// Finds out what is wrong with a cluster, and says what to do; changes nothing
+/// Diagnoses problems in a cluster and suggests fixes, without changing anything
 #[derive(Args)]
 pub(crate) struct Doctor {
     #[command(flatten)]
@@ -56,31 +58,31 @@ pub(crate) struct Doctor {
 
 #[derive(Args)]
 struct Options {
-    /// Time between the two looks at each member
+    /// Interval between the two samples taken from each member
     #[arg(long, value_parser = sample, default_value = "10s")]
     sample: Duration,
-    /// URLs with the members' metrics, separated by commas, if the client URLs have none
+    /// Comma-separated list of the members' metrics URLs, if the client URLs do not serve metrics
     #[arg(long, value_name = "URLS", conflicts_with_all = ["backup", "writers"])]
     metrics_urls: Vec<String>,
     /// Run only these checks
     #[arg(long, value_name = "ID", value_parser = CheckIds)]
     only: Vec<Ids>,
-    /// Leave these checks out
+    /// Skip these checks
     #[arg(long, value_name = "ID", value_parser = CheckIds, hide_possible_values = true)]
     skip: Vec<Ids>,
-    /// Also compare the data of the members; each of them reads its whole database for that
+    /// Also compare the members' data by hash; each member reads its entire database
     #[arg(long)]
     hash: bool,
-    /// The findings that make the exit status 3 for warnings, or 4 for problems
+    /// Lowest severity that makes the command fail; the exit status is 3 for warnings and 4 for problems
     #[arg(long, value_enum, default_value_t = FailOn::Problem)]
     fail_on: FailOn,
-    /// Only say whether the member with this name or id may stop now; the exit status is 0 for yes and 4 for no
+    /// Only check whether the member with this name or ID can be stopped safely; exits with 0 for yes and 4 for no
     #[arg(long, value_name = "MEMBER", conflicts_with_all = ["backup", "writers", "only", "skip", "hash"])]
     restart: Option<String>,
-    /// Only check that this snapshot file can be restored, and that it holds the data of the cluster
+    /// Only check that this snapshot file can be restored and matches the cluster's data
     #[arg(long, value_name = "FILE", conflicts_with_all = ["writers", "only", "skip", "hash"])]
     backup: Option<PathBuf>,
-    /// Only list the keys that the last 2000 revisions have changed most
+    /// Only list the most frequently modified keys in the last 2000 revisions
     #[arg(long, conflicts_with_all = ["only", "skip", "hash"])]
     writers: bool,
     /// Output format
@@ -101,10 +103,10 @@ enum Format {
     Json,
 }
 
-/// The ids in one `--only` or `--skip`.
+/// The check IDs in one `--only` or `--skip` option.
 type Ids = Vec<String>;
 
-/// Parses a list of ids of checks, in any case.
+/// Parses a case-insensitive list of check IDs.
 #[derive(Clone)]
 struct CheckIds;
 
@@ -133,14 +135,14 @@ impl TypedValueParser for CheckIds {
     }
 }
 
-/// An answer for people, for scripts, and as an exit status.
+/// The result of a run, as text, as JSON and as an exit status.
 struct Diagnosis {
     text: String,
     json: Value,
     status: u8,
 }
 
-/// In less than a second, a member that is well may seem to stand still.
+/// Parses `--sample`. Over less than a second, even a healthy member may appear to make no progress.
 fn sample(given: &str) -> Result<Duration, String> {
     let sample = duration::flag(given).map_err(|error| error.to_string())?;
     let usable = Duration::from_secs(1)..=Duration::from_secs(3600);
@@ -150,12 +152,12 @@ fn sample(given: &str) -> Result<Duration, String> {
 }
 
 impl Doctor {
-    /// Adds the options to a command of `etcdctl`, whose help lists those of the connection apart.
+    /// Adds the options to an `etcdctl` command, whose help lists the connection options separately.
     pub(crate) fn in_etcdctl(command: Command) -> Command {
         Connection::augment_args(Options::augment_args(command).next_help_heading(SHARED))
     }
 
-    /// Prints the answer, and returns the exit status.
+    /// Prints the diagnosis and returns the exit status.
     pub(crate) fn run(&self) -> Result<u8, ToolError> {
         let mut verdict = match runtime()?.block_on(self.verdict()) {
             Ok(verdict) => verdict,
@@ -189,7 +191,7 @@ impl Doctor {
         let given = human::list(&node_go::list::items(&self.options.metrics_urls).join(","))
             .map(|url| {
                 let url = url.strip_suffix("/metrics").unwrap_or(url);
-                // Unlike client URLs, they are usually plain.
+                // Unlike client URLs, metrics URLs usually do not use TLS.
                 node_client::endpoint::parse(url, false).map_err(Error::from)
             })
             .collect::<Result<Vec<PeerUrl>, _>>()?;
@@ -206,7 +208,7 @@ impl Doctor {
             Ok(id) => {
                 let (cluster, context) = observer.watch(sample, false).await;
                 let member = cluster.members.iter().find(|member| member.id == id);
-                // The id is from the same list.
+                // Always found: the ID came from the same member list.
                 let member = member.cloned().unwrap_or_default();
                 restart(&member.name, may_restart_in(&cluster, &context, &member))
             }
@@ -225,7 +227,7 @@ impl Doctor {
         self.no_answer(status, &error.to_string())
     }
 
-    /// It has the fields of the usual answer, so that scripts can read on.
+    /// Builds the diagnosis for a failed run. Its JSON has the usual fields, so that scripts can still parse it.
     fn no_answer(&self, status: u8, why: &str) -> Diagnosis {
         let mut json = match &self.options.restart {
             Some(member) => json!({ "member": member, "answer": Answer::Unknown, "why": why }),
@@ -238,7 +240,7 @@ impl Doctor {
         Diagnosis { text, json, status }
     }
 
-    /// `unused` says why some of the given URLs lead to no member.
+    /// Runs the checks. `unused` explains why some of the specified URLs did not reach a member.
     fn findings(&self, cluster: &Cluster, context: &Context, unused: &[String]) -> Diagnosis {
         let Options {
             only,
@@ -280,10 +282,10 @@ impl Doctor {
 
 fn restart(name: &str, restart: Restart) -> Diagnosis {
     let (says, status) = match restart.answer {
-        Answer::Yes => (format!("Yes, {name} may stop now."), 0),
-        Answer::No => (format!("No, {name} must not stop now."), PROBLEMS),
+        Answer::Yes => (format!("Yes, {name} can be stopped now."), 0),
+        Answer::No => (format!("No, do not stop {name} now."), PROBLEMS),
         Answer::Unknown => (
-            format!("It is unknown whether {name} may stop now."),
+            format!("It is unknown whether {name} can be stopped now."),
             UNKNOWN,
         ),
     };

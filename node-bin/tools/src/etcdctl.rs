@@ -1,8 +1,10 @@
 //! `etcdctl`: commands for a running cluster.
 //!
-//! [`table`] has every command with its arguments, options and output formats. The parser, the help texts, completions
-//! and the manual page are made from it. A command builds its request from [`Arguments`] and prints the answer through
-//! [`Context::call`]. Invariant: a command that cannot print in the wanted format sends nothing.
+//! [`table`] defines every command with its arguments, options and output formats. The parser, help text, completions
+//! and manual page are generated from it. A command builds its request from [`Arguments`], then sends it and prints the
+//! response with [`Context::call`].
+//!
+//! Invariant: a command that does not support the requested output format sends no request.
 
 mod check;
 mod endpoints;
@@ -55,7 +57,7 @@ use super::{
     reference, runtime, unused, words,
 };
 
-/// The commands that have no timeout in etcdctl.
+/// The commands that have no timeout in upstream etcdctl.
 const LONG_RUNNING: [&str; 9] = [
     "user ",
     "role ",
@@ -81,7 +83,7 @@ pub(crate) enum Format {
 /// The arguments and options of a command.
 pub(crate) struct Arguments {
     matches: ArgMatches,
-    /// The arguments without the options.
+    /// The positional arguments.
     pub words: Vec<Bytes>,
 }
 
@@ -101,7 +103,7 @@ impl Arguments {
         Ok(Arguments { matches, words })
     }
 
-    /// Whether a switch is on.
+    /// Whether a boolean option is set.
     pub(crate) fn is(&self, switch: Switch) -> bool {
         self.matches
             .get_one(switch.name())
@@ -129,12 +131,12 @@ impl Arguments {
         values.map(|it| it.clone().into_vec().into()).collect()
     }
 
-    /// An argument; empty if it is absent.
+    /// Returns a positional argument, or an empty value if it is absent.
     pub(crate) fn word(&self, at: usize) -> Bytes {
         self.words.get(at).cloned().unwrap_or_default()
     }
 
-    /// The words after `--`, for a command that has its own.
+    /// Returns the arguments after `--`, for commands that run another program.
     fn command(&self) -> Vec<Bytes> {
         let words = self
             .matches
@@ -143,12 +145,12 @@ impl Arguments {
         words.map(|word| word.clone().into_vec().into()).collect()
     }
 
-    /// An argument as text.
+    /// Returns a positional argument as a string.
     pub(crate) fn text(&self, at: usize) -> String {
         String::from_utf8_lossy(&self.word(at)).into_owned()
     }
 
-    /// An argument that is the id of a member.
+    /// Parses a positional argument as a member ID.
     pub(crate) fn member_id(&self, at: usize) -> Outcome<u64> {
         u64::from_str_radix(&self.text(at), 16).map_err(|error| {
             Failure::arguments(format!("bad member ID arg ({error}), expecting ID in Hex"))
@@ -156,23 +158,23 @@ impl Arguments {
     }
 }
 
-/// The id of a lease.
+/// Parses a lease ID.
 pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
     i64::from_str_radix(text, 16)
         .map_err(|error| Failure::arguments(format!("bad lease ID ({error}), expecting ID in Hex")))
 }
 
-/// What a command works with.
+/// The arguments, client and output settings of a running command.
 pub(crate) struct Context {
     pub given: Arguments,
     pub connection: Connection,
     pub cluster: Client,
     pub format: Format,
-    /// Whether keys, values and ids are printed in hexadecimal.
+    /// Whether keys, values and IDs are printed in hexadecimal.
     pub is_hex: bool,
 }
 
-/// A command whose options are checked. It has not looked for members or asked for a password yet.
+/// A command whose options have been validated, before endpoint discovery and any password prompt.
 pub(crate) struct Prepared {
     name: &'static str,
     pub given: Arguments,
@@ -208,7 +210,7 @@ impl Prepared {
         if has_data { Input::Data } else { Input::Unused }
     }
 
-    /// Finds the endpoints in the records of `--discovery-srv`, if it is given.
+    /// Looks up the endpoints in DNS if `--discovery-srv` is set.
     async fn discover(&mut self) -> Outcome {
         let dns = DnsDiscovery {
             domain: self.given.option(Text::DiscoverySrv).into(),
@@ -232,7 +234,7 @@ impl Prepared {
 }
 
 impl Context {
-    /// Sends a request and prints the answer. `simple` is for the simple format.
+    /// Sends a request and prints the response. `simple` renders it in the `simple` format.
     pub(crate) async fn call<R: Method, T: Into<Vec<u8>>>(
         &self,
         request: R,
@@ -242,7 +244,7 @@ impl Context {
         self.show(R::PATH, &answer, simple)
     }
 
-    /// Prints the answer of a method.
+    /// Prints the response of an RPC.
     pub(crate) fn show<A: Message, T: Into<Vec<u8>>>(
         &self,
         path: &str,
@@ -262,7 +264,7 @@ impl Context {
     }
 }
 
-/// The next item of a stream. While the cluster has trouble that `may_pass`, this says so once and goes on.
+/// Returns the next item of a stream. Retries transient errors that satisfy `may_pass`, and warns about the first.
 async fn wait_out<T>(
     mut next: impl AsyncFnMut() -> Result<T, Error>,
     may_pass: fn(&Error) -> bool,
@@ -280,7 +282,7 @@ async fn wait_out<T>(
     }
 }
 
-/// Parses a line of a transaction, or of a watch, as a command. Its first word is the name.
+/// Parses a line of `txn` or interactive `watch` input as a command. The first word is the command name.
 fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
     let name = words
         .first()
@@ -309,7 +311,7 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
 fn started(args: &[OsString]) -> Outcome {
     let matches = words::parse(command(), args);
     let matches = matches.map_err(|error| match misunderstood(error) {
-        // Its status 1 says that nothing is known about the cluster.
+        // `doctor` reserves exit status 1 for a cluster whose state is unknown.
         failure if failure.status != 0 && words::is_command(&command(), args, "doctor") => {
             Failure::new(doctor::WRONG_ARGUMENT, failure.text)
         }
@@ -322,7 +324,7 @@ fn started(args: &[OsString]) -> Outcome {
         matches = inner;
     }
     let entry = COMMANDS.iter().find(|entry| entry.name == name);
-    // The parser knows the same commands.
+    // Not expected to fail, because the parser is built from the same table.
     let entry = entry.ok_or_else(|| Failure::new(1, format!("unknown command {name:?}")))?;
     match entry.run {
         Run::Alone(run) => run(Arguments::new(entry, matches)?),
@@ -373,7 +375,7 @@ fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
     })
 }
 
-/// The commands within a command.
+/// Lists the subcommands of a command group.
 fn names_in(group: &str) -> String {
     let names = COMMANDS
         .iter()
@@ -382,10 +384,10 @@ fn names_in(group: &str) -> String {
     names.map(|(_, name)| name).collect::<Vec<_>>().join(", ")
 }
 
-/// The parser of the whole table.
+/// Builds the parser for all commands in the table.
 pub(crate) fn command() -> Command {
     let mut root = Command::new("etcdctl")
-        .about("Reads and changes what is in a cluster of etcd, and its members")
+        .about("A command-line client for managing the data and members of an etcd cluster")
         .disable_help_subcommand(true)
         .subcommand_required(true)
         .arg_required_else_help(true);
@@ -413,7 +415,7 @@ fn version(_: Arguments) -> Outcome {
     print(format!("etcdctl version: {version}\nAPI version: {api}\n"))
 }
 
-/// Prints the help text of the command that the arguments name. Unlike the parser's own `help`, it accepts options.
+/// Prints help for the command named by the arguments. Unlike clap's built-in `help`, this accepts options.
 fn help(given: Arguments) -> Outcome {
     let mut named = command();
     named.build();

@@ -1,6 +1,6 @@
 //! `etcdutl`: commands for snapshot files and for the data directory of a stopped member.
 //!
-//! The output is that of Go's tool. Its log goes to the standard error.
+//! The output matches upstream etcdutl's. Logs go to standard error.
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
@@ -24,12 +24,12 @@ use super::{
     start_log, words,
 };
 
-/// Status for an unsupported format.
+/// Exit status for an unsupported output format.
 const FORMAT: u8 = 4;
-/// Status for wrong arguments.
+/// Exit status for invalid arguments.
 const ARGUMENTS: u8 = 128;
 
-/// Commands for snapshot files and for the data directory of a stopped member
+/// Offline tools for snapshot files and the data directories of stopped members
 #[derive(Parser)]
 #[command(name = "etcdutl")]
 struct Etcdutl {
@@ -39,14 +39,14 @@ struct Etcdutl {
 
 #[derive(Subcommand)]
 enum Utility {
-    /// Checks and restores snapshots
+    /// Verifies and restores snapshots
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Reads, checks and prunes a continuous backup
+    /// Inspects, exports, verifies and prunes a continuous backup
     #[command(subcommand)]
     Backup(Backup),
     Hashkv(Hash),
-    /// Frees the unused space of a stopped member's database
+    /// Defragments a stopped member's database to free disk space
     Defrag {
         /// Data directory of the member
         #[arg(long)]
@@ -56,13 +56,13 @@ enum Utility {
     Repair(Repair),
     /// Prints the version
     Version {
-        /// Ignored, as Go's tool does
+        /// Ignored, as in upstream etcdutl
         #[arg(hide = true)]
         _rest: Vec<String>,
     },
-    /// Prints the completions for a shell
+    /// Prints a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate completions for
         shell: Shell,
     },
     /// Prints the manual page, for `man -l -`
@@ -75,22 +75,22 @@ pub(crate) enum Snapshot {
     Status(Status),
 }
 
-/// Checks a snapshot file and prints hash, revision, number of keys, size and version
+/// Verifies a snapshot file and prints its hash, revision, key count, size and version
 #[derive(Args)]
 pub(crate) struct Status {
-    /// The file
+    /// Path to the snapshot file
     filename: PathBuf,
     /// Output format
     #[arg(short, long, default_value = "simple")]
     write_out: Format,
 }
 
-/// Prints the hash of a database file that members compare
+/// Prints the hash of a database file's key-value history, as used to compare members
 #[derive(Args)]
 pub(crate) struct Hash {
-    /// The file
+    /// Path to the database file
     filename: PathBuf,
-    /// Last revision to hash; 0 is the newest
+    /// Last revision to hash; 0 means the latest
     #[arg(long, default_value = "0", allow_negative_numbers = true)]
     rev: i64,
     /// Output format
@@ -143,7 +143,7 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
     })
 }
 
-/// The exit status for what the parser refuses. Only the commands of `snapshot` have an own one for a wrong number of
+/// Returns the exit status for a parse error. Only the `snapshot` commands have a distinct status for a wrong number of
 /// arguments.
 fn refused(error: &clap::Error, is_snapshot: bool) -> u8 {
     let is_option = match error.get(ContextKind::InvalidArg) {
@@ -152,7 +152,7 @@ fn refused(error: &clap::Error, is_snapshot: bool) -> u8 {
     };
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => 0,
-        // The only option with a list of values is the format.
+        // The output format is the only option with a fixed set of values.
         ErrorKind::InvalidValue if is_option => FORMAT,
         ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument
             if is_snapshot && !is_option =>
@@ -169,7 +169,7 @@ pub(crate) fn command() -> Command {
 
 impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
-        // These replay old entries. Their log lines would read like news.
+        // These commands replay old entries, whose log messages would look like current events.
         if !matches!(self.command, Utility::Repair(_) | Utility::Backup(_)) {
             start_log()?;
         }

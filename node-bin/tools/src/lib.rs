@@ -1,10 +1,13 @@
-//! A part of the server `node-bin`: the command-line tools `etcdctl` and `etcdutl`, and the commands `doctor`, `snapshot`,
-//! `backup`, `defrag` and `hashkv`.
+//! The command-line tools of `node-bin`: `etcdctl`, `etcdutl`, and the `doctor`, `snapshot`, `backup`, `defrag` and
+//! `hashkv` commands.
 //!
-//! The name under which the program is called, or its first argument, selects `etcdctl` or `etcdutl`.
+//! The program acts as `etcdctl` or `etcdutl` when it is invoked under that name, or with that name as its first
+//! argument.
 //!
-//! Options and output are those of `etcdutl`, `etcdctl` and `etcd`, whose scripts work with them. [`kvstore::offline`] does
-//! the work on files. Invariant: no tool changes the files of a running member.
+//! Options and output match upstream `etcdutl`, `etcdctl` and `etcd`, so existing scripts keep working. File operations
+//! are implemented in [`kvstore::offline`].
+//!
+//! Invariant: no tool modifies the files of a running member.
 
 #![forbid(unsafe_code)]
 
@@ -74,22 +77,22 @@ enum ToolError {
     /// A backup cannot be read.
     #[error(transparent)]
     Backup(#[from] node_backup::BackupError),
-    /// An export names no state, or several.
+    /// An export must select exactly one state.
     #[error("give one of --before INDEX, --revision REVISION, --at TIME and --end")]
     NoState,
-    /// Some histories of a backup have failed; their errors are printed.
+    /// Some histories in a backup failed. Their errors have already been printed.
     #[error("{0} of the histories failed")]
     Histories(usize),
     /// No history of a backup can be exported.
     #[error("no history has a base; the log of the member says why")]
     NoBase,
-    /// The standard output is closed or full.
+    /// Standard output is closed or full.
     #[error("cannot print: {0}")]
     Print(io::Error),
     /// A request to a member failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The doctor has no answer.
+    /// `doctor` could not produce a diagnosis.
     #[error("{0}")]
     Doctor(String),
     /// A proxy cannot start.
@@ -98,7 +101,7 @@ enum ToolError {
     /// Some members could not be defragmented; their errors are printed.
     #[error("{0} of the members could not be defragmented")]
     Members(usize),
-    /// The runtime or the log cannot start.
+    /// The async runtime or logging could not be initialized.
     #[error("cannot start: {0}")]
     Start(String),
 }
@@ -109,7 +112,7 @@ impl From<node_client::Error> for ToolError {
     }
 }
 
-/// Tools for snapshot files and for the data directory of a stopped member, and proxies
+/// Proxies, and tools for snapshot files and the data directories of stopped members
 #[derive(Parser)]
 #[command(name = "node-bin")]
 struct Tools<P: Subcommand> {
@@ -119,10 +122,10 @@ struct Tools<P: Subcommand> {
 
 #[derive(Subcommand)]
 enum Tool<P: Subcommand> {
-    /// Saves, checks and restores snapshots
+    /// Saves, verifies and restores snapshots
     #[command(subcommand, arg_required_else_help = false)]
     Snapshot(Snapshot),
-    /// Reads, checks and prunes a continuous backup
+    /// Inspects, exports, verifies and prunes a continuous backup
     #[command(subcommand, arg_required_else_help = false)]
     Backup(backup::Backup),
     Doctor(Doctor),
@@ -130,9 +133,9 @@ enum Tool<P: Subcommand> {
     Hashkv(etcdutl::Hash),
     #[command(flatten)]
     Proxy(P),
-    /// Prints the completions for a shell
+    /// Prints a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate completions for
         shell: Shell,
     },
     /// Prints the manual page, for `man -l -`
@@ -153,7 +156,7 @@ pub fn names_program(argument: &OsStr, program: &str) -> bool {
         && Path::new(argument).file_name() == Some(program.as_ref())
 }
 
-/// The tool of etcd that the name of this process selects, or its first argument. The arguments start with that name.
+/// Returns the etcd tool selected by the program name or the first argument, and the arguments starting at that name.
 fn tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
     let named = |word: &OsString| {
         ["etcdctl", "etcdutl"]
@@ -168,7 +171,8 @@ fn tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
 /// Runs a tool if the arguments name one. Returns `None` if a member should start instead. `args` starts with the
 /// program name.
 ///
-/// `P` has the commands of the proxies, and `serve` runs one. So the tools do not depend on the server's port.
+/// `P` defines the proxy commands and `serve` runs one, which keeps the tools independent of the server's listener
+/// code.
 pub fn run<P: Subcommand, E: ToString>(
     args: &[OsString],
     serve: fn(P) -> Result<(), E>,
@@ -199,8 +203,9 @@ pub fn run<P: Subcommand, E: ToString>(
     })
 }
 
-/// Accepts what the scripts of etcd's tools give: a value after a switch, as in Go (`--cluster=true`), an option twice,
-/// and options for connections where none is needed. A variable without a value counts as absent.
+/// Relaxes the parser to accept what scripts pass to etcd's tools: a value after a boolean flag (`--cluster=true`),
+/// repeated options, and connection options on commands that do not need them. An empty environment variable is treated
+/// as unset.
 fn lenient(command: Command) -> Command {
     relaxed(command, &unused::OPTIONS)
 }
@@ -242,9 +247,9 @@ impl<P: Subcommand> Tools<P> {
     ) -> Result<u8, ToolError> {
         match self.tool {
             Tool::Proxy(_) => keep_log(log::start_queued(&LogConfig::default()))?,
-            // Its findings say what a log would.
+            // The findings already cover anything that would be logged.
             Tool::Doctor(_) => {}
-            // It replays old entries. Their log lines would read like news.
+            // It replays old entries, whose log messages would look like current events.
             Tool::Backup(_) => {}
             _ => start_log()?,
         }
@@ -273,7 +278,7 @@ impl<P: Subcommand> Tools<P> {
     }
 }
 
-/// Sends the log of this process to the standard error.
+/// Initializes logging to standard error.
 fn start_log() -> Result<(), ToolError> {
     let log = LogConfig {
         format: LogFormat::Console,
@@ -282,11 +287,11 @@ fn start_log() -> Result<(), ToolError> {
     keep_log(log::init(&log).map_err(Into::into))
 }
 
-/// Logs panics too, if the log is the tool's own.
+/// Also logs panics, if this tool initialized logging itself.
 fn keep_log(started: Result<(), log::QueuedError>) -> Result<(), ToolError> {
     match started {
         Ok(()) => log::log_panics(),
-        // The program that runs this tool has a log of its own.
+        // The program that embeds this tool has already initialized logging.
         Err(log::QueuedError::Init(log::InitError::Twice)) => {}
         Err(error) => return Err(ToolError::Start(error.to_string())),
     }
@@ -301,7 +306,7 @@ fn runtime() -> Result<Runtime, ToolError> {
     runtime.map_err(|error| ToolError::Start(error.to_string()))
 }
 
-/// Resolves when the user or the system ends the program, or at one of these other signals.
+/// Returns a future that resolves on a termination signal or on any of `others`.
 fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + use<>, ToolError> {
     let usual = [SignalKind::interrupt(), SignalKind::terminate()];
     let kinds = usual.iter().chain(others).copied();
@@ -313,7 +318,7 @@ fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + use<
     })
 }
 
-/// A path; `None` if it is empty, as in scripts with unset variables.
+/// Converts an option to a path. Returns `None` if it is empty, as happens when a script uses an unset variable.
 fn path(given: &Option<String>) -> Option<PathBuf> {
     let given = given.as_ref().filter(|path| !path.is_empty());
     given.map(PathBuf::from)

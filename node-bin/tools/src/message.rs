@@ -1,7 +1,4 @@
-//! Answers of members as JSON and as lines of fields, from the descriptions in [`schema`](node_schema).
-//!
-//! Invariant: both formats are identical to etcdctl's, because scripts parse them (etcd:
-//! etcdctl/ctlv3/command/printer_json.go and printer_fields.go).
+//! Renders responses in the `json` and `fields` formats, using the message descriptors in [`schema`](node_schema).
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kvstore::{
@@ -19,11 +16,11 @@ use prost::{
 
 use super::quotes::quoted;
 
-/// The fields of an answer, each with its name in JSON.
+/// The fields of a response, each with its JSON name.
 type Names = &'static [(&'static str, &'static str)];
 
-/// Answers whose JSON comes from types of Go's client, not from the protocol. These fields are shown even if they are
-/// zero, and others never. The fields of a header without a name are shown in its place.
+/// Responses whose JSON is derived from the Go client's types instead of the protobuf messages. Exactly these fields
+/// are printed, even if they are zero. A header with an empty name is flattened into its parent.
 #[rustfmt::skip]
 const CLIENT_TYPES: &[(&str, Names)] = &[
     (LeaseGrantRequest::PATH, &[("header", ""), ("ID", "ID"), ("TTL", "TTL"), ("error", "Error")]),
@@ -37,8 +34,8 @@ const CLIENT_TYPES: &[(&str, Names)] = &[
         ("created", "Created"),
     ]),
 ];
-/// The list of members with `--hex`, the only answer whose JSON it changes. An id whose name begins with `0x` is a text
-/// in hexadecimal.
+/// The fields of the member list with `--hex`, the only response whose JSON that option affects. A name starting with
+/// `0x` marks an ID that is printed as a hexadecimal string.
 #[rustfmt::skip]
 const HEX_MEMBERS: Names = &[
     ("header", "header"), ("cluster_id", "0xcluster_id"), ("member_id", "0xmember_id"), ("raft_term", "raft_term"),
@@ -50,7 +47,7 @@ fn names(path: &str) -> Names {
     known.map_or(&[], |(_, names)| names)
 }
 
-/// Fields that the lines leave out.
+/// Fields omitted from the `fields` format.
 const NO_LINES: [&str; 7] = [
     "error",
     "watch_id",
@@ -61,7 +58,7 @@ const NO_LINES: [&str; 7] = [
     "fragment",
 ];
 
-/// A decoded message: the fields that it has, in their order on the wire.
+/// A decoded message: the fields that are present, in wire order.
 struct Decoded<'a>(Vec<(u32, Value<'a>)>);
 
 enum Value<'a> {
@@ -80,7 +77,7 @@ impl<'a> Decoded<'a> {
                 (Some(_), WireType::Varint) => Value::Number(decode_varint(&mut bytes)?),
                 (Some(field), WireType::LengthDelimited) => {
                     let length = decode_varint(&mut bytes)? as usize;
-                    // The bytes come from an encoder, so that none are missing.
+                    // The bytes come from an encoder, so they are never truncated.
                     let (value, rest) = bytes.split_at_checked(length).unwrap_or((bytes, &[]));
                     bytes = rest;
                     match field.kind {
@@ -111,7 +108,7 @@ fn decoded<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded
     Some((message, Decoded::new(message, bytes).ok()?))
 }
 
-/// The answer of a method as one JSON object. `None` if there is no such method or the bytes are not its answer.
+/// Formats an RPC response as a JSON object. Returns `None` if the method is unknown or the bytes cannot be decoded.
 pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
     let (message, decoded) = decoded(path, bytes)?;
     let names = match is_hex && path == MemberListRequest::PATH {
@@ -124,12 +121,12 @@ pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
     Some(json)
 }
 
-/// The answer of a method in the protobuf format of etcdctl.
+/// Formats an RPC response in etcdctl's `protobuf` format.
 pub(crate) fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
     if !names(path).contains(&("header", "")) {
         return bytes;
     }
-    // Go's client type inherits the encoding of its header. The type here is one that has nothing else.
+    // The Go client's type inherits its header's encoding, so re-encode with a type that has only a header.
     let answer = AuthEnableResponse::decode(&*bytes).unwrap_or_default();
     answer.header.unwrap_or_default().encode_to_vec()
 }
@@ -137,7 +134,7 @@ pub(crate) fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
 /// Writes the fields of an object.
 fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &mut String) {
     let begin = json.len();
-    // The order of Go's client types is that of the table.
+    // For the Go client's types, the table determines the field order.
     let named = names.iter().filter_map(|(name, shown)| {
         let field = message.0.iter().find(|field| field.name == *name)?;
         Some((field, Some(*shown)))
@@ -165,14 +162,14 @@ fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &m
             *json += &format!("\"{name}\":\"{:x}\"", number_of(values.next()));
             continue;
         }
-        // Go's type for a choice has an object around it.
+        // Go wraps a `oneof` field in an extra object.
         let (open, close) = match field.one_of {
             Some(group) => (format!("{}\":{{\"", capitalized(group)), "}"),
             None => (String::new(), ""),
         };
         *json += &format!("\"{open}{name}\":");
         if field.is_repeated && values.peek().is_none() {
-            // Go's client makes a list of messages itself, and takes others as they are.
+            // The Go client builds lists of messages itself, but passes other lists through unchanged.
             *json += if matches!(field.kind, Kind::Message(_)) {
                 "[]"
             } else {
@@ -236,7 +233,7 @@ fn number(kind: Kind, value: u64) -> String {
     }
 }
 
-/// A text in JSON as Go writes it: safe within HTML.
+/// Encodes a JSON string with HTML-safe escaping, as Go does.
 pub(crate) fn quoted_json(text: &str) -> String {
     let mut json = serde_json::Value::from(text).to_string();
     for letter in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
@@ -247,7 +244,8 @@ pub(crate) fn quoted_json(text: &str) -> String {
     json
 }
 
-/// The answer of a method as lines of fields, with ids in hexadecimal if `is_hex`. `None` as for [`json`].
+/// Formats an RPC response in the `fields` format, with hexadecimal IDs if `is_hex` is set. Returns `None` in the same
+/// cases as [`json`].
 pub(crate) fn fields(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
     let (message, decoded) = decoded(path, bytes)?;
     let mut lines = String::new();
@@ -263,7 +261,7 @@ fn write_fields(
     lines: &mut String,
 ) {
     let mut fields: Vec<&Field> = message.0.iter().collect();
-    // The previous pair stands before the new one.
+    // The previous key-value pair is printed before the new one.
     fields.sort_by_key(|field| field.name == "kv");
     for field in fields {
         let name = format!("{prefix}{}", line_name(field.name));
@@ -300,7 +298,7 @@ fn write_fields(
             }
             kind => {
                 let value = number_of(values.next());
-                // Answers about members have no revision.
+                // Membership responses have no revision.
                 if field.name == "revision" && value == 0 {
                     continue;
                 }
@@ -317,7 +315,7 @@ fn write_fields(
     }
 }
 
-/// The name of a field in a line.
+/// Returns a field's name in the `fields` format.
 fn line_name(name: &str) -> String {
     match name {
         "cluster_id" => "ClusterID".into(),

@@ -1,7 +1,7 @@
 //! `etcdutl migrate`: prepares the database of a stopped member for another version of etcd.
 //!
-//! It changes the storage version and nothing else, as Go's tool does (etcd: etcdutl/migrate_command.go). The online
-//! downgrade does it by itself.
+//! Like upstream etcdutl, it changes only the storage version (etcd: etcdutl/migrate_command.go). An online downgrade
+//! does this automatically.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -16,25 +16,25 @@ use prost::Message;
 use raft_node::{DurableLog, DurableLogError, DurableLogOptions, disk::RealDisk};
 use transport_core::raftpb::{Entry, EntryType};
 
-/// The oldest version that a database can have.
+/// The oldest supported storage version.
 const OLDEST: Version = Version::new(3, 5, 0);
 
 /// Why a database was not migrated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrateError {
-    /// The target is invalid.
+    /// The target version is invalid.
     #[error("{0}")]
     Target(String),
-    /// There is no way from one version to the other.
+    /// There is no migration path between the two versions.
     #[error("cannot create migration plan: {0}")]
     Plan(String),
-    /// The log needs a newer version than the target.
+    /// The WAL contains entries that require a newer version than the target.
     #[error(
         "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the \
          version ({needed}) detected from WAL logs"
     )]
     Log { target: Version, needed: Version },
-    /// The log cannot be read.
+    /// The WAL cannot be read.
     #[error("failed to read wal: {0}")]
     Unreadable(#[from] DurableLogError),
     /// The database is invalid or in use.
@@ -48,10 +48,10 @@ pub(crate) struct Migrate {
     /// Data directory of the member
     #[arg(long)]
     data_dir: PathBuf,
-    /// The new version, as X.Y; at least 3.5
+    /// Target storage version, as X.Y; at least 3.5
     #[arg(long)]
     target_version: String,
-    /// Change the version even if etcd of this version may not understand the data
+    /// Change the version even if that version of etcd may be unable to read the data
     #[arg(long)]
     force: bool,
 }
@@ -91,7 +91,7 @@ impl Migrate {
     }
 }
 
-/// Parses X.Y. The messages are Go's.
+/// Parses X.Y. The error messages match etcdutl's.
 fn target(text: &str) -> Result<Version, MigrateError> {
     let number = |word: &str| {
         let invalid = format!(
@@ -113,8 +113,8 @@ fn target(text: &str) -> Result<Version, MigrateError> {
     Ok(version)
 }
 
-/// Checks that the rules of version `newest` have a way between the versions, and that etcd of the target version
-/// understands the entries after the newest snapshot.
+/// Checks that version `newest` supports migrating between the two versions, and that the target version of etcd
+/// understands all entries after the latest snapshot.
 fn check(
     present: Version,
     target: Version,
@@ -126,7 +126,7 @@ fn check(
         return Err(MigrateError::Plan(text.into()));
     }
     if present.max(target) > newest.to_minor() {
-        // The first version on the way that is too new.
+        // Find the first version on the migration path that is too new.
         let unknown = match present < target {
             true => Version::new(newest.major, newest.minor.max(present.minor) + 1, 0),
             false => present,
@@ -142,8 +142,8 @@ fn check(
     }
 }
 
-/// The oldest version that understands an entry, if that is newer than [`OLDEST`]. Only one request is: that of etcd's
-/// tests, which names the version.
+/// Returns the minimum version that understands an entry, if it is newer than [`OLDEST`]. This applies only to a
+/// request used by etcd's tests, which specifies the version itself.
 fn needed(entry: &Entry) -> Option<Version> {
     if entry.kind() != Some(EntryType::Normal) {
         return None;

@@ -68,7 +68,7 @@ fn render_hash(hash: &KeyValueHash, format: Format) -> String {
     render(format, names, values, shown)
 }
 
-/// Formats the values with their names in JSON, in lines of fields, and in a table. `shown` is for readers.
+/// Formats values under their names for the JSON, `fields` and table formats. `shown` holds the human-readable values.
 fn render<const N: usize>(
     format: Format,
     names: [[&str; 3]; N],
@@ -78,7 +78,7 @@ fn render<const N: usize>(
     let named = names.iter().zip(&values);
     match format {
         Format::Simple => format!("{}\n", shown.join(", ")),
-        // Not a map, which would sort the names.
+        // Avoid a map, which would sort the names.
         Format::Json => {
             let fields: Vec<String> = named
                 .map(|([key, ..], value)| format!("\"{key}\":{value}"))
@@ -100,7 +100,7 @@ fn render<const N: usize>(
     }
 }
 
-/// A line for each row, or a table. Commas separate the headings.
+/// Formats rows as plain lines or as a table. `headings` is comma-separated.
 pub(crate) fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
     if !is_table {
         return rows.iter().map(|row| row.join(", ") + "\n").collect();

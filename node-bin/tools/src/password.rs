@@ -1,6 +1,6 @@
-//! Reads a password from a pipe, or asks for it.
+//! Reads a password from a pipe or prompts for it.
 //!
-//! Invariant: what is typed is never shown, wherever the output goes.
+//! Invariant: typed input is never echoed, even if the output is redirected.
 
 use std::{
     fs::File,
@@ -10,16 +10,16 @@ use std::{
 
 use console::Term;
 
-/// What a command does with its standard input.
+/// How a command uses standard input.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Input {
     Unused,
-    /// It reads its data there.
+    /// The command reads its data from standard input.
     Data,
 }
 
-/// The next line of a pipe on the standard input. A terminal is asked instead if it is the standard input, or if the pipe
-/// has the command's data.
+/// Reads the next line from piped standard input. Prompts on the terminal instead if standard input is a terminal or
+/// carries the command's data.
 pub(crate) fn password(prompt: &str, input: Input) -> io::Result<String> {
     let stdin = io::stdin();
     let own = || File::options().read(true).write(true).open("/dev/tty");

@@ -11,10 +11,10 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-/// Interval at which the length of a file is read, and a spinner turns.
+/// Interval at which the file size is polled and spinners advance.
 const STEP: Duration = Duration::from_millis(100);
 
-/// A bar for this number of bytes.
+/// Creates a progress bar for this many bytes.
 pub(crate) fn bar(bytes: u64) -> ProgressBar {
     let line =
         "{wide_bar} {decimal_bytes} of {decimal_total_bytes}, {decimal_bytes_per_sec}, {eta} left";
@@ -22,7 +22,7 @@ pub(crate) fn bar(bytes: u64) -> ProgressBar {
     ProgressBar::new(bytes).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-/// A bar for a number of things. Dropping it clears it.
+/// Creates a progress bar that counts items. It is cleared when dropped.
 pub(crate) fn counter(things: &'static str, count: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} {msg}, {eta} left");
     ProgressBar::new(count)
@@ -31,7 +31,7 @@ pub(crate) fn counter(things: &'static str, count: u64) -> ProgressBar {
         .with_finish(ProgressFinish::AndClear)
 }
 
-/// A spinner for work of unknown length. Dropping it clears it.
+/// Creates a spinner for work of unknown duration. It is cleared when dropped.
 pub(crate) fn spinner(doing: &'static str) -> ProgressBar {
     let spinner = ProgressBar::new_spinner().with_message(doing);
     spinner.enable_steady_tick(STEP);
@@ -49,15 +49,16 @@ pub(crate) fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T
             }
             bar.finish_and_clear();
         });
-        // Also dropped by a panic, so that the bar always ends.
+        // Also dropped on panic, so the progress bar always finishes.
         let _done = done;
         work()
     })
 }
 
-/// Names a step on the standard error, and runs it. `work` reports the bytes that it has done, of about `bytes`.
+/// Prints the name of a step to standard error and runs it. `work` reports its progress in bytes, out of an estimated
+/// total of `bytes`.
 pub(crate) fn step<T>(name: &str, bytes: u64, work: impl FnOnce(&mut dyn FnMut(u64)) -> T) -> T {
-    // The work must go on without a terminal.
+    // Keep working even if the terminal is gone.
     let _ = writeln!(io::stderr(), "{name}");
     let bar = bar(bytes);
     let outcome = work(&mut |done| bar.inc(done));

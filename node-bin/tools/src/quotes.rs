@@ -1,8 +1,8 @@
-//! Texts in quotation marks, with the escapes of Go.
+//! Quotes and unquotes strings using Go's escape sequences.
 
 use std::{fmt::Write, iter};
 
-/// A text in quotation marks, with the escapes of Go's `%q`.
+/// Quotes bytes like Go's `%q`.
 pub(crate) fn quoted(mut bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     while !bytes.is_empty() {
@@ -48,7 +48,7 @@ pub(crate) fn for_shell(word: &str) -> String {
     }
 }
 
-/// Whether Go prints a letter as it is. Accents that belong to the letter before them are not escaped.
+/// Whether Go prints a character unescaped. Combining accents are not escaped.
 fn is_printable(letter: char) -> bool {
     letter == '\''
         || ['a', letter]
@@ -59,7 +59,7 @@ fn is_printable(letter: char) -> bool {
             == 2
 }
 
-/// Reads a text in quotation marks with Go's escapes at the begin of `text`. Returns it with the rest.
+/// Parses a quoted string with Go escapes at the start of `text`. Returns its value and the remaining input.
 pub(crate) fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     let mut rest = text.strip_prefix('"')?;
     let mut bytes = Vec::new();
@@ -98,7 +98,7 @@ pub(crate) fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Splits a line into words. A word in single quotation marks is taken as it is, and one in double ones has escapes.
+/// Splits a line into words. Single-quoted words are literal, and double-quoted words may contain escapes.
 pub(crate) fn words(line: &str) -> Option<Vec<Vec<u8>>> {
     let mut rest = line.trim_start();
     let words = iter::from_fn(|| {

@@ -1,18 +1,19 @@
-//! `etcdutl repair`: says what is damaged in a stopped member's directory, and saves the best state as a snapshot file.
+//! `etcdutl repair`: reports damage in a stopped member's data directory, and saves the best recoverable state as a
+//! snapshot file.
 //!
-//! `evidence` reads the files, `proof` checks each state against the log, `choice` builds the best one, and `report` has
-//! the words.
+//! `evidence` reads the files, `proof` checks each state against the WAL, `choice` builds the best state, and `report`
+//! formats the result.
 //!
-//! Invariant: no file of the member changes. Without `--salvage` and `--uncommitted`, the output is a state that the member has had or would
-//! have reached.
+//! Invariant: the member's files are never modified. Without `--salvage` and `--uncommitted`, the output is a state
+//! that the member had or would have reached.
 //!
-//! These commands test it:
+//! The following commands test it:
 //!
 //! | command | what |
 //! |---|---|
-//! | `cargo xtask test node-bin repair` | cuts, zeroes, exchanges and removes parts of seeded directories, and loses writes; the output must equal a model at the revision that the report names. `REPAIR_SEEDS=500` runs more |
-//! | `cargo xtask interop repair` | damaged directories of Go 3.5, 3.6 and 3.7; Go's tool restores the output, and Go's server starts on it. Also old pages in databases that Go's server has written |
-//! | `cargo xtask fuzz wal_salvage bolt_salvage` | random input for both readers |
+//! | `cargo xtask test node-bin repair` | Truncates, zeroes, swaps and removes parts of generated directories, and drops writes. The output must match a model at the reported revision. `REPAIR_SEEDS=500` runs more cases. |
+//! | `cargo xtask interop repair` | Repairs damaged etcd 3.5, 3.6 and 3.7 directories, restores the output with upstream etcdutl, and starts etcd on it. Also covers stale pages in databases written by etcd. |
+//! | `cargo xtask fuzz wal_salvage bolt_salvage` | Fuzzes the WAL and database readers. |
 
 mod choice;
 mod evidence;
@@ -37,42 +38,42 @@ use super::{path, progress};
 /// Why a repair failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepairError {
-    /// There are no files of a member.
+    /// The directory contains no member files.
     #[error("{} has neither a database nor a log; --data-dir is the directory that contains `member`", .0.display())]
     NoMember(PathBuf),
-    /// A member runs on the directory.
+    /// A running member is using the directory.
     #[error("{} is in use; stop the member first", .0.display())]
     Running(PathBuf),
-    /// `--wal-dir` names the log of another cluster.
+    /// `--wal-dir` contains the WAL of another cluster.
     #[error("the database knows no member of the log in {}; correct --wal-dir. To use this log alone, give an empty --data-dir", .0.display())]
     OtherLog(PathBuf),
-    /// A file cannot be opened, or the place for the output cannot be found.
+    /// A file cannot be opened, or the output directory cannot be found.
     #[error("cannot open {}: {source}", path.display())]
     Open {
         /// The file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A segment of the log cannot be opened.
+    /// A WAL segment cannot be opened.
     #[error(transparent)]
     Log(#[from] WalError),
-    /// The output would replace a file.
+    /// The output would overwrite an existing file.
     #[error("{} exists; name a new file", .0.display())]
     Exists(PathBuf),
-    /// The output would be among the member's files.
+    /// The output would be inside the member's directories.
     #[error("--output is within {}, which must stay as it is; name another place", .0.display())]
     Within(PathBuf),
-    /// Only a state with gaps or doubts is left.
+    /// Only an incomplete or unverified state can be recovered.
     #[error("no state can be proved whole; --salvage takes what can be read")]
     NotWhole,
-    /// Not even rows are left.
+    /// Not even individual records can be recovered.
     #[error("no data can be read; restore a backup")]
     Nothing,
-    /// A state cannot be continued.
+    /// The WAL cannot be replayed onto a state.
     #[error("cannot build the state: {0}")]
     Build(#[from] OpenError),
-    /// The standard output is closed or full. The file is written all the same.
+    /// Standard output is closed or full. The snapshot file is still written.
     #[error("cannot print the report: {0}")]
     Report(io::Error),
     /// The output cannot be written.
@@ -80,28 +81,28 @@ pub(crate) enum RepairError {
     Save(#[from] OfflineError),
 }
 
-/// Says what is damaged in a stopped member's directory, and saves the data that is whole; changes none of its files
+/// Reports damage in a stopped member's data directory and saves the intact data, without modifying the directory
 #[derive(Args)]
 pub(crate) struct Repair {
     /// Data directory of the member
     #[arg(long)]
     data_dir: PathBuf,
-    /// Its separate directory for the write-ahead log
+    /// Dedicated WAL directory of the member, if it has one
     #[arg(long)]
     wal_dir: Option<String>,
-    /// Snapshot file to create, outside of these directories
+    /// Snapshot file to create; must be outside the data and WAL directories
     #[arg(long)]
     output: Option<String>,
-    /// Accept a state with missing or doubtful rows, if it is newer than any whole one
+    /// Accept a state with missing or unverified records if it is newer than every intact state
     #[arg(long)]
     salvage: bool,
-    /// Also apply the last entries of the log, which are not marked as committed; they may have been acknowledged
+    /// Also apply the final WAL entries that are not marked as committed, which may have been acknowledged to clients
     #[arg(long)]
     uncommitted: bool,
 }
 
 impl Repair {
-    /// Runs the command. The report goes to the standard output, and progress to the standard error.
+    /// Runs the command. The report goes to standard output and progress to standard error.
     pub(crate) fn run(&self) -> Result<(), RepairError> {
         let mut printed = Ok(());
         self.repair(&mut |text| {
@@ -151,7 +152,7 @@ impl Repair {
     }
 }
 
-/// Checks that the output and its temporary files are new, and outside of the member's directories.
+/// Checks that the output and its temporary files do not exist yet and are outside the member's directories.
 fn check_output(output: &Path, sources: [Option<&PathBuf>; 2]) -> Result<(), RepairError> {
     let dir = output.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = dir.unwrap_or(Path::new("."));
@@ -160,7 +161,7 @@ fn check_output(output: &Path, sources: [Option<&PathBuf>; 2]) -> Result<(), Rep
         source,
     })?;
     for source in sources.into_iter().flatten() {
-        // Each of these may be a link.
+        // Each of these may be a symlink.
         for inner in ["", "member", "member/snap", "member/wal"] {
             if (source.join(inner).canonicalize()).is_ok_and(|source| dir.starts_with(source)) {
                 return Err(RepairError::Within(source.clone()));

@@ -1,9 +1,10 @@
-//! `snapshot restore`: creates the data directory of a new cluster's member from a snapshot file.
+//! `snapshot restore`: restores a snapshot file into the data directory for a member of a new cluster.
 //!
-//! Every member of the new cluster is restored from the same file with the same `--initial-cluster` and then started
-//! with those flags. Its log starts with a snapshot at the entries that add the members (etcd:
-//! etcdutl/snapshot/v3_snapshot.go, `saveWALAndSnap`). Invariant: the directory `member` appears only when it is
-//! complete.
+//! Every member of the new cluster is restored from the same file with the same `--initial-cluster`, and then started
+//! with those flags. The new WAL starts with a snapshot that covers the entries that add the members (etcd:
+//! etcdutl/snapshot/v3_snapshot.go, `saveWALAndSnap`).
+//!
+//! Invariant: the `member` directory appears only once it is complete.
 
 use std::{
     fs, io,
@@ -31,7 +32,7 @@ use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
 use super::{path, progress, warn};
 
-/// A printed restore command raises the revision by this: more than a week of 1000 writes a second.
+/// The revision bump in suggested restore commands. It covers more than a week at 1000 writes per second.
 pub(crate) const BUMP: u64 = 1_000_000_000;
 
 /// Name of the `member` directory until it is complete.
@@ -40,7 +41,7 @@ const UNFINISHED: &str = "member.part";
 /// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
-    /// One of two flags is missing that need each other.
+    /// Only one of `--bump-revision` and `--mark-compacted` was specified.
     #[error("--mark-compacted required if --bump-revision > 0")]
     BumpAlone,
     /// `--initial-advertise-peer-urls` is invalid.
@@ -52,7 +53,7 @@ pub(crate) enum RestoreError {
     /// The data directory is not empty.
     #[error("data-dir {0:?} not empty or could not be read")]
     DataDir(PathBuf),
-    /// The directory for the log exists.
+    /// The WAL directory is not empty.
     #[error("wal-dir {0:?} exists")]
     WalDir(PathBuf),
     /// The snapshot file has no checksum.
@@ -61,42 +62,42 @@ pub(crate) enum RestoreError {
     /// The snapshot file is invalid, or the database cannot be written.
     #[error(transparent)]
     File(#[from] OfflineError),
-    /// The log cannot be created.
+    /// The WAL cannot be created.
     #[error(transparent)]
     Log(#[from] DurableLogError),
-    /// A directory cannot be changed.
+    /// An operation on a directory failed.
     #[error("cannot {doing} {}: {source}", path.display())]
     Directory {
         /// The failed operation.
         doing: &'static str,
         /// The directory.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Creates the data directory of a new cluster's member from a snapshot file
+/// Restores a snapshot file into the data directory for a member of a new cluster
 #[derive(Args)]
 pub(crate) struct Restore {
-    /// The file
+    /// Path to the snapshot file
     filename: PathBuf,
     /// Data directory to create; default: NAME.etcd
     #[arg(long)]
     data_dir: Option<String>,
-    /// Separate directory for the write-ahead log
+    /// Dedicated directory for the write-ahead log
     #[arg(long)]
     wal_dir: Option<String>,
     /// Name of this member
     #[arg(long, default_value = "default")]
     name: String,
-    /// Members of the new cluster: NAME=URL,…
+    /// Members of the new cluster, as comma-separated NAME=URL pairs
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Token of the new cluster
+    /// Token that identifies the new cluster
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// Peer URLs of this member for the other members
+    /// Peer URLs that this member advertises to the rest of the cluster
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
     /// Accept a file without a valid checksum, such as a database copied from a data directory
@@ -153,7 +154,7 @@ impl Restore {
 /// The directories of the new member.
 struct Target {
     data_dir: PathBuf,
-    /// A separate directory for the log, if requested.
+    /// The dedicated WAL directory, if requested.
     wal_dir: Option<PathBuf>,
 }
 
@@ -164,7 +165,7 @@ impl Target {
             return Err(RestoreError::DataDir(data_dir));
         }
         match wal_dir {
-            // An empty one may be the mount point of the log's own disk.
+            // An empty directory is allowed, because it may be the mount point of a dedicated WAL disk.
             Some(dir) if !is_vacant(&dir) => Err(RestoreError::WalDir(dir)),
             wal_dir => Ok(Target { data_dir, wal_dir }),
         }
@@ -186,7 +187,7 @@ impl Target {
 
     /// Deletes the files of a failed restore.
     fn remove(&self) {
-        // The directories may not exist yet. That of the log stays: it may be a mount point or a link.
+        // The directories may not exist yet. Keep the WAL directory itself, which may be a mount point or a symlink.
         let _ = fs::remove_dir_all(self.unfinished());
         let of_log = self.wal_dir.iter().flat_map(fs::read_dir).flatten();
         for file in of_log.flatten() {
@@ -195,8 +196,7 @@ impl Target {
     }
 }
 
-/// Whether the directory is missing or empty. Files of an interrupted restore do not count, nor does the directory that
-/// ext4 creates on every disk.
+/// Whether the directory is missing or empty, ignoring leftovers from an interrupted restore and ext4's `lost+found`.
 fn is_vacant(dir: &Path) -> bool {
     let ignored = [UNFINISHED, "lost+found"];
     match fs::read_dir(dir) {
@@ -231,7 +231,7 @@ fn make_member(
         .create_dir(&snap_dir)
         .map_err(directory("create", &snap_dir))?;
     let metadata = Metadata {
-        // Always found: the list was checked before.
+        // Always found, because the member list was validated earlier.
         node_id: members
             .iter()
             .find(|member| member.name == name)

@@ -22,13 +22,13 @@ use super::{
     progress, runtime,
 };
 
-/// Largest number of messages that wait to be written; members send up to 128 KiB in each.
+/// Maximum number of messages queued for writing. Members send up to 128 KiB in each.
 const PIECES_MAX: usize = 32;
 
-/// Saves the database of a running member to a file
+/// Saves a snapshot of a running member's database to a file
 #[derive(Args)]
 pub(crate) struct Save {
-    /// The file
+    /// Snapshot file to create
     pub filename: PathBuf,
     #[command(flatten)]
     pub connection: Connection,
@@ -55,7 +55,7 @@ impl Save {
             .into());
         }
         let client = connection.unhurried(&connection.client(SHORT, Input::Unused)?);
-        // Before the file exists: from now on, a signal must not end the process without removing it.
+        // Install the handler before creating the file, so that a signal cannot leave a partial file behind.
         let interrupted = {
             let _context = runtime.enter();
             interruption(&[SignalKind::hangup()])?
@@ -72,11 +72,11 @@ impl Save {
                 () = interrupted => Err(ClientError::Interrupted),
             }
         });
-        // The writer ends when the channel closes. If it panicked, the panic hook has printed why.
+        // The writer exits when the channel closes. If it panicked, the panic hook has already printed the reason.
         let written = writer
             .join()
             .map_err(|_| ToolError::Start("writing the file panicked".into()))?;
-        // A failed write also ends the download, so its error comes first.
+        // A failed write also aborts the download, so report the write error first.
         let (version, bytes) = match (received, written) {
             (Ok(version), written) => (version, written?),
             (

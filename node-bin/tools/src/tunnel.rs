@@ -1,9 +1,11 @@
-//! Connects through the HTTP proxy of `HTTPS_PROXY` with `CONNECT`, as gRPC clients do. `NO_PROXY` has Go's syntax.
+//! Tunnels connections through the proxy in `HTTPS_PROXY` using `CONNECT`, as gRPC clients do. `NO_PROXY` follows Go's
+//! syntax.
 //!
-//! hyper speaks to the proxy. The two helpers of `hyper-util` do not fit: its `Tunnel` drops bytes that arrive with the
-//! proxy's answer, and its matcher has curl's rules for `NO_PROXY`, which know no ports.
+//! This module uses hyper directly, because the `hyper-util` helpers are unsuitable. Its `Tunnel` drops bytes that
+//! arrive with the proxy's response, and its matcher follows curl's `NO_PROXY` rules, which do not support ports.
 //!
-//! Invariants: TLS runs through the tunnel, so the proxy cannot read it. No error contains the proxy's password.
+//! Invariants: TLS runs inside the tunnel, so the proxy cannot read the traffic. Errors never contain the proxy's
+//! password.
 
 use std::{env, error::Error, io, net::IpAddr, time::Duration};
 
@@ -20,20 +22,20 @@ use transport_http::net::{BoxFuture, BoxIo, Connector, PeerUrl, TcpConnector};
 
 type Cause = Box<dyn Error + Send + Sync>;
 
-/// Port of a proxy whose URL has none, as in grpc-go.
+/// The default proxy port, as in grpc-go.
 const DEFAULT_PORT: u16 = 443;
 
-/// Opens plain connections, through the proxy unless the host is exempt.
+/// Opens unencrypted connections through the proxy, or directly if the host is exempt.
 pub(crate) struct Tunnel {
     /// `[http://][user:password@]host[:port]`.
     proxy: String,
-    /// The hosts that are reached directly, separated by commas.
+    /// Comma-separated list of hosts that bypass the proxy.
     exempt: String,
     tcp: TcpConnector,
 }
 
 impl Tunnel {
-    /// `None` without a proxy.
+    /// Returns `None` if no proxy is configured.
     pub(crate) fn from_env() -> Option<Tunnel> {
         let first = |names: [&str; 2]| {
             let mut values = names.into_iter().flat_map(env::var);
@@ -91,7 +93,7 @@ impl Connector for Tunnel {
     }
 }
 
-/// The address of a proxy, and the credentials of its user, if it has one. As in grpc-go, the scheme has no effect.
+/// Parses a proxy URL into its address and optional credentials. As in grpc-go, the scheme is ignored.
 fn parse(proxy: &str) -> Option<(PeerUrl, Option<String>)> {
     let rest = proxy.split_once("://").map_or(proxy, |(_, rest)| rest);
     let (login, address) = match rest.rsplit_once('@') {
@@ -111,7 +113,7 @@ fn parse(proxy: &str) -> Option<(PeerUrl, Option<String>)> {
     Some((PeerUrl::parse(&url).ok()?, login))
 }
 
-/// Whether a URL is on this machine, or in the list of `NO_PROXY`.
+/// Whether a URL is local or matches `NO_PROXY`.
 fn is_direct(url: &PeerUrl, exempt: &str) -> bool {
     let host = url.host().to_ascii_lowercase();
     let ip = host.parse().ok().map(|ip: IpAddr| ip.to_canonical());
@@ -132,7 +134,8 @@ fn is_direct(url: &PeerUrl, exempt: &str) -> bool {
         || entries.any(|entry| entry == "*" || names(entry))
 }
 
-/// Whether an address is `network`, or within it if that is in CIDR notation. `None` if it is no network of this family.
+/// Whether `ip` matches `network`, which is an address or a CIDR block. Returns `None` if `network` is not valid for
+/// the same address family.
 fn is_within(ip: IpAddr, network: &str) -> Option<bool> {
     let (base, length) = match network.split_once('/') {
         Some((base, length)) => (base, Some(length.parse().ok()?)),

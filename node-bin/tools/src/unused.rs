@@ -1,7 +1,8 @@
-//! The options of `etcdctl` that a command accepts without using them, because scripts give them to every command.
+//! Global `etcdctl` options that a command accepts but does not use, because scripts pass them to every command.
 //!
-//! Invariant: such an option on the command line is reported, unless it has its default. A proxy refuses it, unless it
-//! is known to promise no security. Variables are not reported: one environment serves all commands.
+//! Invariant: an unused option with a non-default value on the command line causes a warning. A proxy rejects it
+//! instead, unless it is known to be irrelevant to security. Environment variables are not reported, because all
+//! commands share one environment.
 
 use std::sync::LazyLock;
 
@@ -28,20 +29,20 @@ const HARMLESS: [&str; 13] = [
     "write-out",
 ];
 
-/// Commands that only describe the program. An alias with options must not make them noisy.
+/// Commands that only print information about the program. They never warn, since a shell alias may add options.
 const DESCRIBING: [&str; 4] = ["completion", "help", "man", "version"];
 
-/// The options, under ids that no command reads.
+/// The unused options, registered under IDs that no command reads.
 pub(crate) static OPTIONS: LazyLock<Vec<Arg>> = LazyLock::new(|| {
     let marked = all_options().into_iter().map(|option| {
-        // clap takes only static ids.
+        // clap accepts only static IDs.
         let id: &str = format!("unused {}", option.get_id()).leak();
         option.id(id).hide(true)
     });
     marked.collect()
 });
 
-/// The names of those that the command line gives.
+/// Returns the names of the unused options that appear on the command line.
 fn given(mut matches: &ArgMatches) -> Vec<&'static str> {
     while let Some((name, inner)) = matches.subcommand() {
         if DESCRIBING.contains(&name) {
@@ -68,14 +69,14 @@ fn given(mut matches: &ArgMatches) -> Vec<&'static str> {
     given.filter_map(Arg::get_long).collect()
 }
 
-/// Warns of the options that a tool does not use.
+/// Warns about options that a tool does not use.
 pub(crate) fn report(matches: &ArgMatches) {
     for name in given(matches) {
         warn::no_effect(name, "this command does not use it");
     }
 }
 
-/// Logs the options that a proxy does not use, or returns why it must not start.
+/// Logs the options that a proxy does not use, or returns an error if one of them must not be ignored.
 pub(crate) fn check_proxy(matches: &ArgMatches) -> Result<(), String> {
     for name in given(matches) {
         if !HARMLESS.contains(&name) {

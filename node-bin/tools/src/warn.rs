@@ -1,6 +1,6 @@
-//! Warnings on the standard error, which scripts do not parse.
+//! Warnings, printed to standard error so that they do not affect the output that scripts parse.
 
-/// Says that an option has no effect.
+/// Warns that an option has no effect.
 pub(crate) fn no_effect(name: &str, reason: &str) {
     eprintln!("Warning: --{name} has no effect: {reason}");
 }

@@ -1,6 +1,6 @@
-//! Finds the command among its options, which may stand before it as for `etcdctl`.
+//! Finds the subcommand in a command line. As in `etcdctl`, options may precede it.
 //!
-//! Invariant: the flags of a member are never taken for a tool.
+//! Invariant: a server command line is never mistaken for a tool invocation.
 
 use std::ffi::OsString;
 
@@ -8,19 +8,19 @@ use clap::{ArgMatches, Command, error::ErrorKind};
 
 use crate::unused;
 
-/// The arguments of a program, taken apart.
+/// A command line split into command names, options and remaining arguments.
 struct Parts<'a> {
-    /// The name of the program, and the words that name commands.
+    /// The program name, followed by the subcommand names.
     words: Vec<OsString>,
-    /// The command that the last of the words names.
+    /// The innermost subcommand named in `words`.
     command: &'a Command,
-    /// The options among the words.
+    /// The options found between the subcommand names.
     options: Vec<OsString>,
     rest: &'a [OsString],
 }
 
-/// Returns the arguments with the words of the command first, or `None` if they name no tool. `args` starts with the
-/// program name.
+/// Reorders the arguments so that the subcommand names come first. Returns `None` if they do not name a tool. `args`
+/// starts with the program name.
 pub(crate) fn first(tools: &Command, args: &[OsString]) -> Option<Vec<OsString>> {
     let parts = split(tools, args).filter(|parts| parts.words.len() > 1)?;
     Some([&parts.words, &parts.options, parts.rest].concat())
@@ -49,7 +49,7 @@ fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
             match takes_next(tools, text) {
                 Some(true) if !after.is_empty() => end = 2,
                 Some(_) => {}
-                // A flag of a member, a question for help, or a mistake that clap explains.
+                // A server flag, a help request, or a mistake that clap will report.
                 None => break,
             }
             options.extend_from_slice(&rest[..end]);
@@ -64,10 +64,11 @@ fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
     })
 }
 
-/// Parses the arguments of one of etcd's tools. The name of a group alone is a question for help. Warns of options
-/// that the command does not use.
+/// Parses the arguments of an etcd tool, and warns about options that the command does not use. A command group without
+/// a subcommand prints help.
 ///
-/// An unknown command is an error. Go's tools print the help of its group and succeed, so a script would go on.
+/// An unknown command is an error. The upstream tools print the group's help and exit successfully, which lets a broken
+/// script continue.
 pub(crate) fn parse(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
     sorted(tool, args).inspect(unused::report)
 }
@@ -94,13 +95,13 @@ fn sorted(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
             return Err(clap::Error::raw(ErrorKind::MissingSubcommand, text));
         }
         (true, []) => [words, vec!["--help".into()]].concat(),
-        // Without the options, the error is about the word that names no command.
+        // Drop the options, so that the error is about the unknown command.
         (true, _) => [&words, rest].concat(),
     };
     tool.try_get_matches_from(sorted)
 }
 
-/// The command with this name, or the only one that begins so.
+/// Finds a subcommand by its name or by an unambiguous prefix.
 fn named<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
     if let Some(exact) = command.find_subcommand(word) {
         return Some(exact);
@@ -112,13 +113,13 @@ fn named<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
     (found.next().is_none() && !word.is_empty()).then_some(first)
 }
 
-/// Whether the value of an option is the next argument. `None` if no tool has this option.
+/// Whether an option takes the next argument as its value. Returns `None` if no tool has this option.
 fn takes_next(tools: &Command, option: &str) -> Option<bool> {
     let (name, has_value) = match option.split_once('=') {
         Some((name, _)) => (name, true),
         None => (option, false),
     };
-    // Only `-wjson`: a member's flags may have one dash, as `-wal-dir` and `-debug` do.
+    // Accept only forms like `-wjson`, because server flags may also have a single dash, as in `-wal-dir` and `-debug`.
     let is_format = |joined| ["simple", "fields", "json", "protobuf", "table"].contains(&joined);
     if option.strip_prefix("-w").is_some_and(is_format) {
         return Some(false);

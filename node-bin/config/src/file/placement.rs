@@ -1,7 +1,9 @@
-//! Decides what a key does that stands where Go's server does not read it.
+//! Handles misplaced configuration keys: those in a section where etcd does not read them.
 //!
-//! Such a key still acts: without it, a member could start empty or unprotected. Invariant: it never overrules a key in
-//! its place, lets nobody in whom the keys in their places keep out, and never risks data.
+//! A misplaced key still takes effect, because ignoring it could start a member with no data or no protection.
+//!
+//! Invariant: a misplaced key never overrides a correctly placed one, never grants access that the correctly placed
+//! keys deny, and never puts data at risk.
 
 use serde_json::Value as Json;
 
@@ -12,7 +14,7 @@ use crate::{
     url::Url,
 };
 
-/// The flags that are keys of both sections for TLS. Those for peers have the prefix `peer-`.
+/// Keys that appear in both TLS sections. The corresponding peer flags have the prefix `peer-`.
 const TLS_KEYS: [&str; 7] = [
     "auto-tls",
     "cert-file",
@@ -23,14 +25,14 @@ const TLS_KEYS: [&str; 7] = [
     "trusted-ca-file",
 ];
 
-/// The section and the key at which Go's server reads a flag. The top level is the section with the empty name.
+/// Returns the section and key from which etcd reads a flag. An empty section name means the top level.
 pub(super) fn home(flag: &'static str) -> (&'static str, &'static str) {
     match (flag, flag.split_once('-')) {
         ("client-cert-allowed-cn", _) => (CLIENT_SECTION, "allowed-cn"),
         ("client-cert-allowed-hostname", _) => (CLIENT_SECTION, "allowed-hostname"),
         ("peer-cert-allowed-cn", _) => (PEER_SECTION, "allowed-cn"),
         ("peer-cert-allowed-hostname", _) => (PEER_SECTION, "allowed-hostname"),
-        // Go's file has no key for the revocation lists.
+        // etcd's configuration file has no keys for revocation lists.
         ("client-crl-file", _) => (CLIENT_SECTION, flag),
         _ if TLS_KEYS.contains(&flag) => (CLIENT_SECTION, flag),
         (_, Some(("peer", key))) => (PEER_SECTION, key),
@@ -40,8 +42,8 @@ pub(super) fn home(flag: &'static str) -> (&'static str, &'static str) {
     }
 }
 
-/// Why a misplaced key has no effect, if it has none. `placed` has the keys in their places. `has_ca` says whether the
-/// file names a CA for clients anywhere.
+/// Returns the reason to ignore a misplaced key, if there is one. `placed` holds the correctly placed keys. `has_ca`
+/// says whether the file specifies a client CA anywhere.
 pub(super) fn objection(
     placed: &Settings,
     has_ca: bool,
@@ -49,7 +51,7 @@ pub(super) fn objection(
     value: &Json,
 ) -> Option<&'static str> {
     let name = setting_of(flag);
-    // Templates leave a value empty to say that they set none.
+    // Templates use an empty value to mean "not set".
     let is_set = |other: &Flag| {
         let given = placed
             .is_given(other.name)
@@ -69,7 +71,7 @@ pub(super) fn objection(
         }
         "trusted-ca-file" => demands_certificates(""),
         "peer-trusted-ca-file" => demands_certificates("peer-"),
-        // Beside a CA, its only effect is that the name in a certificate logs a user in.
+        // If a CA is set, this key's only effect is to authenticate users by the name in their certificate.
         "client-cert-auth" => *value == true && has_ca && placed.path("cert-file").is_some(),
         "peer-skip-client-san-verification" => *value == true,
         "auth-token" => true,
@@ -82,7 +84,7 @@ pub(super) fn objection(
     admits.then_some("it could let in clients that Go's server refuses")
 }
 
-/// One name for the flags that exclude each other.
+/// Maps mutually exclusive flags to a common name.
 fn setting_of(flag: &Flag) -> &'static str {
     match (flag.effect, flag.name) {
         (Effect::Alias(name), _) => name,

@@ -1,14 +1,16 @@
-//! Watch coalescing: joins equal watches of clients into one at the member.
+//! Watch coalescing: serves identical client watches from a single upstream watch.
 //!
-//! Each watcher begins with a watch of its own, so the member checks its rights. It joins a group as soon as that has all
-//! that it still needs. A group's watch goes on at another member when its own ends.
+//! Each watcher starts with its own upstream watch, so that the member checks its permissions. It joins a group of
+//! identical watchers once the group can deliver every event that it still needs. If the group's upstream watch breaks,
+//! it resumes on another member.
 //!
-//! A stream that falls behind the others leaves the group, and goes on with a watch of its own.
+//! A stream that falls behind leaves the group and continues with its own upstream watch.
 //!
-//! A member checks a token only when a watch begins, and the proxy cannot log in again. So a watch with a token is shared
-//! only within its stream, and stays open as long as its member serves it.
+//! A member checks an auth token only when a watch is created, and the proxy cannot reauthenticate. A watch that uses a
+//! token is therefore shared only within its stream, and stays open for as long as its member serves it.
 //!
-//! Invariants: a group has watchers with the same credentials only. It waits for a stream only if that is its only one.
+//! Invariants: all watchers in a group have the same credentials. A group waits for a slow stream only if it serves no
+//! other stream.
 
 use std::{
     collections::HashMap,
@@ -38,19 +40,21 @@ use super::{
     relay::status,
 };
 
-/// The id in a report of progress for a whole stream.
+/// The watch ID of a progress notification that applies to the whole stream.
 pub(super) const ALL_WATCHERS: i64 = -1;
-/// A quiet watch asks for a report this often. Otherwise it would go on from an old revision, which may be compacted.
+/// Interval at which an idle watch requests a progress notification. Without one, it would resume from an old revision
+/// that may have been compacted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A watch without a token is closed while its only client has had no room for this long. The member then sends nothing ahead.
+/// An upstream watch without a token is paused once its only client's outbox has had no room for this long. This stops
+/// the member from sending more events.
 const PAUSE_AFTER: Duration = Duration::from_millis(200);
-/// Size of a response for a client that accepts fragments.
+/// Target size of a fragment, for clients that accept fragmented responses.
 const FRAGMENT_BYTES: usize = 1 << 20;
 
-/// What the watchers of a group have in common.
+/// The properties that watchers must share to be in the same group.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct GroupKey {
-    /// The encoded request without id and revision.
+    /// The encoded request, without the watch ID and start revision.
     request: Vec<u8>,
     /// The address of the stream's outbox, if the stream has a token.
     owner: Option<usize>,
@@ -77,13 +81,13 @@ impl GroupKey {
         }
     }
 
-    /// Whether the watchers stay in spite of an error of their watch.
+    /// Whether the watchers should remain subscribed after this error on their upstream watch.
     pub(super) fn outlasts(&self, error: &Error) -> bool {
         error.is_transient() && !(self.requires_leader && error.is_leaderless())
     }
 }
 
-/// All groups of a proxy.
+/// All watch groups of a proxy.
 pub(super) struct Hub {
     namespace: Namespace,
     state: Mutex<State>,
@@ -93,15 +97,15 @@ pub(super) struct Hub {
 
 #[derive(Default)]
 struct State {
-    /// A group has the number of its first watcher.
+    /// The groups, each keyed by the number of its first watcher.
     groups: HashMap<u64, Group>,
-    /// For each subject, a group that is up to date.
+    /// For each key, the up-to-date group that other watchers can join.
     current: HashMap<GroupKey, u64>,
     group_of: HashMap<u64, u64>,
     numbers: u64,
 }
 
-/// What a group's watch is made from.
+/// Everything needed to create a group's upstream watch.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) subject: GroupKey,
@@ -111,7 +115,7 @@ pub(super) struct Source {
 
 struct Group {
     source: Source,
-    /// The first revision that was not delivered.
+    /// The next revision to deliver.
     next: i64,
     watchers: HashMap<u64, Watcher>,
     wants_report: Arc<Notify>,
@@ -121,12 +125,12 @@ struct Group {
 struct Watcher {
     id: i64,
     outbox: Arc<Outbox>,
-    /// Its first revision. Its group may still deliver earlier ones.
+    /// The first revision that this watcher needs. Its group may still be delivering earlier ones.
     first: i64,
     wants_report: bool,
 }
 
-/// A watcher's place in the hub, until this is dropped.
+/// A watcher's registration in the hub. Dropping it removes the watcher.
 pub(super) struct Subscription {
     hub: Arc<Hub>,
     number: u64,
@@ -142,7 +146,7 @@ impl Hub {
         })
     }
 
-    /// Adds a watcher whose watch a member has created at `revision`.
+    /// Adds a watcher whose upstream watch was created at `revision`.
     pub(super) fn subscribe(
         self: &Arc<Self>,
         source: Source,
@@ -166,7 +170,8 @@ impl Hub {
         }
     }
 
-    /// Adds a group under the next number. It reads its watch once the stream that is `behind` has room.
+    /// Creates a group with the next free number. If `behind` is set, the group starts reading once that outbox has
+    /// room.
     fn found(
         self: &Arc<Self>,
         state: &mut State,
@@ -200,7 +205,7 @@ impl Hub {
         state.groups.insert(number, group);
     }
 
-    /// Gives each stream that is far behind the others of a group a group of its own.
+    /// Moves each stream that has fallen far behind the rest of its group into a new group.
     fn split(self: &Arc<Self>, state: &mut State, number: u64) {
         while let Some(group) = state.groups.get_mut(&number)
             && group.only_stream().is_none()
@@ -220,7 +225,7 @@ impl Hub {
         }
     }
 
-    /// Delivers the responses of a group's watch until the group ends.
+    /// Delivers responses from a group's upstream watch until the group is removed.
     async fn follow(
         self: Arc<Self>,
         number: u64,
@@ -229,7 +234,7 @@ impl Hub {
         wants_report: Arc<Notify>,
     ) {
         loop {
-            // `created` runs outside the `select`, because each request for a report would cancel it.
+            // `created` runs outside the `select`, where every progress request would cancel it.
             let next = match watch.created().await {
                 Err(error) => Some(Err(error)),
                 Ok(_) => tokio::select! {
@@ -240,7 +245,8 @@ impl Hub {
             };
             match next {
                 None => watch.report_progress(),
-                // Its token may have expired. Only its clients can log in again, and they ignore a second `created`.
+                // Recreating the watch failed, perhaps because its token expired. Only the clients can reauthenticate,
+                // and they ignore a second `created` response, so close their streams.
                 Some(Ok(response)) if response.created => {
                     let text = format!("the watch cannot go on: {}", response.cancel_reason);
                     self.end(number, |_| Some(Status::unavailable(text)));
@@ -264,12 +270,12 @@ impl Hub {
                     });
                 }
             }
-            // The task of a group that has ended is aborted at its next pause.
+            // Yield, so that the task is aborted here if its group has been removed.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Returns the outbox that the group must wait for.
+    /// Delivers a response to a group. Returns the outbox that the group must wait for, if any.
     fn deliver(
         self: &Arc<Self>,
         number: u64,
@@ -300,7 +306,7 @@ impl Hub {
         behind
     }
 
-    /// Ends the streams of a group, if `why` returns a status for them.
+    /// Closes a group's streams if `why` returns a status.
     fn end(&self, number: u64, why: impl FnOnce(&GroupKey) -> Option<Status>) {
         let state = &mut *self.state.lock();
         if let Some(group) = state.groups.get(&number)
@@ -318,8 +324,8 @@ impl Hub {
 }
 
 impl State {
-    /// Lets a group join the current one of its subject, if that has all that it needs. Otherwise notes whether others may
-    /// join it.
+    /// Merges a group into the current group for its key, if that one can deliver every event it needs. Otherwise,
+    /// updates whether other groups may join this one.
     fn settle(&mut self, number: u64, is_up_to_date: bool) {
         let Some(group) = self.groups.get(&number) else {
             return;
@@ -349,7 +355,7 @@ impl State {
         }
     }
 
-    /// Lets no others join a group.
+    /// Stops other groups from joining this one.
     fn close(&mut self, number: u64) {
         if let Some(group) = self.groups.get(&number)
             && self.current.get(&group.source.subject) == Some(&number)
@@ -375,7 +381,7 @@ impl State {
 }
 
 impl Group {
-    /// The outbox of all its watchers, if they are of one stream.
+    /// Returns the watchers' outbox if they all belong to the same stream.
     fn only_stream(&self) -> Option<&Arc<Outbox>> {
         let mut outboxes = self.watchers.values().map(|watcher| &watcher.outbox);
         let first = outboxes.next()?;
@@ -401,7 +407,8 @@ impl Group {
             let mut id = watcher.id;
             let own;
             let parts = match oldest {
-                // Only the group's revision is compacted. The client watches again from its own.
+                // Only the group's revision was compacted, not this watcher's. The client will retry from its own
+                // revision.
                 _ if (1..=watcher.first).contains(&response.compact_revision) => {
                     let text = "a watch that this one had joined is compacted";
                     watcher.outbox.end(Status::unavailable(text));
@@ -419,11 +426,11 @@ impl Group {
                     own = encode(rest, in_fragments);
                     &own
                 }
-                // A report must not take a client back.
+                // A progress notification must not move a client to an earlier revision.
                 None if revision + 1 < watcher.first => continue,
                 None if !is_report => &whole,
                 None if std::mem::take(&mut watcher.wants_report) => {
-                    // Other watchers of the stream may be at other revisions.
+                    // Other watchers on the stream may be at different revisions.
                     if watcher.outbox.watchers.load(SeqCst) == 1 {
                         id = ALL_WATCHERS;
                     }
@@ -436,7 +443,7 @@ impl Group {
     }
 }
 
-/// A response, in several parts if it is large and the client accepts that.
+/// Encodes a response, splitting it into fragments if it is large and the client accepts them.
 fn encode(mut response: WatchResponse, in_fragments: bool) -> Vec<Arc<Encoded>> {
     let mut parts = Vec::new();
     if in_fragments && response.encoded_len() > FRAGMENT_BYTES {
@@ -460,7 +467,7 @@ fn encode(mut response: WatchResponse, in_fragments: bool) -> Vec<Arc<Encoded>> 
 }
 
 impl Subscription {
-    /// Asks for a report of progress for this watcher.
+    /// Requests a progress notification for this watcher.
     pub(super) fn report_progress(&self) {
         if let Some((_, group)) = self.hub.state.lock().group_of(self.number)
             && let Some(watcher) = group.watchers.get_mut(&self.number)

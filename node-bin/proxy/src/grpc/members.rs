@@ -1,5 +1,5 @@
-//! The members that the proxy calls, and those that it shows to its clients: itself, or all proxies that have registered
-//! (etcd: proxy/grpcproxy/register.go, cluster.go).
+//! Tracks the members that the proxy connects to, and provides the member list that clients see: either this proxy or
+//! all registered proxies (etcd: proxy/grpcproxy/register.go, cluster.go).
 
 use std::{future::pending, time::Duration};
 
@@ -12,20 +12,20 @@ use rustix::system::uname;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-/// Timeout of the proxy's own calls, as in Go.
+/// Timeout for the proxy's own requests, as in etcd.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Pause after a registration has failed.
+/// Delay before retrying a failed registration.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How clients find proxies.
+/// How proxies are advertised to clients.
 pub(super) struct Advertised {
     pub(super) url: String,
-    /// The prefix of the keys of all proxies, and the seconds for which such a key outlives its proxy.
+    /// The key prefix under which proxies register, and the TTL of a registration in seconds.
     pub(super) resolver: Option<(Bytes, i64)>,
 }
 
 impl Advertised {
-    /// The proxies, as members.
+    /// Lists the proxies as if they were cluster members.
     pub(super) async fn list(&self, cluster: &Client) -> Result<MemberListResponse, Error> {
         let member = |name: &str, url: &str| Member {
             name: name.into(),
@@ -40,7 +40,7 @@ impl Advertised {
         let members = match &self.resolver {
             None => vec![member(&host_name(), &self.url)],
             Some((prefix, _)) => {
-                // A member lists the members without a quorum, too.
+                // Use a serializable read, because a member also serves its member list without a quorum.
                 let request = RangeRequest {
                     key: prefix.clone(),
                     range_end: prefix_end(prefix),
@@ -60,7 +60,7 @@ impl Advertised {
         })
     }
 
-    /// Keeps this proxy registered, if it has a resolver.
+    /// Keeps this proxy registered, if a resolver prefix is configured.
     pub(super) async fn register(&self, cluster: &Client) {
         let Some((prefix, ttl)) = &self.resolver else {
             return pending().await;
@@ -102,7 +102,7 @@ fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Replaces the endpoints with the members of the cluster at every interval (etcd: client/v3/client.go, `autoSync`).
+/// Periodically refreshes the endpoints from the cluster's member list (etcd: client/v3/client.go, `autoSync`).
 pub(super) async fn follow(cluster: &Client, interval: Duration) {
     if interval.is_zero() {
         return pending().await;
@@ -120,7 +120,7 @@ async fn sync(cluster: &Client) -> Result<(), Error> {
         .call(MemberListRequest { linearizable: true })
         .await?
         .members;
-    // A member has no name before it has started, and learners refuse most calls.
+    // Skip members that have not started yet (they have no name) and learners, which reject most requests.
     let ready = members
         .into_iter()
         .filter(|member| !member.name.is_empty() && !member.is_learner);

@@ -1,6 +1,6 @@
-//! The responses that wait for the client of a watch stream. Watchers of the same events share their bytes.
+//! The queue of responses waiting to be sent on a watch stream. Watchers that receive the same events share one buffer.
 //!
-//! Invariant: beyond [`BYTES_MAX`], a response is added only by a sender that then waits for room.
+//! Invariant: once the queue exceeds [`BYTES_MAX`], a sender that adds a response must then wait for room.
 
 use std::{
     collections::VecDeque,
@@ -15,20 +15,21 @@ use prost::{Message, encoding::int64};
 use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
-/// A stream that is this far behind leaves the watches that it shares.
+/// A stream with this many bytes queued is split off from its shared watches.
 const BYTES_MAX: usize = 8 << 20;
-/// A watch that only this client has is read no further while this much waits.
+/// An unshared upstream watch is not read while this many bytes are queued.
 const BYTES_AHEAD: usize = 1 << 20;
-/// Beyond it, watches with a token are paused like others. Their stream ends if the token has expired by then.
+/// Maximum number of watches with a token that stay open on a stalled stream. Any others are paused, and the stream
+/// closes if the token has expired by the time they resume.
 const STALLED_MAX: usize = 16;
-/// Memory of a place in the queue.
+/// Memory overhead of one queue entry.
 const ENTRY_BYTES: usize = 24;
-/// Responses are written together up to this size.
+/// Responses are batched into writes of about this size.
 const WRITE_BYTES: usize = 64 << 10;
-/// Number of the field `watch_id` in [`WatchResponse`].
+/// The protobuf field number of `watch_id` in [`WatchResponse`].
 const WATCH_ID: u32 = 2;
 
-/// A response without the id of its watcher.
+/// An encoded response without its watch ID.
 pub(super) struct Encoded(Vec<u8>);
 
 impl Encoded {
@@ -38,7 +39,7 @@ impl Encoded {
     }
 }
 
-/// Places for the watches with a token that stay open while their stream is stalled. Each holds about 4 MB.
+/// Permits for watches with a token to stay open while their stream is stalled. Each such watch holds about 4 MB.
 pub(super) struct Stalled(pub(super) Semaphore);
 
 impl Default for Stalled {
@@ -53,21 +54,21 @@ pub(super) struct Outbox {
     queue: Mutex<Queue>,
     filled: Notify,
     drained: Notify,
-    /// Number of watchers of the stream.
+    /// Number of watchers on the stream.
     pub(super) watchers: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// Each with its watcher and its part of `bytes`.
+    /// The queued responses, each with its watch ID and its contribution to `bytes`.
     responses: VecDeque<(i64, Arc<Encoded>, usize)>,
     bytes: usize,
-    /// How the stream ends, after these responses.
+    /// The status that closes the stream after the queued responses.
     end: Option<Status>,
 }
 
 impl Outbox {
-    /// Adds the fragments of a response. Nothing may come between them.
+    /// Queues the fragments of a response atomically, because no other response may be sent between them.
     pub(super) fn push(&self, watch_id: i64, fragments: &[Arc<Encoded>]) {
         let mut queue = self.queue.lock();
         if queue.end.is_none() {
@@ -89,7 +90,7 @@ impl Outbox {
         self.queue.lock().bytes > BYTES_MAX
     }
 
-    /// Ends the stream after the responses that wait.
+    /// Closes the stream once the queued responses have been sent.
     pub(super) fn end(&self, status: Status) {
         self.queue.lock().end.get_or_insert(status);
         self.filled.notify_one();
@@ -109,7 +110,7 @@ impl Outbox {
         }
     }
 
-    /// The next responses with their prefixes, or the end of the stream. Cancel-safe.
+    /// Returns the next responses as length-prefixed gRPC messages, or the stream's final status. Cancel-safe.
     pub(super) async fn next(&self) -> Result<Bytes, Status> {
         loop {
             if let Some(next) = self.take() {
@@ -136,7 +137,7 @@ impl Outbox {
         self.drained.notify_waiters();
         let mut frames = BytesMut::with_capacity(bytes + 16 * taken.len());
         for (watch_id, response, _) in taken {
-            // The fields of a message may come in any order.
+            // Protobuf fields may appear in any order, so the watch ID can be appended.
             let length = int64::encoded_len(WATCH_ID, &watch_id) + response.0.len();
             let encode = |to: &mut BytesMut| {
                 to.put_slice(&response.0);

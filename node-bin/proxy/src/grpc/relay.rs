@@ -1,7 +1,10 @@
-//! Passes a call to a member, and its responses back.
+//! Forwards an RPC to a member and relays the responses.
 //!
-//! Invariant: the proxy holds one request of a call at a time, or a batch of renewals. Without a namespace, responses pass as
-//! they arrive. What a member may send ahead of a client counts in the budget. Nothing is sent after a call's deadline.
+//! Invariants:
+//! - For each RPC, the proxy holds one request message, or one batch of lease renewals, at a time.
+//! - Without a namespace, responses are forwarded as they arrive.
+//! - Data that a member may send before the client reads it counts against the in-flight memory budget.
+//! - Nothing is sent after the RPC's deadline.
 
 use std::{convert::Infallible, future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
 
@@ -33,25 +36,27 @@ use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-/// Bytes of a response that a member may send before the client takes them. So much travels in a round trip.
+/// The flow-control window: how many response bytes a member may send before the client reads them. It also limits the
+/// data transferred per round trip.
 pub(super) static WINDOW_BYTES: LazyLock<usize> =
     LazyLock::new(|| (InFlightOptions::default().bytes / 512).max(512 << 10));
-/// Time for which a call with a deadline tries to reach a member. Its client would not repeat a write after an error.
+/// How long a request with a deadline keeps trying to reach a member. The client would not retry a failed write.
 const LONG_RETRY_TIME: Duration = Duration::from_secs(60);
-/// The proxy does not know a lease's seconds. With these, it leaves a member after 2 s without an answer.
+/// The TTL assumed for lease renewals, since the proxy does not know the real one. With this value, it fails over after
+/// 2 s without a response.
 const ASSUMED_TTL: i64 = 8;
-/// Renewals of one stream that are in flight together: as calls of their own, and on one upstream stream.
+/// Maximum number of in-flight renewals per client stream: as separate RPCs, and pipelined on one upstream stream.
 const RENEWALS_AT_ONCE: usize = 64;
 const RENEWALS_PIPELINED: usize = 1024;
 
-/// The responses of a call, each with its prefix. An error ends them.
+/// The responses of an RPC as length-prefixed gRPC messages. An error terminates the stream.
 pub(super) type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
-/// A client's call, with the headers that go on to the member.
+/// An incoming RPC, with the headers to forward to the member.
 pub(super) struct Incoming {
     pub(super) path: String,
     pub(super) metadata: HeaderMap,
-    /// The headers as a member understands them.
+    /// The request metadata, parsed as a member would parse it.
     pub(super) caller: Caller,
     pub(super) requests: FrameReader<Body>,
     account: Option<Account>,
@@ -61,11 +66,11 @@ impl Incoming {
     pub(super) fn new(request: Request, bytes_max: usize) -> Result<Incoming, Status> {
         let (mut head, body) = request.into_parts();
         let requests = FrameReader::of_request(&head, body, bytes_max);
-        // The proxy frames the messages anew, and understands no compressed response.
+        // The proxy reframes the messages and cannot decode compressed responses.
         for name in ["content-length", "grpc-encoding", "grpc-accept-encoding"] {
             head.headers.remove(name);
         }
-        // The port adds it to every request.
+        // The listener adds this extension to every request.
         let client = head.extensions.remove().ok_or(ServerError::Canceled)?;
         Ok(Incoming {
             caller: Caller::new(client, head.headers.clone())?,
@@ -77,7 +82,7 @@ impl Incoming {
     }
 }
 
-/// Answers any call but a watch.
+/// Handles any RPC other than `Watch`.
 pub(super) async fn relay(
     cluster: &Client,
     namespace: &Namespace,
@@ -93,7 +98,7 @@ pub(super) async fn relay(
         return Ok(renewals(cluster, requests));
     }
     let request = requests.next().await?.unwrap_or_default();
-    // A namespace decodes the request, which could take far more memory than its bytes.
+    // Namespacing decodes the request, which could use far more memory than its encoded size.
     if path == TxnRequest::PATH && !namespace.0.is_empty() {
         check::encoded_txn(&request, 0).map_err(ServerError::from)?;
     }
@@ -107,8 +112,8 @@ pub(super) async fn relay(
     Ok(passed(responses, permit, namespace.clone(), path).boxed())
 }
 
-/// Runs `work` until the deadline, if there is one. A member counts the timeout from the arrival of the call, so it does
-/// not know how long the call has waited here.
+/// Runs `work` until the deadline, if any. The proxy must enforce the deadline itself, because a member measures the
+/// timeout from when the request arrives and does not know how long it waited here.
 pub(super) async fn before<T>(
     deadline: Option<Instant>,
     mut work: impl Future<Output = T> + Unpin,
@@ -116,7 +121,7 @@ pub(super) async fn before<T>(
     let Some(deadline) = deadline else {
         return Ok(work.await);
     };
-    // `timeout_at` polls the work first, which would send a write after a pause of this process.
+    // `timeout_at` polls the future first, which could send a write after the deadline if this process was suspended.
     let in_time = poll_fn(|cx| match Instant::now() < deadline {
         true => work.poll_unpin(cx),
         false => Poll::Pending,
@@ -125,8 +130,8 @@ pub(super) async fn before<T>(
     done.map_err(|_| ServerError::DeadlineExceeded.into())
 }
 
-/// What a call takes of the budget before the length of its answer is known. A call for single keys is a small one, and
-/// passes the lists.
+/// Returns the memory to reserve for an RPC before its response size is known. Single-key requests get a small
+/// reservation, so they are not queued behind range scans.
 fn expected_bytes(path: &str, request: &Bytes) -> Option<usize> {
     let is_long = |op: &RequestOp| match &op.request {
         Some(Op::RequestRange(range)) => !range.range_end.is_empty(),
@@ -149,7 +154,7 @@ fn expected_bytes(path: &str, request: &Bytes) -> Option<usize> {
     Some(if is_long { *WINDOW_BYTES } else { SMALL_BYTES })
 }
 
-/// The responses of a call, each with its prefix.
+/// Streams the responses of an RPC as length-prefixed gRPC messages.
 fn passed(
     responses: Responses,
     permit: Option<Share>,
@@ -178,7 +183,8 @@ fn passed(
     })
 }
 
-/// Answers a stream of renewals. With several endpoints, each is a call of its own, which delays no member's shutdown.
+/// Handles a lease keep-alive stream. With multiple endpoints, each renewal is a separate RPC, so that no open stream
+/// delays a member's shutdown.
 fn renewals(cluster: Client, requests: FrameReader<Body>) -> Messages {
     let ids = stream::try_unfold(requests, async |mut requests| {
         let request = requests.next().await?.map(frames::decode).transpose()?;
@@ -213,7 +219,7 @@ fn framed(message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// A member's status as it is. Trouble on the way to it is `Unavailable`.
+/// Passes a member's status through unchanged. Errors in reaching the member become `Unavailable`.
 pub(super) fn status(error: Error) -> Status {
     match error.cause() {
         Error::Status { code, message } => Status::new(*code, message),
@@ -221,7 +227,7 @@ pub(super) fn status(error: Error) -> Status {
     }
 }
 
-/// The response with these messages. It ends at the deadline.
+/// Builds the HTTP response that streams these messages until the deadline.
 pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response {
     let frames = stream::unfold(Some(messages), move |messages| async move {
         let mut messages = messages?;
@@ -231,7 +237,7 @@ pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response
             Ok(None) => Status::ok(""),
         };
         let mut trailers = HeaderMap::new();
-        // Fails only for details, of which there are none.
+        // Can fail only when encoding status details, and there are none.
         let _ = status.add_header(&mut trailers);
         Some((Frame::trailers(trailers), None))
     });

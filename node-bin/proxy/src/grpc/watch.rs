@@ -1,6 +1,6 @@
-//! A client's watch stream: its requests, and the ids of its watchers. [`Hub`] delivers their events.
+//! Handles a client's watch stream: its requests and watch IDs. [`Hub`] delivers the events.
 //!
-//! Invariant: requests are answered in their order, and read only while the client takes its responses.
+//! Invariant: requests are answered in order, and are read only while the client keeps reading responses.
 
 use std::{
     collections::HashMap,
@@ -30,7 +30,7 @@ use super::{
 };
 
 struct WatchStream {
-    /// With the client's credentials.
+    /// An upstream client that carries the downstream client's credentials.
     cluster: Client,
     caller: Caller,
     hub: Arc<Hub>,
@@ -38,18 +38,18 @@ struct WatchStream {
     outbox: Arc<Outbox>,
     watchers: HashMap<i64, Subscription>,
     next_id: i64,
-    /// Of the last answer of a member.
+    /// The header of the most recent response from a member.
     header: Option<ResponseHeader>,
 }
 
-/// Answers a call of `Watch`.
+/// Handles a `Watch` RPC.
 pub(super) fn serve(
     cluster: &Client,
     hub: &Arc<Hub>,
     namespace: &Namespace,
     mut call: Incoming,
 ) -> Messages {
-    // Other clients may come to depend on this one's watch.
+    // Drop the timeout, because other clients may later share this client's upstream watch.
     call.metadata.remove("grpc-timeout");
     let outbox = Arc::new(Outbox::default());
     let stream = WatchStream {
@@ -79,7 +79,7 @@ pub(super) fn serve(
 }
 
 impl WatchStream {
-    /// Handles the requests, and then keeps the watchers. The outbox ends the stream.
+    /// Handles the requests, then keeps the watchers alive until the outbox closes the stream.
     async fn run(mut self, requests: FrameReader<Body>) {
         match self.read(requests).await {
             Ok(()) if self.watchers.is_empty() => self.outbox.end(Status::ok("")),

@@ -22,7 +22,7 @@ fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
         &url,
     ];
     patiently("judged", || {
-        output_of(&[&doctor[..], &words(&flags)].concat()).ends_with("2 checks: 2 fine\n")
+        output_of(&[&doctor[..], &words(&flags)].concat()).ends_with("2 checks: 2 passed\n")
     });
 }
 

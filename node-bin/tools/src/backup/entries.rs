@@ -1,6 +1,6 @@
-//! Describes the entries of a backup for `backup log`.
+//! Formats the entries of a backup for `backup log`.
 //!
-//! Invariant: no value, password or token is printed, and all that clients have named is quoted.
+//! Invariant: values, passwords and tokens are never printed, and all client-supplied names are quoted.
 
 use std::slice;
 
@@ -18,17 +18,17 @@ use transport_core::raftpb::{ConfChangeType, EntryType, decode_conf_change};
 use super::times::shown;
 use crate::quotes::quoted;
 
-/// Which changes are printed, and how.
+/// Filter and format options for the listing.
 pub(super) struct Listing<'a> {
-    /// Only those that may concern keys with this prefix.
+    /// Show only changes that may affect keys with this prefix.
     pub prefix: Option<&'a [u8]>,
     pub only_deletes: bool,
     pub is_json: bool,
-    /// Whether a line of text names its history.
+    /// Whether each line of text output includes the history ID.
     pub shows_history: bool,
 }
 
-/// One line for each change of an entry.
+/// Formats one line for each change in an entry.
 pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) -> String {
     let outcome = record.outcome();
     if outcome.is_refused {
@@ -53,7 +53,7 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
             Request::Put(put) => changes.put(&put.key),
             Request::DeleteRange(delete) => changes.delete(delete),
             Request::Txn(txn) => changes.txn(txn, &mut outcome.branches.iter()),
-            // The entry does not say which keys the lease had.
+            // The entry does not record which keys were attached to the lease.
             Request::LeaseRevoke(revoke) if shows_all || changes.has_deleted => {
                 changes
                     .found
@@ -107,7 +107,7 @@ impl Changes<'_> {
     fn delete(&mut self, request: &DeleteRangeRequest) {
         let (key, end) = (&request.key[..], &request.range_end[..]);
         let prefix = self.listing.prefix.unwrap_or_default();
-        // A range that begins before the prefix concerns it if it ends after it.
+        // A range that starts before the prefix overlaps it if the range ends after the start of the prefix.
         let spans = key < prefix && (end == b"\0" || end > prefix);
         let is_concerned = key.starts_with(prefix) || spans;
         if !(self.has_deleted && is_concerned) {
@@ -153,7 +153,7 @@ fn of_members(record: &Record) -> Option<String> {
     Some(format!("{verb} member {:x}", change.node_id))
 }
 
-/// `None` for reads, logins, and what members tell each other.
+/// Describes a request that does not write keys. Returns `None` for reads, authentication and internal requests.
 fn beside_keys(request: &Request) -> Option<String> {
     let named = |change: &str, name: &[u8]| format!("{change} {}", quoted(name));
     Some(match request {

@@ -1,4 +1,4 @@
-//! `backup export`: writes a snapshot file, and says how to use it.
+//! `backup export`: writes a snapshot file and prints instructions for using it.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,20 +18,20 @@ use crate::{ToolError, output, quotes::for_shell, restore::BUMP};
 
 #[derive(Args)]
 pub(crate) struct Export {
-    /// The history, from `backup list` or `backup log`
+    /// History to export from, as shown by `backup list` or `backup log`
     history: HistoryId,
-    /// The snapshot file to create
+    /// Snapshot file to create
     filename: PathBuf,
-    /// The state before the entry with this index, from `backup log`
+    /// Export the state just before the entry with this index, as shown by `backup log`
     #[arg(long)]
     before: Option<u64>,
-    /// The last state with this revision
+    /// Export the last state that has this revision
     #[arg(long)]
     revision: Option<i64>,
-    /// The state at this time, such as 2026-12-29T06:12:00Z, or that long ago, such as 30m
+    /// Export the state at this time, given as a timestamp (2026-12-29T06:12:00Z) or an age (30m)
     #[arg(long, value_name = "TIME", value_parser = past)]
     at: Option<u64>,
-    /// The last state of the history
+    /// Export the latest state in the history
     #[arg(long)]
     end: bool,
 }
@@ -65,8 +65,8 @@ impl Export {
                 "The alarm {kind} is on, and a restore keeps it; `etcdctl alarm disarm` clears it."
             ));
         }
-        // The bump must not depend on the histories. They grow between two exports, and members with different bumps
-        // diverge. An earlier restore makes it too small.
+        // The suggested revision bump must not depend on the histories: they grow between exports, and members restored
+        // with different bumps diverge. After an earlier restore the fixed bump can be too small, so warn.
         let seen =
             (all.iter().map(|history| history.end().revision)).fold(state.revision, i64::max);
         let ahead = seen.abs_diff(state.revision);

@@ -1,4 +1,4 @@
-//! What `list`, `verify` and `prune` print.
+//! The output of `list`, `verify` and `prune`.
 
 use node_backup::{
     Agreement, Archive, BackupError, Comparison, History, HistoryId, Name, Progress, Removal,
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use super::times::shown;
 use crate::{output, quotes::quoted};
 
-/// A result in both formats.
+/// A result, as both text and JSON.
 pub(super) struct Report {
     pub text: String,
     pub json: Value,
 }
 
 impl Report {
-    /// One after the other, and an array in JSON.
+    /// Combines reports by concatenating their text and collecting their JSON into an array.
     pub(super) fn joined(parts: impl IntoIterator<Item = Report>) -> Report {
         let parts = parts.into_iter().map(|part| (part.text, part.json));
         let (text, json): (String, Vec<Value>) = parts.unzip();
@@ -70,7 +70,7 @@ pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
     })
 }
 
-/// `comparisons` are those of this history with others.
+/// Reports a verified history. `comparisons` holds the results of comparing it with other histories.
 pub(super) fn verified(
     id: HistoryId,
     verdict: &Result<Verdict, BackupError>,

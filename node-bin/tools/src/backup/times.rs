@@ -1,4 +1,4 @@
-//! Times on the command line and in the output. Inside, they are Unix times in milliseconds.
+//! Parses and formats times, which are represented internally as Unix timestamps in milliseconds.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,18 +6,18 @@ use jiff::Timestamp;
 use node_backup::unix_ms;
 use node_go::duration;
 
-/// Parses a length of time.
+/// Parses a duration.
 pub(super) fn span(text: &str) -> Result<Duration, &'static str> {
     duration::parse(text).ok_or("give a time such as 30m or 168h; hours are the largest unit")
 }
 
-/// Parses a past time: a date with a time of day, or how long ago it was.
+/// Parses a time in the past, given as a timestamp or as an age.
 pub(super) fn past(text: &str) -> Result<u64, String> {
     if let Some(span) = duration::parse(text) {
         return Ok(ago(span));
     }
     let now_ms = ago(Duration::ZERO);
-    // The member, the bucket and the operator may be in three zones, so none is assumed.
+    // The member, the bucket and the operator may all be in different time zones, so the zone must be explicit.
     let time: Timestamp = text.parse().map_err(|_| {
         let now = shown(now_ms);
         format!(
@@ -37,7 +37,7 @@ pub(super) fn ago(span: Duration) -> u64 {
     unix_ms(SystemTime::now()).saturating_sub(span.as_millis() as u64)
 }
 
-/// Rounds down, so the state at a time that `log` shows lacks that entry.
+/// Formats a timestamp, rounding down. Exporting at the time that `log` shows for an entry therefore excludes it.
 pub(super) fn shown(unix_ms: u64) -> String {
     let time = Timestamp::from_second((unix_ms / 1000) as i64);
     time.map_or_else(|_| "?".into(), |time| time.to_string())

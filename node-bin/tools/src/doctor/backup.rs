@@ -1,4 +1,4 @@
-//! `doctor --backup`: restores a snapshot file for a trial, and compares it with the cluster.
+//! `doctor --backup`: performs a trial restore of a snapshot file and compares the result with the cluster.
 
 use std::path::Path;
 
@@ -39,7 +39,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
         Err(error) => {
             return Ok(Diagnosis {
                 text: format!(
-                    "PROBLEM  {} cannot be restored: {error}\n  Do: Make a new backup now.",
+                    "PROBLEM  {} cannot be restored: {error}\n  Do: Take a new backup now.",
                     file.display()
                 ),
                 json: json!({ "verdict": "problem", "restores": false, "why": error.to_string() }),
@@ -56,7 +56,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
         (
             None,
             format!(
-                "It may be from another cluster, because it could not be compared with this one: {why}."
+                "The snapshot could not be compared with this cluster, so it may be from another one: {why}."
             ),
         )
     };
@@ -64,23 +64,23 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
         Err(error) => not_compared(reason(error)),
         Ok(..0) => (
             Some(false),
-            "It is newer than the cluster: it is from another one, or this one was restored since.".into(),
+            "The snapshot is newer than the cluster. Either it is from another cluster, or this cluster has since been restored.".into(),
         ),
         Ok(_) => match Observer::find_members(connection, Vec::new()).await {
             Err(error) => not_compared(error.to_string()),
             Ok(observer) => match compare(&hash, &observer.hashes(revision).await) {
                 Err(why) => not_compared(why),
-                Ok(true) => (Some(true), "Its hash equals that of the cluster at this revision, so it holds this data.".into()),
+                Ok(true) => (Some(true), "The snapshot's hash matches the cluster's at that revision, so it contains this cluster's data.".into()),
                 Ok(false) => (
                     Some(false),
-                    "Its hash differs from that of the cluster at this revision: it is from another one, or from a corrupt member.".into(),
+                    "The snapshot's hash differs from the cluster's at that revision. It is from another cluster or a corrupt member.".into(),
                 ),
             },
         },
     };
     let age = age.ok().and_then(|age| usize::try_from(age).ok());
     let since = age.map_or(String::new(), |age| {
-        format!(" The cluster has had {} since.", counted(age, "revision"))
+        format!(" The cluster is {} ahead.", counted(age, "revision"))
     });
     let (verdict, label, exit_status) = match is_equal {
         Some(true) => ("fine", "", 0),
@@ -89,7 +89,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     };
     Ok(Diagnosis {
         text: format!(
-            "{} has the right checksum, and can be restored: {} in {}, at revision {revision}.{since}\n{label}{why}",
+            "{} has a valid checksum and can be restored: {} in {}, at revision {revision}.{since}\n{label}{why}",
             file.display(),
             counted(status.total_keys, "key"),
             size(status.total_size as f64),
@@ -108,7 +108,8 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     })
 }
 
-/// Whether the file has the members' data. A majority of all decides: the file may be from a corrupt one.
+/// Whether the file matches the members' data. A majority of all members must agree, because the file may come from a
+/// corrupt member.
 fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, String> {
     let comparable = theirs
         .iter()
@@ -118,18 +119,18 @@ fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, 
     match (equal.len(), other.len()) {
         (0, 0) => Err(match theirs {
             [Err(why), ..] if theirs.iter().all(Result::is_err) => why.clone(),
-            _ => "the two have compacted at different revisions".into(),
+            _ => "they were compacted at different revisions".into(),
         }),
         (equal, _) if 2 * equal > theirs.len() => Ok(true),
         (_, other) if 2 * other > theirs.len() => Ok(false),
         (equal, other) => Err(format!(
-            "of {} members, {equal} have its hash and {other} another one, which is no majority",
+            "of {} members, {equal} have the same hash and {other} a different one, so there is no majority",
             theirs.len()
         )),
     }
 }
 
-/// Checks the sum, makes a member's database, and reads every key of that.
+/// Verifies the checksum, restores the database, and reads every key in it.
 fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
     let begin = SnapshotMetadata::default();
     offline::restore(file, to, Vec::new(), begin, RestoreOptions::default())?;

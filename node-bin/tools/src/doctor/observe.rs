@@ -1,7 +1,7 @@
-//! Looks at each member of a cluster twice.
+//! Samples each member of a cluster twice.
 //!
-//! Invariant: members are asked at the same time, and each request has a deadline. So one that hangs costs its own
-//! answers only.
+//! Invariant: members are queried concurrently and every request has a deadline, so an unresponsive member does not
+//! affect the results for the others.
 
 mod find;
 mod metrics;
@@ -27,37 +27,37 @@ use self::{
 };
 use crate::client::Connection;
 
-/// Time in which a member turns damage that it has found into a trouble.
+/// How long a member takes to report corruption after detecting it.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// Time for a member to answer, unless `--command-timeout` is given. It is etcdctl's time for connecting.
+/// Timeout for a member's response, unless `--command-timeout` is set. It equals etcdctl's dial timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest reason from a member, in characters. Beyond it, the text is cut.
+/// Maximum length of an error message from a member, in characters. Longer messages are truncated.
 const REASON_CHARS_MAX: usize = 200;
 const LIST: MemberListRequest = MemberListRequest {
     linearizable: false,
 };
 
-/// Knows the members of a cluster, and how to reach them.
+/// The members of a cluster and the routes to reach them.
 pub(super) struct Observer<'a> {
     connection: &'a Connection,
     connector: TlsConnector,
     targets: Vec<Target>,
     strangers: Vec<String>,
-    /// Why the targets are only the given endpoints, in sentences.
+    /// If set, explains why only the specified endpoints are examined, rather than all members.
     pub unlisted: Option<String>,
-    /// Why some of the given URLs lead to no member.
+    /// Explains why some of the specified URLs did not reach a member.
     pub unused: Vec<String>,
 }
 
-/// What a member has answered at one look.
+/// One sample of a member's status and metrics.
 struct Observation<'a> {
-    /// The route that has brought its status, and the revision in that. The error says why it has shown only its metrics.
+    /// The route that returned the status, and the revision in it. An error explains why only metrics are available.
     status: Result<(&'a Route, i64), String>,
     scrape: Scrape,
     unread: Option<String>,
 }
 
-/// Why a request has failed, fit for a terminal.
+/// Describes a failed request in a form that is safe to print to a terminal.
 pub(super) fn reason(error: &Error) -> String {
     match error {
         Error::Timeout(None) => "no answer in time".into(),
@@ -71,7 +71,7 @@ fn unix_time() -> f64 {
 }
 
 impl Observer<'_> {
-    /// The id of the only member with this name or id. The error says which members there are.
+    /// Returns the ID of the one member with this name or ID. The error lists the available members.
     pub(super) fn id_of(&self, wanted: &str) -> Result<String, String> {
         let all = self.targets.iter().map(|target| &target.listed);
         let id = |member: &pb::Member| format!("{:x}", member.id);
@@ -95,7 +95,7 @@ impl Observer<'_> {
         ))
     }
 
-    /// Looks at all members, and again after `sample`. With `hashes` it then asks for the hashes of their data.
+    /// Samples all members twice, `sample` apart. If `hashes` is set, also requests the hashes of their data.
     pub(super) async fn watch(&self, sample: Duration, hashes: bool) -> (Cluster, Context) {
         let look = || join_all(self.targets.iter().map(|target| self.look(target)));
         let before = look().await;
@@ -107,7 +107,7 @@ impl Observer<'_> {
             _ => Vec::new(),
         };
         if hashes.iter().any(Result::is_err) {
-            // A member whose hash has met damage reports that soon.
+            // If hashing uncovered corruption, the member reports it shortly afterwards.
             sleep(REPORT_DELAY).await;
             now = look().await;
         }
@@ -129,7 +129,7 @@ impl Observer<'_> {
         (cluster, context)
     }
 
-    /// Each member's hash of a revision.
+    /// Requests each member's hash at a revision.
     pub(super) async fn hashes(&self, revision: i64) -> Vec<Result<Hash, String>> {
         let hash = async |target| {
             let (route, _) = self.look(target).await?.status?;
@@ -172,7 +172,7 @@ impl Observer<'_> {
             is_learner: listed.is_learner,
             is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
             listed: list.map(|list| ids(list.members)),
-            // The details have the certificates themselves.
+            // The certificates themselves are in the details.
             certificate_left: (is_all || tells).then_some(f64::INFINITY),
             is_open,
             hash,
@@ -196,14 +196,14 @@ impl Observer<'_> {
         (member, details)
     }
 
-    /// Looks at a member on the first of its routes that works. Without one, its metrics URL may still answer.
+    /// Samples a member over the first route that works. If none does, falls back to its metrics URL.
     async fn look<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
         let (id, metrics, mut first_error) =
             (Some(target.listed.id), target.metrics.as_ref(), None);
         let advertised = target.own.iter().map(|route| &route.url);
         for routes in [&target.given, &target.own] {
             let looks = routes.iter().map(async |route| {
-                // Behind a gateway, another connection leads to another member.
+                // Behind a gateway, a second connection may reach a different member.
                 let others = advertised.clone().filter(|url| **url != route.url);
                 let urls = metrics.into_iter().chain([&route.url]).chain(others);
                 self.look_at(route, id, &urls.collect::<Vec<_>>()).await
@@ -223,8 +223,8 @@ impl Observer<'_> {
         }
     }
 
-    /// Asks for the status and the metrics of the member with this id, or of any. Those are from the first of `urls`
-    /// that has them, by default from the route's.
+    /// Requests the status and metrics of the member with this ID, or of any member if `id` is `None`. Metrics come
+    /// from the first of `urls` that serves them, or from the route's URL if `urls` is empty.
     async fn look_at<'t>(
         &self,
         route: &'t Route,
@@ -265,7 +265,8 @@ impl Observer<'_> {
         })
     }
 
-    /// A look at a member that refuses its status, or has no leader for a login. Its metrics need no user.
+    /// Samples only the metrics, which need no authentication. Used when a member rejects the status request, or cannot
+    /// authenticate the user because it has no leader.
     async fn only_metrics<'t>(
         &self,
         route: &Route,
@@ -282,7 +283,7 @@ impl Observer<'_> {
         let why = match is_refused {
             true if route.is_trusted => reason(error),
             true => format!(
-                "{} gets no password unless `--endpoints` names it",
+                "the password is not sent to {} unless it is listed in `--endpoints`",
                 route.url
             ),
             false if scrape.reading.has_leader == Some(false) => "a login needs a leader".into(),
@@ -302,7 +303,7 @@ impl Observation<'_> {
     }
 }
 
-/// Adds what every member says in its status, also one whose metrics cannot be read.
+/// Adds the data from the status response, which is available even if the metrics are not.
 fn add_status(reading: &mut Reading, status: &StatusResponse) {
     reading.id = status
         .header
@@ -313,7 +314,7 @@ fn add_status(reading: &mut Reading, status: &StatusResponse) {
     reading.version = Some(printable(&status.version, NAME_CHARS_MAX));
     reading.size = Some(status.db_size as f64);
     reading.size_in_use = Some(status.db_size_in_use as f64);
-    // Only the metrics of 3.5 have it.
+    // etcd 3.5 reports the quota only in its metrics.
     if status.db_size_quota != 0 {
         reading.quota = Some(status.db_size_quota as f64);
     }
@@ -321,7 +322,7 @@ fn add_status(reading: &mut Reading, status: &StatusResponse) {
         .downgrade_info
         .as_ref()
         .is_some_and(|info| info.enabled);
-    // The method for alarms writes to the log, even to list them.
+    // Take alarms from the status, because the Alarm RPC writes to the Raft log even to list them.
     reading.alarms = status
         .errors
         .iter()

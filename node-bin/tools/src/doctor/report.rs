@@ -1,13 +1,13 @@
-//! The findings as text for a terminal.
+//! Formats the findings for a terminal.
 
 use std::{collections::BTreeMap, fmt::Write};
 
 use node_checks::{Cluster, Finding, Level, Report};
 
-/// Lines are broken at this many characters.
+/// Lines are wrapped at this many characters.
 const WIDTH: usize = 100;
 
-/// `watched` is the time between the two looks.
+/// Formats the report. `watched` is the interval between the two samples.
 pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watched: &str) -> String {
     let all = cluster.members.len();
     let answering = match cluster
@@ -19,11 +19,12 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
         count if count == all => "all".into(),
         count => count.to_string(),
     };
-    let leader = cluster
-        .leader()
-        .map_or("none of those", |leader| &leader.name);
+    let leader = match cluster.leader() {
+        Some(leader) => format!("{} is the leader", leader.name),
+        None => "no leader found".to_owned(),
+    };
     let mut text = format!(
-        "{}, {answering} reachable; {leader} leads. Watched for {watched}.\n",
+        "{}, {answering} reachable; {leader}. Sampled for {watched}.\n",
         counted(
             all,
             if cluster.unlisted.is_some() {
@@ -41,7 +42,7 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
         .iter()
         .for_each(|finding| add_finding(&mut text, finding));
 
-    let mut counts = vec![format!("{} fine", report.fine)];
+    let mut counts = vec![format!("{} passed", report.fine)];
     for (level, word) in [
         (Level::Problem, "problem"),
         (Level::Warning, "warning"),
@@ -55,7 +56,7 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
         counts.extend((count > 0).then(|| counted(count, word)));
     }
     if !report.not_possible.is_empty() {
-        counts.push(format!("{} not possible:", report.not_possible.len()));
+        counts.push(format!("{} incomplete:", report.not_possible.len()));
     }
     // Writing to a string cannot fail.
     let _ = writeln!(
@@ -84,12 +85,12 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
         add_lines(&mut text, "", line);
     }
     if !unread.is_empty() {
-        let step = "Name ways that work from here: `--endpoints` for each member, and `--metrics-urls` if they have \
-            `--listen-client-http-urls` or only their metrics can be reached.";
+        let step = "Pass a reachable URL for each member in `--endpoints`. Add `--metrics-urls` if the members use \
+            `--listen-client-http-urls` or only their metrics are reachable.";
         add_lines(&mut text, "Do: ", step);
     }
     if !report.is_conclusive() && report.level() < Some(Level::Problem) {
-        text += "It is unknown whether the cluster is well: the main checks could not judge all members.\n";
+        text += "The cluster's health is unknown: the essential checks could not evaluate every member.\n";
     }
     text
 }
@@ -108,7 +109,7 @@ fn add_finding(text: &mut String, finding: &Finding) {
         .for_each(|step| add_lines(text, "Do: ", step));
 }
 
-/// Adds an indented paragraph that begins with a label.
+/// Appends an indented paragraph that starts with a label.
 fn add_lines(text: &mut String, label: &str, paragraph: &str) {
     let (mut line, mut is_empty) = (format!("  {label}"), true);
     for word in paragraph.split(' ') {

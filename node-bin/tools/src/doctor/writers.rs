@@ -1,5 +1,5 @@
-//! `doctor --writers`: which keys the latest revisions have changed. The store keeps that history anyway, and a watch
-//! reads it.
+//! `doctor --writers`: lists the keys modified in the most recent revisions. It uses a watch to read the history that
+//! the store already retains.
 
 use std::{cmp::Reverse, collections::HashMap, fmt::Write};
 
@@ -19,17 +19,17 @@ use crate::{
     password::Input,
 };
 
-/// The revisions that are read.
+/// Number of revisions to read.
 const REVISIONS: i64 = 2000;
-/// Most keys or prefixes that are counted apart. Beyond it, further ones share a row.
+/// Maximum number of keys or prefixes counted individually. Any others share one row.
 const NAMES_MAX: usize = 100_000;
-/// Longest key that is shown, in characters. Beyond it, the key is cut.
+/// Maximum displayed length of a key, in characters. Longer keys are truncated.
 const KEY_CHARS_MAX: usize = 100;
-/// Parts of a key that its prefix has at most, as in `/registry/leases/kube-system/`.
+/// Maximum number of path segments in a prefix, as in `/registry/leases/kube-system/`.
 const PREFIX_PARTS: usize = 3;
 const ROWS: usize = 10;
 
-/// The changes and their bytes, by key or by prefix.
+/// The number and total size of changes, by key or by prefix.
 #[derive(Default)]
 struct Tally(HashMap<String, (usize, usize)>);
 
@@ -44,7 +44,7 @@ impl Tally {
         *counts = (counts.0 + 1, counts.1 + bytes);
     }
 
-    /// Adds the table of the busiest names to a text, and returns its rows.
+    /// Appends a table of the most frequently modified keys or prefixes to `text`, and returns its rows as JSON.
     fn show(self, heading: &str, all: usize, text: &mut String) -> Vec<Value> {
         let mut rows: Vec<_> = self.0.into_iter().collect();
         rows.sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
@@ -59,7 +59,7 @@ impl Tally {
     }
 }
 
-/// The begin of a key up to a slash; all of it if it has none.
+/// Returns the key's prefix up to a slash, or the whole key if it contains none.
 fn prefix(key: &[u8]) -> &[u8] {
     let slashes = (1..key.len()).filter(|at| key[*at] == b'/');
     slashes
@@ -85,13 +85,13 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     })
     .await?;
     let mut text = format!(
-        "Revisions {first} to {last} have {}.\n",
+        "Revisions {first} to {last} contain {}.\n",
         counted(changes, "change")
     );
     let prefixes = prefixes.show("prefix", changes, &mut text);
     let keys = keys.show("key", changes, &mut text);
     if changes == 0 {
-        text = "The history has no changes.".into();
+        text = "The history contains no changes.".into();
     }
     let json = json!({
         "first_revision": first, "last_revision": last, "changes": changes, "prefixes": prefixes, "keys": keys,
@@ -103,7 +103,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     })
 }
 
-/// Passes on the changes up to `newest`. Returns the first and the last revision that were read.
+/// Reports each change up to revision `newest`. Returns the first and last revisions read.
 async fn read(
     client: &Client,
     newest: i64,

@@ -1,4 +1,4 @@
-//! `check`: writes many keys, measures the answers or the memory of a member, and deletes the keys.
+//! `check`: writes many keys, measures write performance or a member's memory usage, then deletes the keys.
 
 use std::{
     cell::Cell,
@@ -22,39 +22,39 @@ use super::{
 };
 use crate::{client::each_member, defragment::defragment_all, interruption};
 
-/// The kinds of load: names, puts a second and clients of `perf`, keys and clients of `datascale`.
+/// The workloads: their names, puts per second and clients for `perf`, and keys and clients for `datascale`.
 const LOADS: [(&[&str], u32, usize, u64, usize); 4] = [
     (&["s", "small"], 150, 50, 10_000, 50),
     (&["m", "medium"], 1_000, 200, 100_000, 200),
     (&["l", "large"], 8_000, 500, 1_000_000, 500),
     (&["xl", "xLarge"], 15_000, 1_000, 3_000_000, 1_000),
 ];
-/// Seconds for which `perf` writes.
+/// Duration of the `perf` test, in seconds.
 const PERF_SECONDS: u64 = 60;
-/// Limits of `perf`: the part of the wanted puts, and seconds.
+/// Pass thresholds for `perf`: the fraction of the target throughput, and latencies in seconds.
 const THROUGHPUT_MIN: f64 = 0.9;
 const SLOWEST_MAX: f64 = 0.5;
 const DEVIATION_MAX: f64 = 0.1;
 const METRICS_BYTES_MAX: usize = 16 << 20;
 const METRICS_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The answers to all puts.
+/// The results of all puts.
 #[derive(Default)]
 struct Answers {
     seconds: Vec<f64>,
-    /// Each error with its number.
+    /// The number of occurrences of each error.
     errors: BTreeMap<String, u64>,
 }
 
-/// What the clients write.
+/// The workload that the clients generate.
 struct Load<'a> {
     prefix: &'a str,
     key_bytes: usize,
     value_bytes: usize,
-    /// Time from one put to the next of all clients.
+    /// Interval between consecutive puts, across all clients.
     pause: Duration,
     end: Option<Instant>,
-    /// Number of puts that are left.
+    /// Number of puts remaining.
     left: Cell<u64>,
     bar: ProgressBar,
 }
@@ -76,7 +76,7 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
     let signal = interruption(&[])?;
     tokio::select! {
         () = load.run(&clients, &mut answers) => {}
-        // The results so far are printed.
+        // On interruption, print the results so far.
         () = signal => {}
     }
     let elapsed = began.elapsed().as_secs_f64();
@@ -172,7 +172,7 @@ fn error_lines(errors: &BTreeMap<String, u64>) -> String {
     heading.to_owned() + &lines.collect::<String>()
 }
 
-/// Finds the load. There must be no keys yet.
+/// Looks up the workload, and checks that no keys exist under the test prefix.
 async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
     let (prefix, load) = (cx.given.option(Text::Prefix), cx.given.option(Text::Load));
     let found = LOADS.into_iter().find(|(names, ..)| names.contains(&load));
@@ -192,14 +192,14 @@ async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u6
     Ok(found)
 }
 
-/// Clients with a connection each.
+/// Creates clients that each have their own connection.
 fn connections(cx: &Context, count: usize) -> Outcome<Vec<Client>> {
     let endpoints = cx.connection.endpoints();
     let clients = (0..count).map(|_| cx.cluster.with_endpoints(&endpoints));
     Ok(clients.collect::<Result<_, _>>()?)
 }
 
-/// Deletes the keys. Frees their space if that is wanted.
+/// Deletes the test keys, then compacts and defragments if requested.
 async fn finish(cx: &Context) -> Outcome {
     let prefix = cx.given.option(Text::Prefix);
     let request = DeleteRangeRequest {
@@ -225,11 +225,11 @@ async fn finish(cx: &Context) -> Outcome {
 }
 
 impl Load<'_> {
-    /// Writes until the time is over or no put is left.
+    /// Writes until the time is up or no puts remain.
     async fn run(&self, clients: &[Client], answers: &mut Answers) {
         let next = Cell::new(Instant::now());
         let clients = clients.iter().map(|client| self.client(client, &next));
-        // Each client returns after every put, so that an interruption loses no answer.
+        // Each client returns after every put, so that an interruption loses no results.
         let mut clients: FuturesUnordered<_> = clients.collect();
         while let Some(ended) = clients.next().await {
             let Some((client, answer)) = ended else {
@@ -249,13 +249,13 @@ impl Load<'_> {
         }
     }
 
-    /// One put, when it is due. Returns `None` if there is no more to write.
+    /// Sends one put at its scheduled time. Returns `None` if there is nothing left to write.
     async fn client<'c>(
         &self,
         cluster: &'c Client,
         next: &Cell<Instant>,
     ) -> Option<(&'c Client, node_client::Result<Duration>)> {
-        // A slow server is not made to catch up.
+        // If the server is slow, do not send a burst to catch up.
         let due = next.get().max(Instant::now());
         next.set(due + self.pause);
         let left = self.left.get().checked_sub(1)?;
@@ -276,7 +276,7 @@ impl Load<'_> {
     }
 }
 
-/// Bytes of memory that the first endpoint uses.
+/// Returns the memory usage of the first endpoint, in bytes.
 async fn memory(cx: &Context) -> Outcome<f64> {
     let unknown = || Failure::new(1, "Could not read process_resident_memory_bytes");
     let url = (cx.connection).url(cx.connection.endpoints().first().ok_or_else(unknown)?)?;

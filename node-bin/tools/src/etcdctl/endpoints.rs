@@ -1,4 +1,4 @@
-//! `endpoint` and `defrag`, which ask every member on its own.
+//! `endpoint` and `defrag`, which contact each member individually.
 
 use std::{fmt::Display, time::Instant};
 
@@ -26,7 +26,7 @@ use crate::{
     quotes::quoted,
 };
 
-/// The URLs that these commands are about: the given ones, or with `--cluster` those of all members.
+/// Returns the target endpoints: those specified, or those of all members with `--cluster`.
 async fn endpoints(cx: &Context) -> Outcome<Vec<(String, Client)>> {
     let mut urls = cx.connection.endpoints();
     if cx.given.is(Switch::Cluster) {
@@ -48,7 +48,7 @@ struct EndpointRow {
 }
 
 impl EndpointRow {
-    /// The answer to a request, as `name` in JSON. The lines begin with its header.
+    /// Builds a row from a response, which appears under `name` in JSON. The `fields` output starts with its header.
     fn new<R: Method>(
         cx: &Context,
         (endpoint, name): (&str, &str),
@@ -58,7 +58,7 @@ impl EndpointRow {
     ) -> EndpointRow {
         let json = message::json(R::PATH, &answer.encode_to_vec(), false).unwrap_or_default();
         let endpoint = message::quoted_json(endpoint);
-        // Every answer begins with the header, so this type stands for all of them.
+        // Every response starts with the header, so any response type can decode it.
         let header = AlarmResponse {
             header: *R::header(&mut answer),
             alarms: Vec::new(),
@@ -72,7 +72,7 @@ impl EndpointRow {
     }
 }
 
-/// A line for each field, and an empty one.
+/// Formats one line per field, followed by a blank line.
 fn fields(lines: &[(&str, &dyn Display)]) -> String {
     let lines = lines
         .iter()
@@ -140,8 +140,7 @@ pub(crate) async fn health(cx: Context) -> Outcome {
     }
 }
 
-/// Reads a key, which needs a majority of the members, and the alarms. Returns the endpoint, the time for the key, and
-/// what is wrong.
+/// Reads a key, which requires a quorum, and lists the alarms. Returns the endpoint, the read latency and any error.
 async fn check((endpoint, member): (String, Client)) -> (String, String, String) {
     let (key, began) = ("health".into(), Instant::now());
     let read = member.call(RangeRequest {
@@ -151,7 +150,7 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
     let read = read.await;
     let took = duration::format(began.elapsed());
     let error = match read {
-        // A member refuses a read only after a majority has confirmed it.
+        // Permission denied still means healthy: a member returns it only after a quorum has confirmed the read.
         Err(error) if !is_status(&error, ApplyError::PermissionDenied) => terse(&error),
         _ => match member.call(AlarmRequest::default()).await {
             Err(_) => "Unable to fetch the alarm list".into(),
@@ -165,7 +164,7 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
     (endpoint, took, error)
 }
 
-/// Asks each endpoint and prints the errors. The second value is an error if one of them failed.
+/// Sends a request to each endpoint and prints any errors. The second value is an error if any endpoint failed.
 async fn ask<R: Method>(
     cx: &Context,
     what: &str,

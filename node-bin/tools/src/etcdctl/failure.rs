@@ -1,4 +1,4 @@
-//! How a command fails: its message and its exit status.
+//! Command failures, each with a message and an exit status.
 
 use std::io::{self, Write};
 
@@ -7,7 +7,7 @@ use node_client::Error;
 
 use crate::{ToolError, client::ClientError};
 
-/// Status of a process whose output nobody reads: that of the signal SIGPIPE in a shell.
+/// Exit status when standard output is closed. A shell reports the same status for SIGPIPE.
 const NO_READER: u8 = 141;
 
 /// Why a command failed, and the exit status for it.
@@ -25,23 +25,23 @@ impl Failure {
         Failure { status, text }
     }
 
-    /// The arguments are wrong.
+    /// A failure caused by invalid arguments.
     pub(crate) fn arguments(text: impl Into<String>) -> Failure {
         Failure::new(128, text)
     }
 
-    /// An option has a value that it does not support.
+    /// A failure caused by an unsupported option value.
     pub(crate) fn unsupported(text: impl Into<String>) -> Failure {
         Failure::new(4, text)
     }
 
-    /// The same failure, with what was being done.
+    /// Adds the operation that failed to the message.
     pub(super) fn within(self, doing: &str) -> Failure {
         let text = format!("{doing} ({})", self.text);
         Failure { text, ..self }
     }
 
-    /// The standard input cannot be understood.
+    /// A failure to parse standard input.
     pub(crate) fn input(text: impl Into<String>) -> Failure {
         Failure::new(3, text)
     }
@@ -69,7 +69,7 @@ impl From<ToolError> for Failure {
     }
 }
 
-/// Writes to the standard output. If nobody reads it, the command ends without a message.
+/// Writes to standard output. If the pipe is closed, the command exits silently.
 pub(crate) fn print(output: impl AsRef<[u8]>) -> Outcome {
     let mut stdout = io::stdout().lock();
     let written = stdout
@@ -81,7 +81,7 @@ pub(crate) fn print(output: impl AsRef<[u8]>) -> Outcome {
     })
 }
 
-/// What the parser does not understand, in etcdctl's words. Help is printed at once.
+/// Converts a parse error to upstream etcdctl's wording. If help was requested, prints it immediately.
 pub(super) fn misunderstood(error: clap::Error) -> Failure {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),

@@ -1,6 +1,6 @@
 //! `snapshot restore`, `snapshot status` and `defrag --data-dir`, which work on files.
 //!
-//! Go has moved them to `etcdutl` in 3.6. Scripts for the etcdctl of 3.4 and 3.5 still call them here.
+//! etcd 3.6 provides these only in `etcdutl`, but scripts written for 3.4 and 3.5 still run them through `etcdctl`.
 
 use std::path::Path;
 

@@ -26,9 +26,9 @@ use super::{
 };
 use crate::quotes::quoted;
 
-/// Time to interrupt the deletion of a range.
+/// Delay before a range is deleted, which gives the user time to interrupt.
 const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
-/// The method of 3.7 that sends a range in parts.
+/// The etcd 3.7 RPC that streams a range in chunks.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 pub(crate) async fn get(cx: Context) -> Outcome {
@@ -63,7 +63,7 @@ pub(crate) async fn get(cx: Context) -> Outcome {
         if cx.format == Format::Simple {
             print(simple(&part))?;
         } else {
-            // The last part has the other fields.
+            // The last chunk carries the remaining fields.
             whole.kvs.append(&mut part.kvs);
             whole = RangeResponse {
                 kvs: whole.kvs,
@@ -103,7 +103,7 @@ pub(crate) async fn compaction(cx: Context) -> Outcome {
     print(format!("compacted revision {revision}\n"))
 }
 
-/// The request of `get`.
+/// Builds the request for `get`.
 pub(crate) fn range(given: &Arguments) -> Outcome<RangeRequest> {
     if given.is(Switch::KeysOnly) && given.is(Switch::CountOnly) {
         return Err(exclusive(Switch::KeysOnly, Switch::CountOnly));
@@ -162,7 +162,7 @@ fn exclusive(one: Switch, other: Switch) -> Failure {
     ))
 }
 
-/// Whether the member may answer with the data it has.
+/// Whether the read is serializable, so that the member may serve it from its local data.
 pub(crate) fn is_serializable(given: &Arguments) -> Outcome<bool> {
     match given.option(Text::Consistency) {
         "s" => Ok(true),
@@ -173,7 +173,7 @@ pub(crate) fn is_serializable(given: &Arguments) -> Outcome<bool> {
     }
 }
 
-/// The request of `put`. Reads the value from the standard input if it is absent.
+/// Builds the request for `put`. If no value is given, reads it from standard input.
 pub(crate) fn put_request(given: &Arguments) -> Outcome<PutRequest> {
     let ignore_value = given.is(Switch::IgnoreValue);
     let value = match (given.words.get(1), ignore_value) {
@@ -203,7 +203,7 @@ pub(crate) fn put_request(given: &Arguments) -> Outcome<PutRequest> {
     })
 }
 
-/// The request of `del`.
+/// Builds the request for `del`.
 pub(crate) fn deletion(given: &Arguments) -> Outcome<DeleteRangeRequest> {
     let (key, range_end) = key_range(given)?;
     Ok(DeleteRangeRequest {
@@ -213,7 +213,7 @@ pub(crate) fn deletion(given: &Arguments) -> Outcome<DeleteRangeRequest> {
     })
 }
 
-/// The keys that the arguments, `--prefix` and `--from-key` select.
+/// Returns the key range selected by the arguments, `--prefix` and `--from-key`.
 fn key_range(given: &Arguments) -> Outcome<(Bytes, Bytes)> {
     let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     if prefix && from_key {
@@ -231,7 +231,7 @@ fn key_range(given: &Arguments) -> Outcome<(Bytes, Bytes)> {
     }
 }
 
-/// Pairs in the simple format: the key and the value on a line each.
+/// Formats key-value pairs in the `simple` format, with the key and the value on separate lines.
 pub(crate) fn pairs<'a>(
     pairs: impl IntoIterator<Item = &'a KeyValue>,
     is_hex: bool,
@@ -257,12 +257,12 @@ pub(crate) fn pairs<'a>(
     text
 }
 
-/// The answer to a put in the simple format.
+/// Formats a put response in the `simple` format.
 pub(crate) fn put_text(done: &PutResponse, is_hex: bool) -> Vec<u8> {
     [b"OK\n", &pairs(&done.prev_kv, is_hex, false)[..]].concat()
 }
 
-/// The answer to a deletion in the simple format.
+/// Formats a delete response in the `simple` format.
 pub(crate) fn deleted_text(done: &DeleteRangeResponse, is_hex: bool) -> Vec<u8> {
     let count = format!("{}\n", done.deleted).into_bytes();
     [count, pairs(&done.prev_kvs, is_hex, false)].concat()

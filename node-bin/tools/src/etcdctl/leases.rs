@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Context, Failure, Format, Outcome, lease_id, options::Switch, print};
 
-/// Time for one try of a renewal, and the pause after it has failed.
+/// Timeout for one renewal attempt, and the delay after a failed one.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 const RENEWAL_PAUSE: Duration = Duration::from_millis(100);
 
@@ -91,7 +91,7 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     }
 }
 
-/// Renews a lease when that is due, and tries until its time is over. As in Go, `--command-timeout` does not count.
+/// Renews a lease when due, retrying until it expires. As in upstream etcdctl, `--command-timeout` does not apply.
 async fn next_renewal(
     cluster: &Client,
     stream: &mut KeepAliveStream,
@@ -118,7 +118,7 @@ async fn next_renewal(
     renewed
 }
 
-/// The status that these commands have when their call fails.
+/// Sets the exit status that lease commands use when a request fails.
 fn no_connection(failure: Failure) -> Failure {
     Failure {
         status: 2,

@@ -1,6 +1,7 @@
 //! `lock` and `elect`.
 //!
-//! Invariant: a command starts only while the lock is held, and gets SIGTERM when it may be lost.
+//! Invariant: the child command starts only while the lock is held, and receives SIGTERM if the lock may have been
+//! lost.
 
 use std::{pin::pin, time::Duration};
 
@@ -20,9 +21,9 @@ use super::{
 };
 use crate::interruption;
 
-/// Seconds after which the candidate of a dead process is out. As in Go, a lock with `--ttl=0` has them too.
+/// Session TTL for elections, in seconds. As in upstream etcdctl, it also applies to a lock with `--ttl=0`.
 const SESSION_TTL: i64 = 60;
-/// Time for giving up a lock. It is enough for an election.
+/// Timeout for releasing a lock. It is long enough to outlast a leader election.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn lock(cx: Context) -> Outcome {
@@ -49,7 +50,8 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
     }
 }
 
-/// Waits for its turn, at most for `limit` unless that is 0. Then runs the command, or prints the key and waits for a signal.
+/// Waits for the lock or leadership, for at most `limit` unless that is 0. Then runs the command, or prints the key and
+/// waits for a signal.
 async fn hold(
     cx: &Context,
     value: Bytes,
@@ -66,7 +68,7 @@ async fn hold(
             }
         }
     });
-    // The client waits out a leader change, but must not do so beyond `--command-timeout`.
+    // The client retries during a leader change, but must not exceed `--command-timeout`.
     let cluster = (cx.cluster).with_patience(cx.connection.limit().unwrap_or(Duration::MAX));
     let mine = tokio::select! {
         mine = cluster.contend(cx.given.word(0), value, ttl) => mine?,
@@ -76,7 +78,7 @@ async fn hold(
         biased;
         turn = mine.turn() => turn?,
         failure = &mut given_up => {
-            // Otherwise the place ends with its lease.
+            // If this fails, the key is deleted when its lease expires.
             let _ = leave(mine).await;
             return Err(failure);
         }
@@ -91,7 +93,7 @@ async fn hold(
     }
 }
 
-/// Runs a command under the lock.
+/// Runs a command while holding the lock.
 async fn run(mine: Contender, revision: i64, command: &[Bytes]) -> Outcome {
     let key = String::from_utf8_lossy(&mine.key().key).into_owned();
     let variables = [
@@ -131,7 +133,7 @@ async fn show(cx: &Context, mine: &Contender) -> Outcome {
     print(cx, &found)
 }
 
-/// Prints each winner of an election.
+/// Prints each new leader of an election.
 async fn observe(cx: &Context) -> Outcome {
     let mut observer = cx.cluster.observe(cx.given.word(0));
     loop {

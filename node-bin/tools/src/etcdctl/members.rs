@@ -107,7 +107,7 @@ fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
 pub(crate) async fn move_leader(cx: Context) -> Outcome {
     let target_id = cx.given.member_id(0)?;
     let given = cx.connection.endpoints();
-    // All at once, so that a member that is down does not hide the leader.
+    // Query all members concurrently, so that one that is down does not prevent finding the leader.
     let members = each_member(&cx.cluster, given.clone())?.into_iter();
     let ask = async |(_, member): (_, Client)| (member.call(StatusRequest {}).await, member);
     let (mut asked, mut failed): (FuturesUnordered<_>, _) = (members.map(ask).collect(), None);
@@ -146,7 +146,7 @@ pub(crate) async fn disarm(cx: Context) -> Outcome {
 async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
     let mut answer = cx.cluster.call(AlarmRequest::default()).await?;
     if action == AlarmAction::Deactivate {
-        // As in Go's client, this answer has no header.
+        // As in etcd's Go client, this response has no header.
         let listed = mem::take(&mut answer);
         for AlarmMember { member_id, alarm } in listed.alarms {
             let request = AlarmRequest {

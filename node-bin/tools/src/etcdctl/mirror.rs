@@ -1,4 +1,4 @@
-//! `make-mirror`: copies keys to another cluster, and goes on with each change.
+//! `make-mirror`: copies keys to another cluster, then mirrors subsequent changes.
 
 use std::time::Duration;
 
@@ -67,13 +67,13 @@ pub(crate) async fn make_mirror(cx: Context) -> Outcome {
     mirror.follow(&cx.cluster, revision).await
 }
 
-/// The copy of a range of keys.
+/// Mirrors a range of keys.
 struct Mirror {
     destination: Client,
     prefix: Bytes,
-    /// Stands in the place of `prefix` at the destination.
+    /// Replaces `prefix` at the destination.
     new_prefix: Bytes,
-    /// Largest number of changes in one transaction.
+    /// Maximum number of operations per transaction.
     operations_max: usize,
     copied: u64,
 }
@@ -84,7 +84,7 @@ impl Mirror {
         [&self.new_prefix, rest].concat().into()
     }
 
-    /// Copies all keys of the newest revision, and returns it.
+    /// Copies all keys at the latest revision, and returns that revision.
     async fn copy_all(&mut self, source: &Client) -> Outcome<i64> {
         let (mut key, range_end) = prefix(&self.prefix);
         let mut revision = 0;
@@ -117,7 +117,7 @@ impl Mirror {
         }
     }
 
-    /// Repeats each change after a revision, with one transaction for those of one revision.
+    /// Replays every change after `revision`, grouping the changes of each revision into a transaction.
     async fn follow(&mut self, source: &Client, revision: i64) -> Outcome {
         let (key, range_end) = prefix(&self.prefix);
         let mut watch = Watch::new(

@@ -1,4 +1,4 @@
-//! The names of the options of commands, by the type of their values. So a misspelt name does not compile.
+//! Command option names, as one enum per value type, so that a misspelled name is a compile error.
 
 macro_rules! options {
     ($(#[$doc:meta])* $kind:ident: $($option:ident = $name:literal,)*) => {
@@ -9,7 +9,7 @@ macro_rules! options {
         }
 
         impl $kind {
-            /// The name after the two dashes.
+            /// The option's long name, without the leading dashes.
             pub(crate) const fn name(self) -> &'static str {
                 match self {
                     $($kind::$option => $name,)*
@@ -20,7 +20,7 @@ macro_rules! options {
 }
 
 options! {
-    /// An option that is on or off.
+    /// A boolean option.
     Switch:
     AutoCompact = "auto-compact", AutoDefrag = "auto-defrag", Cluster = "cluster", CountOnly = "count-only",
     DestInsecureTransport = "dest-insecure-transport", Detail = "detail", FromKey = "from-key", Hex = "hex",
@@ -32,14 +32,14 @@ options! {
 }
 
 options! {
-    /// An option with a whole number.
+    /// An integer option.
     Number:
     Limit = "limit", MaxCreateRev = "max-create-rev", MaxModRev = "max-mod-rev", MaxTxnOps = "max-txn-ops",
     MinCreateRev = "min-create-rev", MinModRev = "min-mod-rev", Rev = "rev", Ttl = "ttl",
 }
 
 options! {
-    /// An option with any text.
+    /// A string option.
     Text:
     Consistency = "consistency", DataDir = "data-dir", DestCacert = "dest-cacert", DestCert = "dest-cert",
     DestKey = "dest-key", DestPassword = "dest-password", DestPrefix = "dest-prefix", DestUser = "dest-user",
@@ -49,7 +49,7 @@ options! {
 }
 
 options! {
-    /// An option with any bytes, which may be repeated.
+    /// A repeatable option that takes arbitrary bytes.
     List:
     Prefix = "prefix",
 }

@@ -1,4 +1,4 @@
-//! Runs the program of `lock` or `watch`.
+//! Runs the child process for `lock` or `watch`.
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt, process::Stdio};
 
@@ -8,8 +8,8 @@ use tokio::process::Command;
 
 use super::Failure;
 
-/// Runs a program with these variables, to its end. When `stop` resolves, the program gets SIGTERM. The failure has its
-/// status.
+/// Runs a program to completion with these environment variables, sending it SIGTERM when `stop` resolves. If the
+/// program fails, the failure carries its exit status.
 pub(super) async fn run<const N: usize>(
     words: &[Bytes],
     variables: [(&'static str, String); N],
@@ -24,7 +24,7 @@ pub(super) async fn run<const N: usize>(
         biased;
         status = child.wait() => status,
         () = stop => {
-            // The id is the child's until it has been waited for.
+            // The PID cannot be reused until the child has been reaped.
             if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
                 let _ = kill_process(pid, Signal::TERM);
             }

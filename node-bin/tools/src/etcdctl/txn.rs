@@ -34,7 +34,7 @@ pub(crate) async fn txn(cx: Context) -> Outcome {
     cx.call(txn, |done| text(done, is_hex)).await
 }
 
-/// Reads lines until an empty one.
+/// Parses lines up to the next blank line.
 fn part<T>(parse: impl Fn(&str) -> Outcome<T>) -> Outcome<Vec<T>> {
     let mut parsed = Vec::new();
     loop {
@@ -94,7 +94,7 @@ fn comparison(line: &str) -> Outcome<Compare> {
     })
 }
 
-/// Parses a request, which has the arguments and options of the command line.
+/// Parses a request, which uses the same arguments and options as on the command line.
 fn request(line: &str) -> Outcome<RequestOp> {
     let invalid = || Failure::input(format!("invalid txn request: {line}"));
     let words = words(line).ok_or_else(invalid)?;
@@ -122,7 +122,7 @@ fn text(done: &TxnResponse, is_hex: bool) -> Vec<u8> {
             Some(Response::ResponseRange(found)) => keys::pairs(&found.kvs, is_hex, false),
             Some(Response::ResponsePut(done)) => keys::put_text(done, is_hex),
             Some(Response::ResponseDeleteRange(done)) => keys::deleted_text(done, is_hex),
-            // `request` makes no others.
+            // `request` never produces a nested transaction.
             Some(Response::ResponseTxn(_)) | None => Vec::new(),
         });
     }

@@ -1,16 +1,16 @@
-//! `undelete`: writes keys back as they were at a revision or in a snapshot file, while the cluster runs.
+//! `undelete`: restores keys in a running cluster to their values at a past revision or in a snapshot file.
 //!
-//! Without a revision or a file, [`search`] finds the last deletions. Otherwise [`source`] lists the keys, [`batches`]
-//! writes them as [`verdict`] decides, and [`report`] prints the result.
+//! If neither a revision nor a file is specified, [`search`] finds the most recent deletions. Otherwise, [`source`]
+//! lists the keys, [`verdict`] decides what to do with each, [`batches`] writes them, and [`report`] prints the result.
 //!
 //! Invariants:
 //! - Nothing is written without `--yes`, and nothing is ever deleted.
-//! - Each put is guarded by the revision at which its key was read. So no concurrent put is lost, and the command is
+//! - Each put is conditional on the revision at which its key was read, so no concurrent put is lost and the command is
 //!   idempotent.
-//! - Keys are written in the order of their creation.
-//! - Values are copied from the history before the first write, so a compaction cannot stop the writes halfway.
-//! - Nothing is written if the keys would not fit into the quota that the member reports; see [`space`].
-//! - Memory holds the keys, and the values of one batch.
+//! - Keys are written in their original creation order.
+//! - Values are copied from the history before the first write, so a compaction cannot stop the restore halfway.
+//! - Nothing is written if the keys would exceed the quota that the member reports; see [`space`].
+//! - All keys are held in memory, but only one batch of values.
 
 mod batches;
 mod command_line;
@@ -58,7 +58,7 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
         let text = "--yes needs --rev or --from; without all three, undelete finds the revision";
         return Err(Failure::arguments(text));
     }
-    // The caller may have no rights outside the prefixes.
+    // The user may have no permissions outside the prefixes.
     let probe = RangeRequest {
         key: prefix(first).0,
         count_only: true,
@@ -66,7 +66,7 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
     };
     let header = cx.cluster.call(probe).await?.header;
     let begun = header.unwrap_or_default().revision;
-    // A wrong endpoint has shown by now. The further calls are large, and must outlast an election.
+    // The probe has ruled out a wrong endpoint. The remaining requests are large and must survive an election.
     let timeout = cx.connection.limit().unwrap_or(LONG);
     cx.cluster = cx.cluster.with_timeout(timeout);
     match (revision, file) {
@@ -79,7 +79,7 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
     }
 }
 
-/// Leaves out the prefixes that another one covers, so that no key is listed twice.
+/// Removes prefixes covered by another prefix, so that no key is listed twice.
 fn disjoint(mut prefixes: Vec<Bytes>) -> Vec<Bytes> {
     prefixes.sort();
     prefixes.dedup_by(|later, kept| later.starts_with(kept));
@@ -90,7 +90,7 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
     let keys = source.keys(prefixes).await?;
     let is_dry_run = !cx.given.is(Switch::Yes);
     if !is_dry_run && let Err(error) = source.spool(&keys).await {
-        // The work must go on without a terminal.
+        // Keep working even if the terminal is gone.
         let _ = writeln!(
             io::stderr(),
             "Warning: {error}; a compaction may stop this command halfway"
@@ -109,7 +109,7 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
     };
     let (mut verdicts, mut bytes, mut shortage) = (Vec::with_capacity(keys.len()), 0, None);
     let work = async {
-        // Every run starts with a dry run, which adds up the size.
+        // Every run starts with a dry run, which computes the total size.
         let planned = if is_dry_run {
             &mut verdicts
         } else {
@@ -122,7 +122,7 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
         }
         Ok::<_, Failure>(())
     };
-    // A handler stays for good, and the long list of a dry run must end at a signal.
+    // A signal handler cannot be uninstalled, so a dry run installs none: a signal must stop its long listing.
     let interrupted = (!is_dry_run).then(|| interruption(&[])).transpose()?;
     let ended = tokio::select! {
         ended = work => ended,
@@ -139,7 +139,7 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
         shortage: shortage.as_deref(),
         is_dry_run,
     };
-    // Nothing is printed earlier, so a closed output cannot stop the writes halfway.
+    // Nothing is printed before this point, so a closed pipe cannot stop the writes halfway.
     let printed = match cx.format {
         Format::Json => report.print_json(),
         _ => report.print(cx.is_hex),

@@ -87,7 +87,7 @@ pub(crate) async fn change_password(cx: Context) -> Outcome {
     cx.call(request, |_| "Password updated\n").await
 }
 
-/// Asks twice for a password, or reads it once without a prompt.
+/// Prompts for a password twice, or reads it once without prompting.
 fn new_password(given: &Arguments, user: &str) -> Outcome<String> {
     if !given.is(Switch::Interactive) {
         let mut line = String::new();
@@ -200,7 +200,7 @@ async fn print_role(cx: &Context, role: Bytes) -> Outcome {
     .await
 }
 
-/// The keys of a permission, in one line.
+/// Formats the key range of a permission on one line.
 fn keys(permission: &Permission) -> String {
     let [key, end] =
         [&permission.key, &permission.range_end].map(|key| String::from_utf8_lossy(key));
@@ -255,7 +255,7 @@ pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
     cx.call(request, |_| done).await
 }
 
-/// The keys that a permission is for: the argument at this place, and what follows it.
+/// Parses the key range of a permission from the arguments starting at index `at`.
 fn permitted(given: &Arguments, at: usize) -> Outcome<(Bytes, Bytes)> {
     let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     let (key, end) = (given.word(at), given.words.get(at + 1));
@@ -264,7 +264,7 @@ fn permitted(given: &Arguments, at: usize) -> Outcome<(Bytes, Bytes)> {
         _ if prefix && from_key => Err(Failure::arguments(
             "--from-key and --prefix flags are mutually exclusive",
         )),
-        // The server knows no empty key.
+        // The server does not accept an empty key.
         _ if key.is_empty() && (prefix || from_key) => Ok((open.clone(), open)),
         _ if key.is_empty() => Ok((open, Bytes::new())),
         Some(_) if prefix || from_key => {

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::quotes::{quoted, words};
 
-/// Largest number of lines that are read before they are handled.
+/// Maximum number of input lines to buffer.
 const LINES_MAX: usize = 16;
 
 pub(crate) async fn watch(cx: Context) -> Outcome {
@@ -42,13 +42,13 @@ pub(crate) async fn watch(cx: Context) -> Outcome {
         return interactive(cx, &named).await;
     }
     let (request, command) = request(&cx.given, &named)?;
-    // Never changes: nobody asks for reports.
+    // Never changes, because only interactive mode requests progress notifications.
     let (_reports, asked) = watch::channel(());
     follow(&cx, Watch::new(&cx.cluster, request), &command, asked).await?;
     Err(Failure::new(5, "watch is canceled by the server"))
 }
 
-/// The watch that the arguments describe, and the command for each event.
+/// Builds the watch request from the arguments, and returns it with the command to run for each event.
 fn request(given: &Arguments, named: &[String; 2]) -> Outcome<(WatchCreateRequest, Vec<Bytes>)> {
     let mut keys = given.words.clone();
     if !named[0].is_empty() {
@@ -85,7 +85,7 @@ fn request(given: &Arguments, named: &[String; 2]) -> Outcome<(WatchCreateReques
     Ok((request, given.command()))
 }
 
-/// Prints events until the server ends the watch. Whenever `reports` changes, it asks for a report of progress.
+/// Prints events until the server cancels the watch. Requests a progress notification whenever `reports` changes.
 async fn follow(
     cx: &Context,
     watch: Watch,
@@ -94,7 +94,8 @@ async fn follow(
 ) -> Outcome {
     let mut watch = watch.resume_as_go();
     loop {
-        // As Go's tool, it waits for members that are down, but not for a leader: a script may have other endpoints.
+        // Like upstream etcdctl, wait for members that are down but not for a leader, because a script may have other
+        // endpoints to try.
         let next = wait_out(async || watch.next().await, |error| !error.is_leaderless());
         let mut response = tokio::select! {
             response = next => response?,
@@ -109,7 +110,7 @@ async fn follow(
             let revision = response.header.map_or(0, |header| header.revision);
             print(format!("progress notify: {revision}\n"))?;
         }
-        // Go's client does not pass these on.
+        // etcd's Go client does not expose these fields.
         (response.watch_id, response.cancel_reason) = (0, String::new());
         cx.show(WatchRequest::PATH, &response, |response| {
             text(response, cx.is_hex)
@@ -146,7 +147,7 @@ fn text(response: &WatchResponse, is_hex: bool) -> Vec<u8> {
     events.collect()
 }
 
-/// Runs the command for an event, which is in its environment.
+/// Runs the command for an event, passing the event in environment variables.
 async fn run_for(event: &Event, revision: i64, command: &[Bytes]) -> Outcome {
     let pair = event.kv.clone().unwrap_or_default();
     let kind = event.r#type().as_str_name();
@@ -164,10 +165,10 @@ async fn run_for(event: &Event, revision: i64, command: &[Bytes]) -> Outcome {
     })
 }
 
-/// Begins a watch for each line of the standard input.
+/// Starts a watch for each line of standard input.
 async fn interactive(cx: Context, named: &[String; 2]) -> Outcome {
     let (to_handle, mut lines) = mpsc::channel(LINES_MAX);
-    // Nothing can interrupt a read of the standard input. It ends with the process.
+    // Reading standard input cannot be interrupted, so this thread runs until the process exits.
     thread::spawn(move || {
         for line in io::stdin().lock().lines().map_while(Result::ok) {
             if to_handle.blocking_send(line).is_err() {
@@ -208,7 +209,7 @@ async fn interactive(cx: Context, named: &[String; 2]) -> Outcome {
                 }
             }
             b"progress" => {
-                // There is a receiver: `asked`.
+                // Cannot fail: `asked` is a live receiver.
                 let _ = reports.send(());
             }
             _ => invalid("only support watch"),

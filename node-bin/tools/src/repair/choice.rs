@@ -1,6 +1,6 @@
-//! Chooses the state that reaches furthest, and checks it against a second way to the same entry.
+//! Chooses the most recent recoverable state, and cross-checks it by rebuilding the same state from an older base.
 //!
-//! The second way repeats the entries, so it also shows differences that the check against the log leaves open.
+//! The second rebuild replays the entries, so it reveals differences that checking against the WAL alone would miss.
 
 use std::{cmp::Reverse, path::Path};
 
@@ -10,18 +10,18 @@ use transport_core::raftpb::{Entry, EntryType};
 use super::evidence::{Base, Evidence};
 use crate::progress;
 
-/// Entries per commit.
+/// Number of entries applied per commit.
 const STEP_ENTRIES: usize = 10_000;
 
-/// A base with the entries after it.
+/// A state built by replaying entries onto a base.
 pub(super) struct Candidate<'e> {
     pub base: &'e Base,
     pub store: Rebuilt,
-    /// Entries that were applied although no hard state covers them.
+    /// Number of applied entries that no hard state marks as committed.
     pub unmarked: usize,
-    /// Whether this member was the only voter, so that those are committed too.
+    /// Whether this member was the only voter, in which case the unmarked entries also count as committed.
     pub is_alone: bool,
-    /// Another base that it was compared with.
+    /// The other base that this state was cross-checked against, and the result.
     pub witness: Option<(&'e Base, Comparison)>,
     /// Bases and entries that could not be used.
     pub failures: Vec<String>,
@@ -31,9 +31,9 @@ pub(super) struct Candidate<'e> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Comparison {
     Same,
-    /// The other one ends earlier, and has the same keys at its last revision.
+    /// The other state ends earlier, and both have the same keys at its last revision.
     SameKeysAt(i64),
-    /// This differs.
+    /// The states differ in the named respect.
     Differs(&'static str),
 }
 
@@ -47,7 +47,7 @@ impl Candidate<'_> {
     }
 }
 
-/// What the options allow.
+/// The inputs and options for choosing a state.
 pub(super) struct Choice<'e> {
     pub evidence: &'e Evidence,
     pub salvage: bool,
@@ -56,14 +56,14 @@ pub(super) struct Choice<'e> {
 }
 
 impl<'e> Choice<'e> {
-    /// The best whole state; `None` if there is none with any content. A doubtful state with more revisions comes before it,
-    /// because it may well be right. With `salvage`, so does a damaged one that is newer.
+    /// Returns the best intact state, or `None` if no state has any content. An unverified state with more revisions
+    /// takes precedence, because it may well be correct. With `salvage`, so does a newer damaged state.
     pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
             .map(|base| (self.evidence.reach(base), base))
             .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
             .collect();
-        // The sort is stable: the newest state of `db` comes before an equal one.
+        // The sort is stable, so the newest state of `db` wins ties.
         ranked.sort_by_key(|(reach, base)| Reverse((*reach, base.index())));
         let (mut whole, mut damaged): (Vec<_>, Vec<_>) =
             ranked.into_iter().partition(|(_, base)| base.is_whole());
@@ -79,7 +79,7 @@ impl<'e> Choice<'e> {
             whole.retain(|(_, other)| {
                 other.index() < first.base.index() && other.detached.is_none()
             });
-            // The oldest one takes the most from the log, whose records all have checksums.
+            // Prefer the oldest base, which takes the most data from the WAL, where every record has a checksum.
             let end = self.evidence.log.committed.keys().last().copied();
             whole.sort_by_key(|(reach, other)| (Reverse(end.min(Some(*reach))), other.index()));
             best = Some(match first_of(&whole) {
@@ -87,7 +87,7 @@ impl<'e> Choice<'e> {
                 None => first,
             });
         }
-        // A state whose place in the log is lost has reach 0, and may yet be the newest.
+        // A state whose position in the WAL is unknown has a reach of 0, but may still be the newest.
         let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
         let revision = best.as_ref().map(Candidate::revision);
         damaged.retain(|(its, base)| {
@@ -107,7 +107,7 @@ impl<'e> Choice<'e> {
         Ok(Some(best))
     }
 
-    /// Ends before an entry that cannot be applied.
+    /// Replays entries onto a base, stopping before the first one that cannot be applied.
     fn build(&self, base: &'e Base) -> Result<Candidate<'e>, OpenError> {
         use FatalError::{Impossible, UnknownRequest};
         match self.build_before(base, u64::MAX) {
@@ -151,7 +151,7 @@ impl<'e> Choice<'e> {
             .filter(|entry| entry.index > index);
         let next = later.zip(1..).take_while(|(entry, count)| {
             let is_next = entry.index - index == *count && entry.term >= term && entry.index < end;
-            // After a change of the members, it may not have been alone.
+            // After a membership change, the member may no longer have been the only voter.
             counts && is_next && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
         });
         let unmarked: Vec<Entry> = next.map(|(entry, _)| entry.clone()).collect();
@@ -167,7 +167,8 @@ impl<'e> Choice<'e> {
     }
 }
 
-/// Returns the first if both agree. Otherwise the one with more revisions, because old pages lack rows; or the witness.
+/// Returns `first` if both agree. Otherwise returns the candidate with more revisions, because stale pages are missing
+/// records, or `witness` on a tie.
 fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
     let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness))?;
     let is_refuted =
@@ -183,7 +184,7 @@ fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate
     })
 }
 
-/// `None` if the witness ends before a compaction of the first.
+/// Compares two candidates. Returns `None` if `first` was compacted after the point where `witness` ends.
 fn verdict(
     first: &Candidate<'_>,
     witness: &Candidate<'_>,
@@ -198,7 +199,7 @@ fn verdict(
         witness.revision(),
     );
     let ends_earlier = witness.store.applied().0 < first.store.applied().0;
-    // The index in a database without checksums can be wrong too.
+    // In a database without checksums, the applied index can also be wrong.
     if revision > first.revision() || (!ends_earlier && revision < first.revision()) {
         return Ok(Some(Comparison::Differs("the revision")));
     }
@@ -220,8 +221,8 @@ fn verdict(
     ))
 }
 
-/// The only voter acknowledges an entry as soon as that is on its disk, and writes the hard state later. Its next start
-/// would commit the last entries.
+/// Whether this member was the only voter. A sole voter acknowledges an entry as soon as it is on disk and writes the
+/// hard state later, so it would commit the final entries on its next startup.
 fn is_only_voter(evidence: &Evidence, store: &Rebuilt) -> bool {
     let reader = store.reader();
     let (members, own) = (reader.members(), evidence.log.owner.map(|own| own.node_id));

@@ -1,4 +1,4 @@
-//! Reads a member's files, and finds the states from which its log can be continued.
+//! Reads a member's files and finds the base states onto which its WAL can be replayed.
 
 use std::{
     fs, io,
@@ -25,30 +25,31 @@ use transport_core::{
 use super::{RepairError, proof};
 use crate::progress;
 
-/// What a member's files show.
+/// Everything that could be read from a member's files.
 pub(super) struct Evidence {
     pub log: LogRemains,
-    /// The states to begin with: those of `db`, the newest first, then received ones, then the empty one.
+    /// The base states: first those in `db`, newest first, then databases received as snapshots, then the empty state.
     pub bases: Vec<Base>,
-    /// The `.snap` files that can be read, the oldest first.
+    /// The readable `.snap` files, oldest first.
     snapshots: Vec<Snapshot>,
-    /// Damage that concerns a whole file. The log and each base list their own flaws.
+    /// Damage that affects a whole file. The WAL and each base list their own flaws.
     pub findings: Vec<(PathBuf, String)>,
 }
 
-/// A state from which entries are applied.
+/// A state onto which entries are replayed.
 pub(super) struct Base {
-    /// Where it is from, for the report.
+    /// Where the state came from, for the report.
     pub name: String,
-    /// Whether its flaws are no damage, as those of the older state of a sound file. Go's commits overwrite such a state.
+    /// Whether flaws in this state are expected and not a sign of damage. For example, etcd's commits overwrite the
+    /// older state in a healthy database file.
     pub is_spare: bool,
     /// `None` for the empty state before the first entry.
     pub survey: Option<Survey>,
-    /// Why the log must not be applied to it.
+    /// If set, the reason why the WAL must not be replayed onto this state.
     pub detached: Option<String>,
-    /// Why it is not proved although its pages are sound.
+    /// If set, the reason why this state is unverified even though its pages are intact.
     pub doubt: Option<proof::Doubt>,
-    /// The first entry of the log that it was checked against.
+    /// The first WAL entry that this state was checked against.
     pub checked_from: Option<u64>,
 }
 
@@ -57,7 +58,7 @@ impl Base {
         self.survey.as_ref().map(|survey| &survey.stored)
     }
 
-    /// The last entry that it contains; 0 if that is unknown.
+    /// Returns the index of the last applied entry, or 0 if it is unknown.
     pub(super) fn index(&self) -> u64 {
         self.stored().map_or(0, |stored| stored.applied().0)
     }
@@ -66,7 +67,7 @@ impl Base {
         self.survey.as_ref().map_or(1, |survey| survey.revision)
     }
 
-    /// Whether it has keys, or may have some on pages that a salvage finds.
+    /// Whether the state has keys, or might have some on pages that salvaging can recover.
     pub(super) fn may_have_keys(&self) -> bool {
         self.revision() > 1 || !self.is_whole()
     }
@@ -90,12 +91,12 @@ impl Evidence {
             snapshots: Vec::new(),
             findings: Vec::new(),
         };
-        // First, because its lock shows a member that runs.
+        // Open the database first, because its lock reveals a running member.
         let has_database = evidence.database(&snap_dir.join("db"))?;
         if salvage::is_in_use(&RealDisk, &wal_dir) {
             return Err(RepairError::Running(wal_dir));
         }
-        // The older state of a restored database is the backup, with the index of another log.
+        // In a restored database, the older state is the original backup, whose index refers to a different WAL.
         let newest = evidence.bases.first().filter(|newest| newest.is_whole());
         if (newest.and_then(Base::stored)).is_some_and(Stored::is_restored) {
             evidence.bases.truncate(1);
@@ -129,13 +130,13 @@ impl Evidence {
                 "there is no log; if it is elsewhere, set --wal-dir",
             );
         }
-        // That log alone could be whole, with the data of the wrong cluster.
+        // A foreign WAL could be intact on its own, and would yield the data of the wrong cluster.
         let sound = evidence.bases.first().filter(|base| base.has_sound_pages());
         let is_foreign = |stored: &Stored| !stored.is_restored() && evidence.is_foreign(stored);
         if is_apart && sound.and_then(Base::stored).is_some_and(is_foreign) {
             return Err(RepairError::OtherLog(wal_dir));
         }
-        // The server leaves this file empty while a restored database runs with its own log.
+        // The server leaves this file empty while a restored database runs with its own WAL.
         let started = fs::metadata(snap_dir.join("db.started"));
         let is_own_log = started.map_or(!is_apart, |file| file.len() == 0);
         let mut bases = std::mem::take(&mut evidence.bases);
@@ -153,7 +154,7 @@ impl Evidence {
             (base.checked_from, base.doubt) =
                 proof.map_or_else(|doubt| (None, Some(doubt)), |first| (first, None));
         }
-        // The log may have released the entries of an old received database. That is no damage.
+        // The entries for an old received database may have been purged from the WAL. That is not damage.
         let whole = bases.iter().filter(|base| base.is_whole());
         let newest = whole.map(Base::index).max();
         for base in &mut bases[own_states..] {
@@ -178,7 +179,7 @@ impl Evidence {
         self.findings.push((file.into(), finding.to_string()));
     }
 
-    /// Adds the states of a database file. Returns whether it exists.
+    /// Adds the states found in a database file. Returns whether the file exists.
     fn database(&mut self, file: &Path) -> Result<bool, RepairError> {
         let remains = match DatabaseFile::open_to_read(file).and_then(Remains::on) {
             Ok(remains) => remains,
@@ -224,7 +225,7 @@ impl Evidence {
         Ok(true)
     }
 
-    /// A database may be ahead of the last hard state. The entry that it has applied is committed, with all before it.
+    /// Marks applied entries, and all earlier ones, as committed. The database may be ahead of the last hard state.
     fn mark_applied_entries(&mut self) {
         let sound = self
             .bases
@@ -239,7 +240,7 @@ impl Evidence {
         }
     }
 
-    /// Whether the member had keys of the v2 API, which no snapshot file holds.
+    /// Whether the member had v2 API keys, which a snapshot file cannot hold.
     pub(super) fn has_v2_keys(&self) -> bool {
         let snapshot = self.snapshots.last();
         let later = self
@@ -253,13 +254,13 @@ impl Evidence {
         self.log.committed.values().chain(&self.log.uncommitted)
     }
 
-    /// Whether the log has the whole history. That of a restored member also begins at index 1, but then has a snapshot in
-    /// term 1, and its data is in the database alone.
+    /// Whether the WAL contains the entire history. A restored member's WAL also starts at index 1, but it has a
+    /// snapshot in term 1, and the restored data exists only in the database.
     fn begins_empty(&self) -> bool {
         let recorded = self.log.snapshots.iter().map(|s| (s.index, s.term));
         let saved = self.snapshots.iter().flat_map(|s| &s.metadata);
         let mut snapshots = recorded.chain(saved.map(|s| (s.index, s.term)));
-        // A hole could hide that record.
+        // A gap in the first segment could hide that snapshot record.
         let is_first = |file: &Path| file.ends_with(format!("{0:016x}-{0:016x}.wal", 0));
         let has_hole =
             |(file, flaw): &(PathBuf, Flaw)| is_first(file) && !matches!(flaw, Flaw::End(_));
@@ -273,7 +274,7 @@ impl Evidence {
                 .any(Stored::is_restored)
     }
 
-    /// Why the log is not that of this state, by the rules of a start.
+    /// Returns the reason why the WAL does not belong to this state, if any, using the same rules as server startup.
     fn difference(&self, survey: &Survey, is_own_log: bool) -> Option<String> {
         let (stored, log) = (&survey.stored, &self.log);
         let (index, term) = stored.applied();
@@ -297,7 +298,7 @@ impl Evidence {
         (self.is_foreign(stored)).then(|| "it knows no member of the log's cluster".into())
     }
 
-    /// Whether this state knows no member that the log names.
+    /// Whether this state contains none of the members that the WAL mentions.
     fn is_foreign(&self, stored: &Stored) -> bool {
         let Some(owner) = self.log.owner else {
             return false;
@@ -324,21 +325,21 @@ impl Evidence {
         next.map(|((_, entry), _)| entry)
     }
 
-    /// The last committed entry that a base can be continued to.
+    /// Returns the index of the last committed entry that can be replayed onto a base.
     pub(super) fn reach(&self, base: &Base) -> u64 {
         base.index() + self.after(base).count() as u64
     }
 
-    /// The last entry that any file shows as committed.
+    /// Returns the highest index that any file shows as committed.
     pub(super) fn commit(&self) -> u64 {
-        // The index of a doubtful state may be wrong.
+        // The index of an unverified state may be wrong.
         let trusted = self.bases.iter().filter(|base| base.doubt.is_none());
         let stored = trusted.map(Base::index);
         let saved = self.snapshots.iter().map(Snapshot::index);
         stored.chain(saved).fold(self.log.commit, u64::max)
     }
 
-    /// The members by the newest file that names any.
+    /// Returns the membership from the newest file that lists any members.
     pub(super) fn membership(&self) -> Membership {
         let stored = self.bases.iter().flat_map(Base::stored);
         let stored = stored.map(|stored| (stored.applied().0, stored.membership().clone()));
@@ -355,7 +356,7 @@ fn length(file: &Path) -> u64 {
     fs::metadata(file).map_or(0, |file| file.len())
 }
 
-/// The complete files of a directory that have this ending, by ascending name.
+/// Lists the files in a directory that have this suffix, sorted by name. Skips temporary files.
 fn files(dir: &Path, ending: &str) -> Result<Vec<PathBuf>, RepairError> {
     let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

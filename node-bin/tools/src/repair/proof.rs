@@ -1,8 +1,10 @@
-//! Checks a state with sound pages against the log.
+//! Verifies a state with intact pages against the WAL.
 //!
-//! Sound pages prove little: a lost write leaves an old page with a right checksum, and Go's pages have none.
+//! Intact pages are not enough: a lost write leaves a stale page with a valid checksum, and pages written by etcd have
+//! no checksums at all.
 //!
-//! Invariant: a state passes only if the log has its last entry, and the entries up to there agree with its rows.
+//! Invariant: a state passes only if the WAL contains its last applied entry, and the entries up to that point agree
+//! with its records.
 
 use kvstore::{
     OpenError,
@@ -11,7 +13,7 @@ use kvstore::{
 use raft_node::wal::salvage::{Flaw, LogRemains};
 use transport_core::raftpb::Entry;
 
-/// Why a state with sound pages may be wrong.
+/// Why a state with intact pages may still be wrong.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Doubt {
     #[error("it cannot be checked against the log")]
@@ -34,7 +36,7 @@ pub(super) enum Doubt {
     Mismatch(#[from] Mismatch),
 }
 
-/// Returns the first entry that the state was checked against; `None` if a snapshot stands for them all.
+/// Returns the first entry that the state was checked against, or `None` if a snapshot has replaced all its entries.
 pub(super) fn check(log: &LogRemains, survey: &Survey) -> Result<Option<u64>, Doubt> {
     let (index, term) = survey.stored.applied();
     // A database may be ahead of the last hard state.

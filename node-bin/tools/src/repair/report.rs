@@ -1,4 +1,4 @@
-//! The words of the report. Text from the member's files is escaped, so it cannot control a terminal or a shell.
+//! Formats the repair report. Text from the member's files is escaped, so it cannot control a terminal or a shell.
 
 use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{output, quotes::for_shell, restore::BUMP};
 
-/// Flaws that are listed for one state, unless it is the result.
+/// Maximum number of flaws listed for a state other than the chosen one.
 const FLAWS_MAX: usize = 10;
-/// Keys that are listed for the entries which are left out.
+/// Maximum number of keys listed for entries that were not applied.
 const KEYS_MAX: usize = 20;
 
 fn section(title: &str, lines: &[String]) -> String {
@@ -33,7 +33,7 @@ fn flaws(base: &Base) -> Vec<String> {
         .collect()
 }
 
-/// The part of the report that names the damage.
+/// Formats the section of the report that describes the damage.
 pub(super) fn findings(evidence: &Evidence) -> String {
     let of_files = evidence.findings.iter().cloned();
     let of_log = evidence
@@ -114,12 +114,12 @@ fn members(evidence: &Evidence, membership: &Membership) -> String {
     section(&format!("Members{}", cluster.unwrap_or_default()), &lines)
 }
 
-/// The members, if no state could be built.
+/// Formats the member list for the case where no state could be built.
 pub(super) fn without_state(evidence: &Evidence) -> String {
     members(evidence, &evidence.membership())
 }
 
-/// The members, what the state is made of, and what it lacks.
+/// Describes the members, how the recovered state was built, and what is missing from it.
 pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
     let reader = best.store.reader();
     let membership = match reader.membership() {
@@ -310,7 +310,7 @@ fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) ->
     lines
 }
 
-/// The command that makes a cluster of one from the output.
+/// Formats the command that restores the output as a single-member cluster.
 pub(super) fn saved(evidence: &Evidence, best: &Candidate<'_>, file: &Path, bytes: u64) -> String {
     let id = evidence
         .log

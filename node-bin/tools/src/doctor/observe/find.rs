@@ -1,6 +1,7 @@
-//! Finds the members of a cluster, and the routes to them.
+//! Discovers the members of a cluster and the routes to them.
 //!
-//! Invariant: a password or a token goes only to the given endpoints, and to URLs of members that are as safe as those.
+//! Invariant: passwords and tokens are sent only to the specified endpoints, and to member URLs that are at least as
+//! secure.
 
 use std::{net::IpAddr, slice};
 
@@ -19,24 +20,24 @@ use crate::{
 
 pub(super) struct Target {
     pub listed: pb::Member,
-    /// The given endpoints at which it has answered, such as a forwarded port.
+    /// The specified endpoints at which the member responded, such as a forwarded port.
     pub given: Vec<Route>,
-    /// Its other URLs. They are asked only if those fail.
+    /// The member's other URLs, which are tried only if the specified endpoints fail.
     pub own: Vec<Route>,
-    /// The one of `--metrics-urls` that has shown its metrics.
+    /// The URL from `--metrics-urls` that serves this member's metrics.
     pub metrics: Option<PeerUrl>,
 }
 
-/// One client URL of a member, with the client that calls it.
+/// One client URL of a member, with a client for it.
 #[derive(Clone)]
 pub(super) struct Route {
     pub url: PeerUrl,
     pub client: Client,
-    /// Whether the client has the password or the token of the command line, if there is one.
+    /// Whether the client uses the password or token from the command line, if any.
     pub is_trusted: bool,
 }
 
-/// Whether a URL leads to the machine that dials it.
+/// Whether a URL refers to the local machine.
 pub(super) fn is_local(url: &PeerUrl) -> bool {
     let host = url.host().trim_end_matches('.').to_ascii_lowercase();
     let address = host.parse().map(|address: IpAddr| address.to_canonical());
@@ -45,7 +46,7 @@ pub(super) fn is_local(url: &PeerUrl) -> bool {
         || address.is_ok_and(|address| address.is_loopback() || address.is_unspecified())
 }
 
-/// Whether a URL that a member advertises may get the password that was meant for these endpoints.
+/// Whether credentials intended for these endpoints may be sent to a URL that a member advertises.
 fn is_trusted(url: &PeerUrl, endpoints: &[PeerUrl]) -> bool {
     let is_as_safe = |given: &PeerUrl| {
         (url.is_https() || !given.is_https()) && (is_local(given) || !is_local(url))
@@ -54,8 +55,8 @@ fn is_trusted(url: &PeerUrl, endpoints: &[PeerUrl]) -> bool {
 }
 
 impl<'a> Observer<'a> {
-    /// Asks each endpoint for its list of members. If they differ, that of the highest term counts. If there is none, the
-    /// endpoints stand for the members.
+    /// Requests the member list from each endpoint. If the lists differ, the one with the highest term wins. If no
+    /// endpoint returns a list, the endpoints are treated as the members.
     pub(in super::super) async fn find_members(
         connection: &'a Connection,
         metrics_urls: Vec<PeerUrl>,
@@ -96,7 +97,7 @@ impl<'a> Observer<'a> {
         };
         let Some(list) = answers.iter().flatten().filter(is_real).max_by_key(rank) else {
             if answers.iter().any(Result::is_ok) {
-                let why = "the endpoint is a gRPC proxy, which hides the members; name one of those in `--endpoints`";
+                let why = "the endpoint is a gRPC proxy, which hides the members; pass a member in `--endpoints`";
                 return Err(ToolError::Doctor(why.into()));
             }
             let errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
@@ -133,7 +134,7 @@ impl<'a> Observer<'a> {
                 Ok(answer) if !is_real(&answer) => {
                     observer
                         .unused
-                        .push(format!("{} of `--endpoints` is a gRPC proxy", route.url));
+                        .push(format!("{} in `--endpoints` is a gRPC proxy", route.url));
                     continue;
                 }
                 Ok(answer) => answer,
@@ -141,7 +142,7 @@ impl<'a> Observer<'a> {
                     let mut routes = observer.targets.iter().flat_map(|target| &target.own);
                     if routes.all(|own| own.url != route.url) {
                         observer.unused.push(format!(
-                            "{} of `--endpoints`: {}",
+                            "{} in `--endpoints`: {}",
                             route.url,
                             reason(error)
                         ));
@@ -164,7 +165,7 @@ impl<'a> Observer<'a> {
         Ok(observer)
     }
 
-    /// Takes the endpoints for the members. `errors` say why none of them has sent the list.
+    /// Treats the endpoints as the members. `errors` explains why none of them returned the member list.
     async fn with_only(
         mut self,
         given: Vec<Route>,
@@ -182,13 +183,13 @@ impl<'a> Observer<'a> {
                      `kubeadm certs check-expiration` lists them"
             }
             false if reasons.contains("no answer") || reasons.contains("deadline") => {
-                ". After a start, a Go member serves no client until it has reached a majority. Read its log: a peer \
-                 certificate may have ended"
+                ". After starting, an etcd member serves no clients until it reaches a quorum. Check its log: a peer \
+                 certificate may have expired"
             }
             false => "",
         };
         let failure = ToolError::Doctor(format!("no member could be asked: {reasons}{renew}"));
-        // The password is wrong, or the other endpoints would only repeat their errors.
+        // Either the password is wrong, or the other endpoints would just fail in the same way again.
         let is_hopeless = |error: &Error| matches!(error.cause(), Error::Connect { .. });
         if errors.iter().any(|error| matches!(error, Error::Login(_)))
             || errors.iter().all(is_hopeless)
@@ -218,15 +219,15 @@ impl<'a> Observer<'a> {
             }
         }
         let advice = if reasons.contains("not supported for learner") {
-            "A learner does not tell it: add a voter to `--endpoints`."
+            "Learners do not serve the member list, so add a voter to `--endpoints`."
         } else if self.connection.has_user() {
-            "A login needs a leader. Until there is one, name all members in `--endpoints`."
+            "A login needs a leader. Until one is elected, list all members in `--endpoints`."
         } else {
-            "With authentication on it takes `--user`, and a login needs a leader. Without one, name all members in \
+            "If authentication is enabled, pass `--user`. A login needs a leader; without one, list all members in \
              `--endpoints`."
         };
         self.unlisted = Some(format!(
-            "The list of members cannot be read: {reasons}. {advice}"
+            "The member list could not be read: {reasons}. {advice}"
         ));
         Ok(self)
     }

@@ -1,4 +1,4 @@
-//! Reads the metrics of a member, at its client URL or at one of `--metrics-urls`.
+//! Scrapes a member's metrics from its client URL or from one of `--metrics-urls`.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use transport_http::{
 use super::{Observer, REASON_CHARS_MAX, unix_time};
 use crate::client::SHORT;
 
-/// Longest text of metrics; real ones have some hundred kB. Beyond it, they count as unreadable.
+/// Maximum size of a metrics response. Typical ones are a few hundred kB. A larger one is treated as unreadable.
 const METRICS_BYTES_MAX: usize = 16 << 20;
 
 /// The metrics of a member at one moment.
@@ -23,12 +23,12 @@ const METRICS_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Scrape {
     pub reading: Reading,
     pub extras: Extras,
-    /// By how much its clock is ahead.
+    /// How far the member's clock is ahead of the local clock, in seconds.
     pub clock_ahead: Option<f64>,
 }
 
 impl Observer<'_> {
-    /// Finds out whose metrics these URLs show. Those of no member are remembered with the reason.
+    /// Matches each metrics URL to a member. URLs that match no member are recorded with the reason.
     pub(super) async fn match_metrics(&mut self, urls: Vec<PeerUrl>) {
         let scrapes = join_all(urls.iter().map(|url| self.scrape_at(url, None))).await;
         for (url, scrape) in urls.into_iter().zip(scrapes) {
@@ -36,24 +36,26 @@ impl Observer<'_> {
             let mut targets = self.targets.iter_mut();
             let target = id.and_then(|id| {
                 let target = targets.find(|target| format!("{:x}", target.listed.id) == id);
-                target.ok_or_else(|| format!("its member {id} is not in this cluster"))
+                target.ok_or_else(|| {
+                    format!("it belongs to member {id}, which is not in this cluster")
+                })
             });
             match target {
                 Ok(target) => target.metrics = Some(url),
                 Err(why) => self
                     .unused
-                    .push(format!("{url} of `--metrics-urls`: {why}")),
+                    .push(format!("{url} in `--metrics-urls`: {why}")),
             }
         }
     }
 
-    /// The metrics of the member with this id, or of any.
+    /// Scrapes the metrics of the member with this ID, or of any member if `id` is `None`.
     pub(super) async fn scrape_at(&self, url: &PeerUrl, id: Option<u64>) -> Result<Scrape, String> {
         let client = HttpClient::over(
             Arc::new(FixedConnector(self.connector.clone(), url.clone())),
             SHORT,
         );
-        // The path of a socket does not fit into a request's URL.
+        // A Unix socket path cannot be part of a request URL.
         let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
         let (asked, path) = (unix_time(), format!("{base}/metrics"));
         let answer = client
@@ -63,7 +65,7 @@ impl Observer<'_> {
         let (status, headers, body) =
             answer.map_err(|error| printable(error.to_string(), REASON_CHARS_MAX))?;
         if status != StatusCode::OK {
-            return Err(format!("{url} answers {status}"));
+            return Err(format!("{url} returned {status}"));
         }
         let text = String::from_utf8_lossy(&body);
         let reading = Reading::from_metrics(&text, answered).filter(|reading| {
@@ -71,11 +73,11 @@ impl Observer<'_> {
             ids.is_none_or(|(own, id)| *own == format!("{id:x}"))
         });
         let reading =
-            reading.ok_or_else(|| format!("{url} does not show the metrics of this member"))?;
+            reading.ok_or_else(|| format!("{url} does not serve this member's metrics"))?;
         let date = headers.get(header::DATE);
         let date =
             date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
-        // The header has whole seconds, and is from some moment of the request.
+        // The `Date` header has a resolution of one second, and was generated at some point during the request.
         let ahead = |date: f64| (date - answered).max(0.0) + (date + 1.0 - asked).min(0.0);
         Ok(Scrape {
             reading,

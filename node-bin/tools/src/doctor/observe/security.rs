@@ -1,4 +1,4 @@
-//! Looks at the certificates of a member, and tries whether it serves strangers.
+//! Inspects a member's certificates and probes whether it allows unauthenticated access.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ fn lifetime(begin: u64, end: u64) -> Lifetime {
 }
 
 impl Observer<'_> {
-    /// The certificates of the command line, by their options.
+    /// Returns the validity periods of the certificates specified on the command line, by option name.
     pub(super) async fn own_certificates(&self) -> BTreeMap<String, Lifetime> {
         let all = self.connector.tls().lifetimes().await.into_iter();
         let named = all.map(|(flag, own)| {
@@ -34,8 +34,9 @@ impl Observer<'_> {
         named.collect()
     }
 
-    /// The certificates that a member shows in handshakes, by their flags, and whether these are all that it has. A member
-    /// of ours tells of its peer certificate in its metrics, which spares its log a refused connection.
+    /// Returns the certificates that a member presents in TLS handshakes, by flag name, and whether the list is
+    /// complete. `tells` means that the member reports its peer certificate in its metrics, as node-bin does. Its peer
+    /// port is then not probed, which keeps a rejected connection out of its log.
     pub(super) async fn shown_certificates(
         &self,
         target: &Target,
@@ -47,7 +48,7 @@ impl Observer<'_> {
         let peer_urls = target.listed.peer_urls.iter();
         let mut peer_urls = peer_urls.filter_map(|url| PeerUrl::parse(url).ok());
         let peer_url = peer_urls.find(PeerUrl::is_https).filter(|_| !tells);
-        // Seen from another machine, a loopback URL is not the member's.
+        // From another machine, a loopback URL does not reach the member.
         let is_elsewhere = |peer: &PeerUrl| is_local(peer) && !client_url.is_some_and(is_local);
         let is_hidden = peer_url.as_ref().is_some_and(is_elsewhere);
         let peer_url = peer_url.filter(|_| !is_hidden);
@@ -69,8 +70,8 @@ impl Observer<'_> {
         (all.collect(), is_all)
     }
 
-    /// Whether a member has a URL for other machines, and lets a caller without a certificate and a name read there. It
-    /// has just answered at `working`.
+    /// Whether a member advertises a non-local URL at which a client can read without a certificate or user name.
+    /// `working` is a URL at which the member has just responded.
     pub(super) async fn probe_anonymous_read(
         &self,
         target: &Target,
@@ -80,11 +81,11 @@ impl Observer<'_> {
         let urls = target.listed.client_urls.iter();
         let urls = urls.filter_map(|url| self.connection.url(url).ok());
         let exposed = urls.filter(|url| !is_local(url) || is_everywhere(url));
-        // A plain one is open if any is.
+        // Prefer a plain HTTP URL: if any URL allows anonymous access, that one does.
         let Some(exposed) = exposed.min_by_key(PeerUrl::is_https) else {
             return Some(false);
         };
-        // All its URLs of one scheme have the same rules, and a forwarded port may be the only way.
+        // All URLs with the same scheme have the same access rules, and a forwarded port may be the only route.
         let is_known = working.is_https() == exposed.is_https();
         let stranger = self
             .connection

@@ -1,9 +1,10 @@
-//! Writes keys back in transactions, with optimistic concurrency control: read, decide, write if nothing has changed.
+//! Restores keys in batched transactions with optimistic concurrency control: read the keys, decide, then write only if
+//! they are unchanged.
 //!
-//! A client cannot ask for the limits of a transaction. So a refused batch is halved, and the size grows again after each
-//! success. That also isolates a key that is too large or always changes.
+//! Clients cannot query a member's transaction limits, so a rejected batch is halved and the batch size grows again
+//! after each success. Halving also isolates any key that is too large or changes constantly.
 //!
-//! Invariant: a batch begins only after all earlier keys have their verdict.
+//! Invariant: a batch starts only after every earlier key has a verdict.
 
 use std::{
     collections::BTreeSet,
@@ -39,9 +40,9 @@ use crate::{
     etcdctl::{Failure, Outcome},
 };
 
-/// Most bytes of keys and values in a batch of several keys. The default of `--max-request-bytes` is 1.5 MiB.
+/// Maximum total size of the keys and values in a multi-key batch. `--max-request-bytes` defaults to 1.5 MiB.
 const BYTES_MAX: usize = 1 << 20;
-/// Pause before a batch is repeated after an error.
+/// Delay before retrying a batch after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) struct Batches<'a> {
@@ -49,22 +50,22 @@ pub(super) struct Batches<'a> {
     pub source: &'a Source,
     pub rules: Rules,
     pub is_dry_run: bool,
-    /// How long a batch is repeated after errors that may pass.
+    /// How long to retry a batch after transient errors.
     pub retry_timeout: Duration,
     pub bar: ProgressBar,
 }
 
 /// The result of one attempt at a batch.
 enum Attempt {
-    /// The verdicts of its first keys, at least one, and the space that their writes take.
+    /// The verdicts for the batch's leading keys (at least one), and the space that their writes use.
     Done(Vec<Verdict>, u64),
-    /// Nothing is written. If the batch has only one key, this is its verdict.
+    /// Nothing was written. If the batch has only one key, this is its verdict.
     Refused(Verdict),
 }
 
 impl Batches<'_> {
-    /// Appends the verdict of each key once it is carried out. So the caller has them after an interruption too.
-    /// Returns the estimated space that the writes take in the database.
+    /// Appends each key's verdict as soon as it is carried out, so that the caller has the verdicts even after an
+    /// interruption. Returns the estimated database space that the writes use.
     pub(super) async fn run(
         &self,
         keys: &[ListedKey],
@@ -88,7 +89,7 @@ impl Batches<'_> {
         Ok(total_bytes)
     }
 
-    /// A write without an answer may be applied, also later. Its guards make a second attempt safe.
+    /// A write that got no response may have been applied, or may still be. Its guards make retrying safe.
     async fn attempt_with_retries(&self, position: usize, keys: &[ListedKey]) -> Outcome<Attempt> {
         let (begun, mut has_warned) = (Instant::now(), false);
         loop {
@@ -106,7 +107,7 @@ impl Batches<'_> {
             if !has_warned {
                 let text =
                     "trying again. Keys that were written without an answer count as unchanged";
-                // The work must go on without a terminal.
+                // Keep working even if the terminal is gone.
                 let warn = || writeln!(io::stderr(), "Warning: {error}; {text}");
                 let _ = self.bar.suspend(warn);
                 has_warned = true;
@@ -145,7 +146,7 @@ impl Batches<'_> {
             Err(error) if is_status(&error, ApplyError::LeaseNotFound) => {
                 Attempt::Refused(Verdict::LeaseEnded)
             }
-            // The lease may have other keys, outside the rights of the user.
+            // The lease may be attached to other keys that the user has no permission for.
             Err(error) if is_status(&error, ApplyError::PermissionDenied) && !leases.is_empty() => {
                 Attempt::Refused(Verdict::Denied)
             }
@@ -153,7 +154,7 @@ impl Batches<'_> {
         })
     }
 
-    /// Returns the ids of the leases that have ended.
+    /// Returns the IDs of the leases that have expired or been revoked.
     async fn ended(&self, leases: &BTreeSet<i64>) -> Result<Vec<i64>, RecordError> {
         let check = async |&id: &i64| {
             let request = LeaseTimeToLiveRequest { id, keys: false };
@@ -166,7 +167,7 @@ impl Batches<'_> {
     }
 }
 
-/// How many of the records fit into a batch; at least one.
+/// Returns how many of the records fit in a batch, which is at least one.
 fn fitting(records: &[KeyValue]) -> usize {
     let mut bytes = 0;
     let fit = records.iter().take_while(|record| {
@@ -176,7 +177,7 @@ fn fitting(records: &[KeyValue]) -> usize {
     fit.count().max(1)
 }
 
-/// Holds while the key is as it was read. An absent key has revision 0.
+/// A comparison that succeeds only if the key is unchanged since it was read. A missing key has revision 0.
 fn guard(old: &KeyValue, present: Option<&KeyValue>) -> Compare {
     let revision = present.map_or(0, |present| present.mod_revision);
     Compare {

@@ -1,6 +1,6 @@
 //! Builds a command that the user can paste into a shell.
 //!
-//! Invariant: it has the user's options for the connection, but no password and no token.
+//! Invariant: the command includes the user's connection options, but never a password or token.
 
 use std::{env, os::unix::ffi::OsStrExt, path::Path};
 
@@ -15,9 +15,9 @@ use crate::{
 
 const SECRETS: [&str; 2] = ["password", "auth-jwt-token"];
 
-/// The command that brings back the keys of a revision.
+/// Builds the command that restores the keys from a revision.
 pub(super) fn command_line(given: &Arguments, prefixes: &[Bytes], revision: i64) -> String {
-    // The `etcdctl` in the user's PATH may be Go's.
+    // The `etcdctl` in the user's PATH may be upstream's, which has no `undelete`.
     let program = env::args_os().next().unwrap_or_default();
     let mut words = vec![word(program.as_bytes())];
     if !Path::new(&program).ends_with("etcdctl") {
@@ -32,7 +32,7 @@ pub(super) fn command_line(given: &Arguments, prefixes: &[Bytes], revision: i64)
     format!("{} --rev {revision} --yes", words.join(" "))
 }
 
-/// The shared options of the command line. Variables stay in the user's shell.
+/// Returns the global options from the command line. Environment variables are omitted, since the shell still has them.
 fn connection(given: &Arguments) -> Vec<String> {
     let (matches, mut words) = (&given.matches, Vec::new());
     for option in all_options() {
@@ -53,7 +53,7 @@ fn connection(given: &Arguments) -> Vec<String> {
     words
 }
 
-/// Any bytes as one word. Those that are not printable ASCII need the `$'…'` of bash and zsh.
+/// Quotes arbitrary bytes as one shell word. Anything but printable ASCII needs the `$'…'` syntax of bash and zsh.
 fn word(bytes: &[u8]) -> String {
     let is_printable = |byte: &u8| (b' '..=b'~').contains(byte);
     match bytes {

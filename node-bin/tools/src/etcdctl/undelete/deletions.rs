@@ -1,6 +1,4 @@
-//! Turns the events of a history into a short list of deletions. Sans-IO: does no I/O and reads no clock.
-//!
-//! Invariant: at the revision before a listed deletion, each of its keys has the value that was deleted.
+//! Summarizes the event history as a short list of deletions. This module performs no I/O and reads no clock.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,15 +6,15 @@ use kvstore::pb::mvccpb::{Event, event::EventType};
 
 use super::verdict::is_lock;
 
-/// Most deletions that are listed because they are the last, and because they are larger than those.
+/// Maximum number of recent deletions to list, and of older deletions that are listed because they are larger.
 const LISTED_MAX: usize = 10;
 const LARGEST_MAX: usize = 3;
-/// Most revisions with deletions that are remembered. The oldest are forgotten.
+/// Maximum number of revisions with deletions to track. The oldest are dropped first.
 const REVISIONS_MAX: usize = 1 << 20;
-/// Most revisions between two deletions of one series.
+/// Maximum gap between two deletions in the same series, in revisions.
 const GAP_MAX: i64 = 100;
 
-/// The keys that one revision has deleted, or a series of revisions with one key each.
+/// The keys deleted by one revision, or by a series of revisions that each deleted one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Deletion {
     pub first_revision: i64,
@@ -24,15 +22,15 @@ pub(super) struct Deletion {
     pub keys: usize,
     /// One of the keys.
     pub example: Box<[u8]>,
-    /// The revision that last wrote the example; 0 if that is before the history.
+    /// The revision that last wrote `example`, or 0 if that predates the retained history.
     written: i64,
 }
 
-/// The deletions of a history. The events of each key must come in order.
+/// Collects the deletions in a history. The events for each key must be added in order.
 #[derive(Default)]
 pub(super) struct Deletions {
     by_revision: BTreeMap<i64, Deletion>,
-    /// The revision that last wrote each living key; `None` for a lock.
+    /// The revision that last wrote each existing key, or `None` for a lock key.
     written: HashMap<Box<[u8]>, Option<i64>>,
 }
 
@@ -47,7 +45,7 @@ impl Deletions {
             self.written.insert(key.into(), written);
             return;
         }
-        // Locks do not come back, and they would hide the other deletions.
+        // Lock keys are never restored, and listing them would crowd out other deletions.
         let Some(written) = self.written.remove(key).unwrap_or(Some(0)) else {
             return;
         };
@@ -64,12 +62,12 @@ impl Deletions {
         }
     }
 
-    /// The last deletions after a revision, and the largest ones, with the newest last. Also counts the others.
+    /// Returns the most recent and the largest deletions after a revision, newest last, and the number omitted.
     pub(super) fn last(self, after: i64) -> (Vec<Deletion>, usize) {
         let all = self.by_revision.into_values();
         let mut all: Vec<_> = all.filter(|it| it.first_revision > after).collect();
         if all.len() > LISTED_MAX {
-            // The very last one is the most likely mistake.
+            // Keep the latest deletion separate, because it is the most likely mistake.
             let newest = all.pop();
             all = joined(all);
             all.extend(newest);
@@ -87,7 +85,7 @@ impl Deletions {
     }
 }
 
-/// Joins single deletions that follow each other closely. Kubernetes deletes the objects of a namespace so.
+/// Merges single-key deletions that occur close together. Kubernetes deletes a namespace's objects this way.
 fn joined(deletions: Vec<Deletion>) -> Vec<Deletion> {
     let (mut all, mut open) = (Vec::new(), None::<Deletion>);
     for next in deletions {
@@ -95,7 +93,7 @@ fn joined(deletions: Vec<Deletion>) -> Vec<Deletion> {
             |series: &&mut Deletion| next.first_revision - series.last_revision <= GAP_MAX;
         match open.as_mut().filter(is_near) {
             _ if next.keys > 1 => all.push(next),
-            // The revision before the series lacks this key, or has an older value.
+            // At the revision before the series, this key is missing or has an older value.
             Some(series) if next.written >= series.first_revision => all.push(next),
             Some(series) => {
                 series.last_revision = next.last_revision;

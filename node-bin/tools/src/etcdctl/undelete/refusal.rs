@@ -1,4 +1,4 @@
-//! Tells apart the errors that `undelete` has an answer to. In etcd's API, the message of a status identifies it.
+//! Classifies the errors that `undelete` can handle. In etcd's API, errors are identified by their status message.
 
 use kvstore::ApplyError;
 use node_client::{Code, Error};
@@ -21,7 +21,7 @@ pub(super) fn may_pass(error: &Error) -> bool {
         || matches!(error, Error::Status { message, .. } if message == "etcdserver: too many requests")
 }
 
-/// Adds the way out to an error.
+/// Adds a suggested fix to an error.
 pub(super) fn explained(error: Error) -> Failure {
     let advice = if error.is_compacted() {
         "give --from a snapshot file from before the deletion, such as an export of the backup"

@@ -1,6 +1,6 @@
 //! Prints what `undelete` has done, or would do.
 //!
-//! A dry run lists each key that differs from the source. A real run lists only the keys that the cluster refused.
+//! A dry run lists every key that differs from the source. A real run lists only the keys that the cluster rejected.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kvstore::offline::ListedKey;
@@ -31,7 +31,7 @@ pub(super) struct Report<'a> {
     /// One verdict for each key, in order. A run that stops early has fewer verdicts than keys.
     pub verdicts: &'a [Verdict],
     pub revision: i64,
-    /// The estimated space that all writes take in the database.
+    /// The estimated database space used by all writes.
     pub bytes: u64,
     /// Why the writes would not fit into the quota.
     pub shortage: Option<&'a str>,
@@ -72,7 +72,7 @@ impl Report<'_> {
         print(text)
     }
 
-    /// One object. Keys are in base64, as in the other commands. They are printed one by one, because they may be many.
+    /// Prints one JSON object, with keys in base64 as in other commands. Keys are streamed, because there may be many.
     pub(super) fn print_json(&self) -> Outcome {
         let counts =
             VERDICTS.map(|(verdict, name, _)| format!(r#""{name}":{}"#, self.count(verdict)));
@@ -111,7 +111,7 @@ impl Report<'_> {
     }
 }
 
-/// A key without bytes that a terminal would obey.
+/// Formats a key so that it contains no terminal control characters.
 pub(super) fn shown(key: &[u8], is_hex: bool) -> String {
     match is_hex {
         true => key.iter().map(|byte| format!("\\x{byte:02x}")).collect(),

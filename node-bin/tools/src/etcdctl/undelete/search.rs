@@ -1,4 +1,4 @@
-//! Finds the last deletions with a watch of the whole history, and prints the command for each.
+//! Finds recent deletions by watching the entire history, and prints the command that reverts each one.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -20,9 +20,9 @@ use crate::{
     progress,
 };
 
-/// Silence after which the member is asked for its progress. Go's server pauses for 100 ms between parts of the history.
+/// Idle time before requesting a progress notification. etcd pauses for 100 ms between batches of history.
 const QUIET: Duration = Duration::from_millis(500);
-/// The prefix of Kubernetes' objects.
+/// The key prefix of Kubernetes objects.
 const KUBERNETES: &[u8] = b"/registry/";
 
 pub(super) async fn search(cx: &Context, prefixes: &[Bytes], newest: i64) -> Outcome {
@@ -112,7 +112,7 @@ async fn scan(
                 return Ok(oldest);
             }
         };
-        // Only a canceled watch tells the revision of the last compaction.
+        // The compaction revision is reported only when a watch is canceled.
         if canceled.compact_revision <= oldest {
             let text = format!("cannot read the history: {}", canceled.cancel_reason);
             return Err(Failure::new(1, text));
@@ -122,7 +122,7 @@ async fn scan(
     Ok(oldest)
 }
 
-/// The next events, or a report of progress up to `newest` that follows a silence.
+/// Returns the next events, or a progress notification up to `newest` that follows an idle period.
 async fn next(
     cluster: &Client,
     key: &Bytes,
@@ -147,16 +147,16 @@ async fn next(
     }
 }
 
-/// Waits until a member has had the time to send more of the history.
+/// Waits until the member has had time to send more of the history.
 ///
-/// Go's 3.4.16 reports progress even for a watch that is behind. But it creates no watch while it reads the history, so a
-/// new watch is a barrier.
+/// etcd 3.4.16 sends progress notifications even for a watch that has not caught up. However, it does not create
+/// watches while it is reading history, so creating one acts as a barrier.
 async fn silence(cluster: &Client, key: &Bytes) -> Result<(), Error> {
     sleep(QUIET).await;
     cluster.key(key).watch().await.map(drop)
 }
 
-/// The revision up to which the watch has all events.
+/// Returns the revision up to which the watch has delivered all events.
 fn reached(response: &WatchResponse) -> i64 {
     match response.events.last().and_then(|event| event.kv.as_ref()) {
         Some(last) => last.mod_revision,

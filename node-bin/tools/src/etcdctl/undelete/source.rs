@@ -1,4 +1,4 @@
-//! The state that keys come back from: a revision of the cluster's history, or of a snapshot file.
+//! The source of the restored keys: a revision in the cluster's history or in a snapshot file.
 
 use std::{io, path::Path};
 
@@ -22,11 +22,12 @@ use crate::{
     progress,
 };
 
-/// Most keys in a transaction: the default of `--max-txn-ops`.
+/// Maximum number of keys per transaction, equal to the default of `--max-txn-ops`.
 pub(super) const KEYS_MAX: usize = 128;
-/// Keys in the first page of a list.
+/// Number of keys in the first page of a listing.
 const PAGE_KEYS: i64 = 1000;
-/// A member counts all further keys for each page. So pages of a fixed size would take quadratic time.
+/// Pages grow with the key count. A member counts all remaining keys for each page, so fixed-size pages would take
+/// quadratic time.
 const PAGES: i64 = 32;
 
 pub(super) enum Source {
@@ -59,7 +60,7 @@ impl Source {
         Ok(Source::History(Box::new(cluster.clone()), revision, None))
     }
 
-    /// A file at this revision, or else at its newest.
+    /// Opens a snapshot file at this revision, or at its latest revision if none is given.
     pub(super) fn file(path: &str, revision: Option<i64>) -> Outcome<Source> {
         let _spinner = progress::spinner("checking the file");
         let file = SnapshotReader::open(Path::new(path));
@@ -78,7 +79,7 @@ impl Source {
         *revision
     }
 
-    /// The keys with these disjoint prefixes, in the order of their creation. Fails if there is none.
+    /// Lists the keys under these disjoint prefixes in creation order. Fails if there are none.
     pub(super) async fn keys(&self, prefixes: &[Bytes]) -> Outcome<Vec<ListedKey>> {
         let _spinner = progress::spinner("listing the keys");
         let mut keys = Vec::new();
@@ -107,7 +108,7 @@ impl Source {
         Ok(keys)
     }
 
-    /// Copies the records of the [`keys`](Self::keys) out of the history. After an error, it keeps those that it has.
+    /// Copies the records of the [`keys`](Self::keys) out of the history. On error, the records copied so far are kept.
     pub(super) async fn spool(&mut self, keys: &[ListedKey]) -> Result<(), RecordError> {
         let Source::History(cluster, revision, spool) = self else {
             return Ok(());
@@ -124,7 +125,7 @@ impl Source {
         Ok(())
     }
 
-    /// The first records of a batch, at least one. It begins at this position of the [`keys`](Self::keys).
+    /// Returns the leading records of a batch, at least one. The batch starts at this position in [`keys`](Self::keys).
     pub(super) async fn records(
         &self,
         position: usize,
@@ -140,8 +141,8 @@ impl Source {
         }
     }
 
-    /// Whether the cluster's lease with this id and TTL can be the one of the source. A file may be from another cluster,
-    /// whose clients chose the same id.
+    /// Whether the cluster's lease with this ID and TTL could be the same lease as in the source. A snapshot file may
+    /// come from another cluster whose clients chose the same ID.
     pub(super) fn has_lease(&self, id: i64, granted_ttl_s: i64) -> Result<bool, RecordError> {
         match self {
             Source::History(..) => Ok(true),
@@ -150,7 +151,7 @@ impl Source {
     }
 }
 
-/// Appends the keys with a prefix, in pages.
+/// Appends the keys under a prefix, reading them page by page.
 async fn list(
     cluster: &Client,
     begin: &[u8],
@@ -176,7 +177,7 @@ async fn list(
             }
             page => page?,
         };
-        // A copy, because a slice would keep the whole response in memory.
+        // Copy the key, because a slice would keep the whole response in memory.
         keys.extend(page.kvs.iter().map(|record| ListedKey {
             key: record.key[..].into(),
             created: record.create_revision,
@@ -199,7 +200,7 @@ async fn old_records(
     records.ok_or(RecordError::Missing(revision))
 }
 
-/// Reads keys in one transaction. Revision 0 is the newest.
+/// Reads keys in one transaction. Revision 0 means the latest.
 pub(super) async fn read(
     cluster: &Client,
     keys: &[ListedKey],

@@ -19,15 +19,15 @@ use crate::output;
 const PAGE_BYTES: u64 = 4096;
 /// etcd fills the leaves of its `key` bucket to 90 %.
 const FILLED_BYTES: u64 = PAGE_BYTES * 9 / 10;
-/// Bytes of a row in addition to its key and value: its entry in the leaf, its revision, and the other fields.
+/// Per-record overhead in addition to the key and value: the leaf element, the revision and the other fields.
 const ROW_OVERHEAD_BYTES: u64 = 64;
-/// The estimate is raised by one part in this many, for branch pages and for pages that are not reusable yet.
+/// The estimate is increased by `1 / MARGIN_DIVISOR` to cover branch pages and pages that are not yet reusable.
 const MARGIN_DIVISOR: u64 = 16;
-/// A member adds the size of a request to the size of its file, even if the file has free pages. This covers one batch.
+/// Headroom for one batch. The quota check adds the request size to the file size, even if the file has free pages.
 const REQUEST_BYTES_MAX: u64 = 3 << 19;
 
-/// The space that a record takes in the database, if its neighbours have the same size. A bbolt leaf has at least two
-/// rows and takes whole pages, which can double the size of a value.
+/// Estimates the database space for a record, assuming its neighbors are the same size. A bbolt leaf holds at least two
+/// records and occupies whole pages, which can double the space that a value needs.
 pub(super) fn stored_bytes(record: &KeyValue) -> u64 {
     let row = ROW_OVERHEAD_BYTES + (record.key.len() + record.value.len()) as u64;
     let rows = (FILLED_BYTES / row).max(2);

@@ -1,4 +1,5 @@
-//! Keeps records in a temporary file, so that a compaction cannot take them. The file has no name, so nothing stays behind.
+//! Spools records to a temporary file, so that a compaction cannot remove them. The file is unnamed, so it is never
+//! left behind.
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
@@ -6,14 +7,14 @@ use bytes::Bytes;
 use kvstore::pb::mvccpb::KeyValue;
 use prost::Message;
 
-/// The file takes at most this fraction of the free space. Its disk may be a member's, or memory.
+/// The file may use at most `1 / SPACE_DIVISOR` of the free space, because it may be on a member's disk or in memory.
 const SPACE_DIVISOR: u64 = 10;
 
-/// The records of the first keys, in their order.
+/// The records of the keys spooled so far, in order.
 pub(super) struct Spool {
     file: File,
     bytes_max: u64,
-    /// Where each record ends.
+    /// The end offset of each record.
     ends: Vec<u64>,
 }
 
@@ -46,7 +47,7 @@ impl Spool {
         Ok(())
     }
 
-    /// `position` must be below [`len`](Self::len).
+    /// Reads a record. `position` must be less than [`len`](Self::len).
     pub(super) fn record(&self, position: usize) -> io::Result<KeyValue> {
         let at = self.start(position);
         let mut bytes = vec![0; (self.ends[position] - at) as usize];

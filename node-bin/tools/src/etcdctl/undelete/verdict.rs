@@ -1,27 +1,27 @@
-//! Decides what happens to one key. Sans-IO: does no I/O and reads no clock.
+//! Decides whether to restore a key. This module performs no I/O and reads no clock.
 
 use kvstore::pb::mvccpb::KeyValue;
 
-/// A lease id with this many hexadecimal digits ends no key by chance.
+/// A key is unlikely to end by coincidence in a lease ID with this many hexadecimal digits.
 const LONG_ID_DIGITS: usize = 8;
 
-/// What happens to a key of the source.
+/// The decision for one key from the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Create,
     Overwrite,
-    /// It exists with the value of the source.
+    /// The key exists and has the same value as in the source.
     Unchanged,
-    /// It has another value, which stays.
+    /// The key has a different value, which is kept.
     Changed,
     LeaseEnded,
-    /// It is the key of a lock or a candidate. Its owner has given up its place, and another may hold it.
+    /// The key belongs to a lock or an election. Its owner has released it, and another client may hold the lock now.
     Lock,
-    /// It is attached to another lease now, whose owner relies on its value, as the leader of an election does.
+    /// The key is now attached to another lease, whose owner (such as an election leader) relies on its value.
     Held,
-    /// The member or the client refuses even a transaction with only this key.
+    /// The member or the client rejects even a transaction that contains only this key.
     TooLarge,
-    /// The user may not attach it to its lease.
+    /// The user lacks permission to attach the key to its lease.
     Denied,
 }
 
@@ -31,15 +31,16 @@ impl Verdict {
     }
 }
 
-/// What the user allows.
+/// What the user has allowed the command to overwrite.
 #[derive(Clone, Copy)]
 pub(super) struct Rules {
-    /// With `--overwrite`, the revision at which the command began. The user cannot have meant later values.
+    /// With `--overwrite`, the revision at which the command started. Values written later are never overwritten,
+    /// because the user could not have known about them.
     pub overwrites_up_to: Option<i64>,
 }
 
 impl Rules {
-    /// Compares the record of the source with the present one. The caller still has to check the lease.
+    /// Compares the source record with the current one. The caller must still check the lease.
     pub(super) fn verdict(self, old: &KeyValue, present: Option<&KeyValue>) -> Verdict {
         match present {
             Some(present) if present.value == old.value => Verdict::Unchanged,
@@ -53,8 +54,8 @@ impl Rules {
     }
 }
 
-/// Whether a key ends in the id of its lease (etcd: client/v3/concurrency, `%s/%x`). A short id counts only after a
-/// slash: `node1` with lease 1 is no lock.
+/// Whether a key ends in its lease ID, as lock keys do (etcd: client/v3/concurrency, `%s/%x`). A short ID counts only
+/// after a slash, so `node1` with lease 1 is not a lock.
 pub(super) fn is_lock(record: &KeyValue) -> bool {
     let sign = if record.lease < 0 { "-" } else { "" };
     let id = format!("{sign}{:x}", record.lease.unsigned_abs());

@@ -21,7 +21,7 @@ prints ", $hash(,|$)" manual 'etcdctl endpoint hashkv' REVISION "$rev"
 
 retry manual 'etcdctl member promote ID' ID "$id"
 ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 manual 'etcdctl move-leader ID' ID "$id"
-prints '^4 members, all reachable; canary leads' manual 'etcdctl doctor --hash'
+prints '^4 members, all reachable; canary is the leader' manual 'etcdctl doctor --hash'
 
 manual 'ETCDCTL_ENDPOINTS=10.0.0.4:2379 etcdctl move-leader' GO_ID "$(member_id n2)"
 retry manual 'etcdctl member remove ID' ID "$id"
