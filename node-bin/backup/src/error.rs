@@ -94,7 +94,11 @@ pub enum BackupError {
         reached: u64,
         source: Box<BackupError>,
     },
-    #[error("cannot keep a copy of the database in {}: {source}", dir.display())]
+    #[error(
+        "cannot keep a copy of the database in {}: {source}; verify and prune need a writable directory with enough \
+         space in TMPDIR, and export uses the directory of its output file",
+        dir.display()
+    )]
     Scratch { dir: PathBuf, source: io::Error },
     #[error("the replay has failed: {0}")]
     Replay(#[from] FatalError),

@@ -27,7 +27,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     let no_place = |error: &dyn ToString| {
         let error = error.to_string();
         ToolError::Doctor(format!(
-            "cannot restore for a trial: {error}; TMPDIR can name a folder with more space"
+            "cannot restore for a trial: {error}; set TMPDIR to a writable directory with enough space"
         ))
     };
     let dir = tempfile::tempdir().map_err(|error| no_place(&error))?;

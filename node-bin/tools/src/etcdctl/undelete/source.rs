@@ -42,7 +42,9 @@ pub(super) enum RecordError {
     Call(#[from] Error),
     #[error(transparent)]
     File(#[from] OfflineError),
-    #[error("cannot keep the values in TMPDIR: {0}")]
+    #[error(
+        "cannot keep the values in TMPDIR: {0}; set TMPDIR to a writable directory with enough space"
+    )]
     Spool(#[from] io::Error),
     #[error("a listed key is missing at revision {0}; was the cluster restored meanwhile?")]
     Missing(i64),
