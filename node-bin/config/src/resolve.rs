@@ -109,8 +109,24 @@ fn places(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<Stri
             Ok(_) => "no addresses".to_string(),
             Err(error) => error.to_string(),
         };
+        let (host, retry_interval) = (url.address(), node_go::duration::format(RESOLVE_RETRY));
+        // etcd's message has a capital H. Earlier releases logged the other spelling, which programs may match too.
+        tracing::warn!(
+            url = text,
+            host,
+            retry_interval,
+            error = reason,
+            "failed to resolve URL Host"
+        );
         tracing::warn!(url = text, error = reason, "failed to resolve URL host");
         if !resolver.pause() {
+            tracing::warn!(
+                url = text,
+                host,
+                retry_interval,
+                error = reason,
+                "failed to resolve URL Host; returning"
+            );
             return Err(format!("failed to resolve {text:?} ({reason})"));
         }
     }
