@@ -1,17 +1,17 @@
-//! Exchanges messages between two processes, without raft.
+//! Exchanges messages between two processes, without Raft.
 //!
-//! Start it twice, with ids and URLs exchanged:
+//! Start two instances, with the IDs and URLs swapped:
 //!
 //! ```sh
 //! cargo run -p transport-http --example message_pump -- 1 http://127.0.0.1:7001 2 http://127.0.0.1:7002 1000
 //! cargo run -p transport-http --example message_pump -- 2 http://127.0.0.1:7002 1 http://127.0.0.1:7001 1000
 //! ```
 //!
-//! Each process sends 1000 appends, which the other one acknowledges. It ends when all messages of both are
-//! acknowledged. You can start them in any order, because the transport dials until it succeeds.
+//! Each process sends 1000 appends, which the other acknowledges. Both exit once all messages have been acknowledged.
+//! You can start them in either order, because the transport keeps dialling until it connects.
 //!
-//! The transport may drop messages when a connection breaks or a queue is full, and never sends a message twice. So the
-//! pump sends messages again if they are not acknowledged, as raft does.
+//! The transport may drop messages when a connection breaks or a queue is full, and it never retransmits. Like Raft,
+//! this example therefore resends unacknowledged messages itself.
 
 use std::{env, error::Error, time::Duration};
 
@@ -23,15 +23,15 @@ use transport_core::{
 };
 use transport_http::{RaftEvent, RaftEvents, Transport, TransportConfig};
 
-/// Most messages without acknowledgement.
+/// Maximum number of unacknowledged messages.
 const WINDOW: u64 = 256;
 /// If no message was acknowledged for this long, the missing ones are sent again.
 const REPEAT: Duration = Duration::from_millis(200);
-/// The pump fails after this time.
+/// Overall timeout.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a finished process still answers, because its last acknowledgement may be lost.
+/// How long a finished process keeps responding, in case its last acknowledgement was lost.
 const LINGER: Duration = Duration::from_millis(600);
-/// Any number that both processes use. A member of another cluster is refused.
+/// An arbitrary cluster ID that both processes share. Members of other clusters are rejected.
 const CLUSTER: ClusterId = ClusterId(0x7075_6d70);
 
 /// The state of one process.
@@ -41,10 +41,10 @@ struct Pump {
     transport: Transport,
     /// Number of appends that each process sends.
     count: u64,
-    /// Appends of this process: sent, and acknowledged.
+    /// Number of this process's appends that were sent, and that were acknowledged.
     sent: u64,
     acknowledged: u64,
-    /// Appends of the other process that were received without a gap.
+    /// Number of consecutive appends received from the other process.
     received: u64,
     remote_is_done: bool,
 }
@@ -78,7 +78,7 @@ impl Pump {
     }
 
     fn handle(&mut self, event: RaftEvent) {
-        // Reports need no answer here: lost messages are sent again after a while.
+        // Failure reports can be ignored here, because lost messages are resent on a timer.
         let RaftEvent::Message(message) = event else {
             return;
         };
@@ -118,7 +118,7 @@ impl Pump {
         self.transport.send(messages);
     }
 
-    /// Tells the other process how many of its appends have arrived, and how many of ours are acknowledged.
+    /// Tells the other process how many of its appends have arrived, and how many local ones have been acknowledged.
     fn report_progress(&self) {
         self.transport.send(vec![Message {
             index: self.received,
@@ -144,7 +144,7 @@ impl Pump {
 
 /// Runs until all messages have arrived on both sides. Returns a summary.
 ///
-/// The arguments are the id and URL of this process, the id and URL of the other one, and the number of messages to
+/// The arguments are the ID and URL of this process, the ID and URL of the other one, and the number of messages to
 /// send.
 pub(crate) async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>> {
     let [local, local_url, remote, remote_url, count] = arguments else {

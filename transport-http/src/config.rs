@@ -1,4 +1,4 @@
-//! The configuration of a transport: identity, deadlines, and the limits of its queues.
+//! Transport configuration: member identity, timeouts and queue limits.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
 /// The default of [`TransportConfig::server_version`].
 pub const DEFAULT_SERVER_VERSION: Version = Version::new(3, 6, 0);
 
-/// The shortest read timeout of a Go member. etcd 3.4 has no flag to change it.
+/// The shortest read timeout that an etcd member can have. etcd 3.4 has no flag to change it.
 const PEER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Configures a [`Transport`](crate::Transport).
@@ -40,53 +40,55 @@ const PEER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct TransportConfig {
-    /// Id of the local member.
+    /// ID of the local member.
     pub id: MemberId,
-    /// Id of the cluster. Peers of another cluster are refused.
+    /// ID of the cluster. Peers of another cluster are rejected.
     pub cluster_id: ClusterId,
-    /// Peer URLs that the local member announces in `X-PeerURLs`. Set them if members join: a new member can then
-    /// answer a leader that it does not know yet. If empty, the header is left out.
+    /// Peer URLs that the local member advertises in `X-PeerURLs`. Set them if members can join the cluster, so that a
+    /// new member can reply to a leader it does not know yet. If empty, the header is omitted.
     pub advertise_urls: Vec<String>,
-    /// Version that the local member announces in `X-Server-Version`. It must be the same as in its `/version`.
+    /// Version that the local member advertises in `X-Server-Version`. It must match the version reported at
+    /// `/version`.
     pub server_version: Version,
-    /// Time limit for opening a connection.
+    /// Timeout for opening a connection.
     pub dial_timeout: Duration,
-    /// Stream dials per second after the first retry. 0 means 10.
+    /// Maximum number of stream dial attempts per second after the first retry. 0 means 10.
     pub dial_retry_frequency: f64,
-    /// A stream that receives no byte for this long is dropped and dialled again.
+    /// A stream that receives no data for this long is closed and redialled.
     ///
-    /// It also limits the wait for a stream's response headers, and each read of a posted message. Link heartbeats are
-    /// sent every third of it, and at least every 5/3 s.
+    /// This timeout also applies to a stream's response headers and to each read of a posted message. The link
+    /// heartbeat interval is a third of this value, and at most 5/3 s.
     pub read_timeout: Duration,
-    /// A connection whose socket takes no bytes for this long is closed. Posted messages and snapshots have deadlines of
-    /// their own, [`Limits::post_timeout`] and [`Limits::snapshot_chunk_timeout`].
+    /// A connection is closed if a write makes no progress for this long. Posted messages and snapshots use
+    /// [`Limits::post_timeout`] and [`Limits::snapshot_chunk_timeout`] instead.
     pub write_timeout: Duration,
     /// Where metrics are registered. By default this is the global recorder of the `metrics` crate, if there is one.
     pub recorder: SharedRecorder,
     /// Stores the databases of received snapshots. By default, only snapshots without a database are accepted.
     pub snapshot_sink: Arc<dyn SnapshotSink>,
-    /// Whether snapshots are compressed when the link is the limit. It needs the feature `zstd` and this setting at both
-    /// ends, and a source that can [seek](crate::SnapshotSource::seek). On by default.
+    /// Whether to compress snapshots when the network is the bottleneck. Both members need this setting and the `zstd`
+    /// feature, and the source must support [seeking](crate::SnapshotSource::seek). Enabled by default.
     pub compresses_snapshots: bool,
-    /// Whether appends to a peer without a stream are posted in order, with consecutive ones merged into one message. They then
-    /// have a queue like that of a stream, and a round trip carries 1 MiB.
+    /// Whether to post appends in order, merging consecutive ones into one message, when a peer has no stream. The
+    /// appends then have the same queue limits as a stream, and each round trip carries up to 1 MiB.
     ///
-    /// Otherwise they overtake each other, as in Go, and raft sends many again. Off by
-    /// default, because the messages no longer arrive as they were sent.
+    /// Otherwise concurrent POSTs can arrive out of order, as in etcd, and Raft retransmits many of them. Disabled by
+    /// default, because merged messages do not arrive exactly as they were sent.
     pub merges_posted_appends: bool,
-    /// [`Raft::takes_wrapped`](crate::Raft::takes_wrapped) for [`start_with_events`](crate::Transport::start_with_events). Set
-    /// it for raft-rs. By default it is on only with the feature `raft`, whose conversions read wrapped messages.
+    /// The value of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped) when using
+    /// [`start_with_events`](crate::Transport::start_with_events). Set it if you use raft-rs. By default it is enabled
+    /// only with the `raft` feature, whose conversions understand wrapped messages.
     pub events_take_wrapped: bool,
     /// Opens the connections to peers.
     pub connector: Arc<dyn Connector>,
-    /// Bytes that the bulk queues of all peers may hold together. Transports of one process can share a budget.
+    /// Combined size limit, in bytes, for the bulk queues of all peers. Transports in one process can share a budget.
     pub budget: SharedBudget,
-    /// Limits of queues and of concurrent work.
+    /// Limits on queues and concurrency.
     pub limits: Limits,
 }
 
 impl TransportConfig {
-    /// etcd's defaults for an election timeout of one second.
+    /// Creates a configuration with etcd's defaults for an election timeout of one second.
     pub fn new(id: MemberId, cluster_id: ClusterId) -> Self {
         TransportConfig {
             id,
@@ -108,7 +110,7 @@ impl TransportConfig {
         }
     }
 
-    /// A client for the other endpoints of peers, which connects as the transport does.
+    /// Returns a client for the peers' other HTTP endpoints. It uses the transport's connection settings.
     pub fn client(&self) -> Client {
         Client::new(self.dialer())
     }
@@ -123,14 +125,14 @@ impl TransportConfig {
         }
     }
 
-    /// What the local member tells its peers about itself.
+    /// Returns the identity that the local member advertises to its peers.
     pub(crate) fn identity(&self) -> Identity {
         let mut identity = Identity::new(self.id, self.cluster_id, self.server_version);
         identity.peer_urls.clone_from(&self.advertise_urls);
         identity
     }
 
-    /// Time between two link heartbeats. Three of them fit into the read timeout of any peer.
+    /// Returns the link heartbeat interval, chosen so that three heartbeats fit within any peer's read timeout.
     pub(crate) fn link_heartbeat_period(&self) -> Duration {
         self.read_timeout.min(PEER_READ_TIMEOUT_MIN) / 3
     }
@@ -150,61 +152,68 @@ impl fmt::Debug for TransportConfig {
     }
 }
 
-/// Limits of queues, request bodies and concurrent work. Each field says what happens beyond its limit.
+/// Limits on queues, request bodies and concurrency. Each field documents what happens when its limit is exceeded.
 ///
 /// The queues report their size in `rafthttp_queue_bytes`, the time messages wait in `rafthttp_queue_wait_seconds`, and
 /// dropped messages in `rafthttp_dropped_messages_total`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Messages queued for one stream. A peer has two. Beyond it, a message is dropped, and the peer is reported
-    /// unreachable.
+    /// Capacity of each of a peer's two stream queues. When the queue is full, new messages are dropped and the peer is
+    /// reported unreachable.
     pub stream: Budget,
-    /// Messages queued for the pipeline of one peer, which also holds at most 64 messages. Beyond it, a message is
-    /// dropped, and the peer is reported unreachable.
+    /// Capacity of a peer's pipeline queue, which is also limited to 64 messages. When the queue is full, new messages
+    /// are dropped and the peer is reported unreachable.
     pub pipeline: Budget,
-    /// Received messages of one peer that wait for `Raft::process`. Beyond it, a message is dropped.
+    /// Per-peer capacity for received messages that are waiting for `Raft::process`. Excess messages are dropped.
     pub receive: Budget,
-    /// Received proposals of one peer, which wait while there is no leader. Beyond it, a proposal is dropped.
+    /// Per-peer capacity for received proposals, which wait while there is no leader. Excess proposals are dropped.
     pub proposal: Budget,
-    /// Bytes of one write to a stream. Beyond it, messages wait for the next write. A single message may be larger.
+    /// Maximum size of one write to a stream, in bytes. Remaining messages wait for the next write. A single message
+    /// may exceed this size.
     pub flush_bytes: usize,
-    /// Bytes of a `POST /raft`, including the memory for its decoded entries. Beyond it, the request is refused with
-    /// 400.
+    /// Maximum size of a `POST /raft` body in bytes, including the memory for its decoded entries. Larger requests are
+    /// rejected with 400.
     pub post_body_bytes: usize,
-    /// The same for all concurrent `POST /raft` together. Beyond it, a request is refused with 400.
+    /// Maximum combined size of all concurrent `POST /raft` requests. A request that would exceed it is rejected with
+    /// 400.
     pub post_total_bytes: usize,
-    /// Least number of bytes of a request body that must arrive per
-    /// [`body_progress_window`](Self::body_progress_window). A slower sender is refused.
+    /// Minimum number of request body bytes that must arrive per [`body_progress_window`](Self::body_progress_window).
+    /// Slower requests are rejected.
     pub body_progress_bytes: u64,
     /// See [`body_progress_bytes`](Self::body_progress_bytes). Only time spent waiting for the sender counts.
     pub body_progress_window: Duration,
-    /// Time that `Raft::process` may take for a posted message, that each chunk of such a message may take to the
-    /// connection, and that the pipeline then waits for an answer. Beyond it, the request fails. A chunk has 256 KiB.
+    /// Timeout for each stage of a posted message: writing each 256 KiB chunk to the connection, `Raft::process` on the
+    /// receiver, and waiting for the response. If it expires, the request fails.
     pub post_timeout: Duration,
-    /// Bytes of the message before a received database. Beyond it, the snapshot is refused with 400.
+    /// Maximum size in bytes of the Raft message that precedes a received database. If it is larger, the snapshot is
+    /// rejected with 400.
     pub snapshot_envelope_bytes: u64,
-    /// Snapshots that this member sends at the same time, at most one per peer. Beyond it, a snapshot is reported as
+    /// Maximum number of concurrent outgoing snapshots, with at most one per peer. Additional snapshots are reported as
     /// failed.
     pub snapshot_sends: usize,
-    /// Bytes per second that all sent snapshots may use together, after compression. 0 means no limit. Beyond it, the snapshots wait.
+    /// Combined rate limit for outgoing snapshots, in bytes per second after compression. Snapshots are throttled to
+    /// this rate. 0 means no limit.
     pub snapshot_bytes_per_second: u64,
-    /// Time that each chunk of a database may take from the disk to the connection, or that the receiver waits for the
-    /// next bytes. Beyond it, the snapshot fails. A chunk has 256 KiB, or less at a low rate.
+    /// Timeout for moving each database chunk from disk to the connection, and for each read on the receiver. If it
+    /// expires, the snapshot fails. Chunks are 256 KiB, or smaller under a low rate limit.
     pub snapshot_chunk_timeout: Duration,
-    /// Bytes that must stay free on the disk while a database is received. If less is free, the snapshot is refused
+    /// Disk space, in bytes, that must remain free while a database is received. Otherwise the snapshot is rejected
     /// with 500.
     pub snapshot_disk_reserve_bytes: u64,
-    /// Snapshots received at the same time. Beyond it, a snapshot is refused with 500.
+    /// Maximum number of concurrent incoming snapshots. Additional snapshots are rejected with 500.
     pub snapshot_receives: usize,
-    /// Time that the receiver of a complete snapshot may take to store it and to answer. Beyond it, the snapshot fails.
+    /// How long the receiver may take to store a fully transferred snapshot and respond. If it takes longer, the
+    /// snapshot fails.
     pub snapshot_answer_timeout: Duration,
-    /// Remotes created from request headers. Beyond it, the longest idle one is removed, or the new one is refused.
+    /// Maximum number of remotes (members that are not yet peers) learned from request headers. At the limit, the
+    /// remote that has been idle longest is removed, or the new one is rejected if none is idle.
     pub remotes: usize,
-    /// Time from accepting a connection to the end of its TLS handshake. Beyond it, the connection is closed and
-    /// counted in `rafthttp_handshake_failures_total`.
+    /// Timeout for the TLS handshake, measured from when the connection is accepted. If it expires, the connection is
+    /// closed and counted in `rafthttp_handshake_failures_total`.
     pub handshake_timeout: Duration,
-    /// Open connections of the peer port. Beyond it, the oldest one without a request is closed, or new ones wait.
+    /// Maximum number of open connections on the peer port. At the limit, the oldest connection with no request in
+    /// progress is closed. If all are busy, new connections wait.
     pub connections: usize,
 }
 

@@ -1,4 +1,4 @@
-//! What all peers and remotes of a transport share, and what the channels of one of them share.
+//! Shared state: `Environment` for the whole transport, and `PeerContext` for the channels of one peer or remote.
 
 pub(crate) mod refusals;
 
@@ -49,16 +49,16 @@ pub(crate) struct Environment {
     pub(crate) metrics: Metrics,
     pub(crate) sent: SentEntries,
     pub(crate) reports: Arc<dyn Reports>,
-    /// The answer of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped).
+    /// The cached result of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped).
     pub(crate) takes_wrapped: bool,
     pub(crate) links: broadcast::Sender<LinkEvent>,
     pub(crate) tracker: TaskTracker,
     pub(crate) cancel: CancellationToken,
     /// The runtime in which the transport was started. Peers may be added from threads outside it.
     pub(crate) runtime: Handle,
-    /// Limits the connections of all peer ports of this transport together.
+    /// Limits the total number of connections across this transport's peer ports.
     pub(crate) connections: ConnectionLimit,
-    /// Limits the snapshots that are sent at the same time.
+    /// Limits the number of concurrent outgoing snapshots.
     pub(crate) snapshot_sends: Arc<Semaphore>,
     pub(crate) snapshot_limiter: SnapshotLimiter,
     pub(crate) leader: watch::Sender<KnownLeader>,
@@ -98,15 +98,15 @@ impl Environment {
         drop(self.tracker.spawn_on(task, &self.runtime));
     }
 
-    /// Whether a member of this cluster has sent an answer with these headers, and not a proxy in between. Every version
-    /// of etcd puts the cluster id into all its answers, refusals included.
+    /// Whether a response came from a member of this cluster rather than from a proxy. Every etcd version includes the
+    /// cluster ID in all responses, including errors.
     pub(crate) fn is_from_member(&self, headers: &HeaderMap) -> bool {
         let cluster = self.config.cluster_id.to_string();
         Headers::new(headers).cluster_id() == Some(&cluster)
     }
 
-    /// Tells raft that a message was lost, if it is a snapshot. Raft sends no entries to a member until it knows how the
-    /// member's snapshot ended.
+    /// Reports a snapshot failure to Raft if the lost message was a snapshot. Raft stops replicating to a member until
+    /// it learns the outcome of that member's snapshot.
     pub(crate) fn report_if_snapshot(&self, to: MemberId, lost: &Message) {
         if lost.route_kind() == Some(MessageType::Snapshot) {
             self.reports.report_snapshot(to, SnapshotStatus::Failure);
@@ -114,7 +114,7 @@ impl Environment {
     }
 }
 
-/// What the channels of one peer or remote share.
+/// State shared by the channels of one peer or remote.
 pub(crate) struct PeerContext {
     pub(crate) id: MemberId,
     pub(crate) env: Arc<Environment>,
@@ -125,7 +125,7 @@ pub(crate) struct PeerContext {
     pub(crate) paused: AtomicBool,
     pub(crate) cancel: CancellationToken,
     lost_wrapped: LogGate,
-    /// Guards the errors about posts that the member rejects as incompatible.
+    /// Rate-limits the errors logged when the member rejects a POST as incompatible.
     pub(crate) ignored_posts: LogGate,
 }
 
@@ -149,7 +149,7 @@ impl PeerContext {
         })
     }
 
-    /// Runs a task until it ends or the member is removed.
+    /// Spawns a task that is cancelled when the member is removed.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let cancel = self.cancel.clone();
         self.env.spawn(async move {
@@ -161,19 +161,19 @@ impl PeerContext {
         self.paused.load(Ordering::Relaxed)
     }
 
-    /// The member has answered that the local one was removed from the cluster.
+    /// Handles a response saying that the local member has been removed from the cluster.
     pub(crate) fn says_removed(&self) {
         let by = self.id;
         self.env.reports.critical(CriticalError::Removed { by });
     }
 
-    /// Counts a failed send, and tells raft that messages were lost.
+    /// Counts a failed send, and reports the peer unreachable to Raft.
     pub(crate) fn send_failed(&self) {
         self.count_failure();
         self.env.reports.report_unreachable(self.id);
     }
 
-    /// Reports a wrapped message that was dropped, because the member takes none.
+    /// Reports a wrapped message that was dropped because the member does not accept wrapped messages.
     #[cold]
     pub(crate) fn takes_no_wrapped(&self, lost: &Message) {
         self.send_failed();

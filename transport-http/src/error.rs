@@ -5,14 +5,14 @@ use std::{io, time::Duration};
 use transport_core::{MemberId, http1::HttpError};
 use transport_http_net::UrlError;
 
-/// Why a transport did not start.
+/// An error returned when starting a transport.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The transport was started outside a tokio runtime, which its tasks need.
     #[error("start the transport inside a tokio runtime: {0}")]
     NoRuntime(#[from] tokio::runtime::TryCurrentError),
-    /// The local member id is 0, which means "no member" in raft.
+    /// The local member ID is 0, which means "no member" in Raft.
     #[error("the local member id is 0")]
     NoMemberId,
     /// The named setting is zero.
@@ -20,19 +20,19 @@ pub enum StartError {
     Zero(&'static str),
 }
 
-/// An error after which the owner must stop the member.
+/// A fatal error. The application must stop the member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CriticalError {
-    /// A peer answered that this member was removed from the cluster.
+    /// A peer responded that this member has been removed from the cluster.
     #[error("the member has been permanently removed from the cluster (said by {by})")]
     Removed {
-        /// The peer that answered.
+        /// The peer that reported the removal.
         by: MemberId,
     },
 }
 
-/// Why a request to another member failed.
+/// An error from a request to another member.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
@@ -44,7 +44,7 @@ pub enum ClientError {
     Connect {
         /// The member's URL.
         url: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A step of the request took too long.
@@ -54,10 +54,10 @@ pub enum ClientError {
         url: String,
         /// The step that did not finish.
         what: &'static str,
-        /// Its time limit.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// Any other error of hyper, such as an answer without a request.
+    /// Any other hyper error, such as an unsolicited response.
     #[error("{url}: {source}")]
     Http {
         /// The member's URL.
@@ -70,18 +70,18 @@ pub enum ClientError {
     Broken {
         /// The member's URL.
         url: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The answer was not HTTP.
+    /// The response was not valid HTTP.
     #[error("{url}: {source}")]
     Protocol {
         /// The member's URL.
         url: String,
-        /// The rule of HTTP that the answer breaks.
+        /// The protocol violation.
         source: HttpError,
     },
-    /// The answer is longer than the caller allows.
+    /// The response body exceeds the caller's size limit.
     #[error("{url}: the answer exceeds {limit} bytes")]
     TooLong {
         /// The member's URL.
@@ -99,8 +99,8 @@ pub enum ClientError {
     },
 }
 
-/// The cause of a [`ClientError::Broken`] on a new TLS connection. A server checks the client's certificate only after the
-/// client has finished its handshake, and may refuse it without an alert.
+/// The cause of a [`ClientError::Broken`] on a new TLS connection. A server verifies the client certificate only after
+/// the client has finished its handshake, and may reject it without sending an alert.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0}; the connection ended right after the TLS handshake. Unless the other side has just stopped, it probably refuses \

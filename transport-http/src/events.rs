@@ -1,5 +1,5 @@
-//! The simple way to use a transport: received messages and reports wait in a queue until the owner of the raft node
-//! takes them out.
+//! The event-based API. Received messages and delivery reports are queued until the application that drives the Raft
+//! node consumes them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,23 +14,23 @@ use transport_core::{MemberId, raftpb::Message};
 
 use crate::raft::{ProcessError, Raft, SnapshotStatus, Tried};
 
-/// Most messages that wait in [`RaftEvents`]. Beyond it, messages wait in the queues of their senders, which
-/// [`Limits::receive`](crate::Limits::receive) and [`Limits::proposal`](crate::Limits::proposal) limit.
+/// Maximum number of messages buffered in [`RaftEvents`]. Further messages wait in per-peer queues, which are bounded
+/// by [`Limits::receive`](crate::Limits::receive) and [`Limits::proposal`](crate::Limits::proposal).
 pub const EVENT_MESSAGES_MAX: usize = 256;
 
-/// What the transport tells the owner of a raft node.
+/// An event that the application must pass to its Raft node.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum RaftEvent {
-    /// A message from another member. One of raft-rs may be [wrapped](Message::is_wrapped).
+    /// A message from another member. Messages from raft-rs may be [wrapped](Message::is_wrapped).
     Message(Message),
     /// Messages to this member were lost.
     Unreachable(MemberId),
-    /// Sending a snapshot to this member has ended.
+    /// A snapshot transfer to this member has finished or failed.
     Snapshot(MemberId, SnapshotStatus),
 }
 
-/// Both ends of a queue for member `local`.
+/// Creates the event queue for member `local`.
 pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender, RaftEvents) {
     let (messages, received) = mpsc::channel(EVENT_MESSAGES_MAX);
     let reports = Arc::<Reports>::default();
@@ -48,7 +48,8 @@ pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender,
     (sender, events)
 }
 
-/// The events of a transport, in the order in which each peer's messages arrived. Reports come before messages.
+/// The receiver for a transport's events. Each peer's messages are delivered in arrival order. Reports of unreachable
+/// peers and snapshot outcomes take priority over messages.
 ///
 /// ```
 /// use transport_http::{RaftEvent, RaftEvents};
@@ -85,7 +86,7 @@ impl RaftEvents {
         }
     }
 
-    /// Returns the next event if there is one, so that raft can handle several events before its next `Ready`.
+    /// Returns the next event if there is one, so that Raft can handle several events before its next `Ready`.
     pub fn try_recv(&mut self) -> Option<RaftEvent> {
         let report = self.reports.take();
         report.or_else(|| self.messages.try_recv().ok().map(RaftEvent::Message))
@@ -101,7 +102,7 @@ pub struct EventSender {
 }
 
 impl EventSender {
-    /// Refuses a message to another member, which arrives when a URL has a new owner.
+    /// Rejects a message addressed to another member, which can happen when a URL is reassigned.
     fn check(&self, message: &Message) -> Result<(), ProcessError> {
         if message.to == self.local.0 {
             return Ok(());
@@ -147,10 +148,10 @@ impl Raft for EventSender {
     }
 }
 
-/// Reports that the owner has not taken yet.
+/// Reports that the application has not consumed yet.
 ///
-/// They are not in the queue of messages, because a report must neither wait for room nor be lost: raft sends no entries
-/// to a member until it knows how the member's snapshot ended.
+/// They are kept out of the message queue because a report must never block or be lost: Raft stops replicating to a
+/// member until it learns the outcome of that member's snapshot.
 #[derive(Default)]
 struct Reports {
     waiting: Mutex<WaitingReports>,

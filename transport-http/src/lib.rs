@@ -2,32 +2,33 @@
 //!
 //! # How a message travels
 //!
-//! A stream is requested by the member that wants to receive. Each member sends two GETs to every other one, and the
-//! endless responses carry the messages. So this member's messages leave in responses to requests that *the peer* made.
+//! Streams are opened by the receiver. Each member sends two GET requests to every peer, and the long-lived response
+//! bodies carry the messages. A member therefore sends its messages in responses to requests that *the peer* made.
 //!
-//! [`Transport::send`] passes the messages for a peer to `peer.rs`, which picks a channel: appends take one stream, all
-//! other messages the other one. Without a stream, a message is posted by the pipeline. The messages of a stream wait in
-//! `stream/outbox.rs`, and `stream/writer.rs` writes everything that waits in one chunk. A single small message is
-//! written directly by the caller of `send`. Entries that several peers get are encoded once
+//! [`Transport::send`] passes a peer's messages to `peer.rs`, which picks a channel: appends use one stream and all
+//! other messages use the other. If no stream is connected, the pipeline sends the message in a POST. Stream messages
+//! are queued in `stream/outbox.rs`, and `stream/writer.rs` writes the queued messages as one chunk. A single small
+//! message is written directly by the caller of `send`. Entries sent to several peers are encoded once
 //! (`queue/encoded_message.rs`), and payloads of 4 KiB or more are never copied.
 //!
-//! `stream/reader.rs` reads the streams of the peers. Received messages wait in `stream/inbox.rs` for [`Raft::process`],
-//! unless raft accepts them at once with [`Raft::try_process`]. A snapshot is a POST of its own, with the database
-//! after the message; `snapshot/transfer.rs` says how it resumes. Streams, posts, snapshots and probes are requested with hyper's client, in
+//! `stream/reader.rs` reads the streams from peers. Received messages are queued in `stream/inbox.rs` for
+//! [`Raft::process`], unless [`Raft::try_process`] accepts them immediately. A snapshot is sent in a separate POST
+//! whose body is the message followed by the database; `snapshot/transfer.rs` describes how an interrupted transfer
+//! resumes. All outgoing requests (streams, posted messages, snapshots and probes) use hyper's client, in
 //! `net/http_connection.rs`.
 //!
 //! # Memory and limits
 //!
-//! An idle peer takes less than 256 KiB, and a message in a batch one allocation; `tests/memory.rs` checks both.
-//! `cargo xtask bench transport` compares the speed with Go's transport and with bare TCP.
+//! An idle peer uses less than 256 KiB, and each message in a batch costs one allocation; `tests/memory.rs` checks
+//! both. `cargo xtask bench transport` compares performance with etcd's transport and with bare TCP.
 //!
-//! Every queue, buffer and list has a limit: a field of [`Limits`], or a constant whose name ends in `_MAX`. Its
-//! documentation says what happens beyond it. A heartbeat always finds room, because a newer one replaces the queued
-//! one.
+//! Every queue, buffer and list is bounded, either by a field of [`Limits`] or by a constant whose name ends in `_MAX`.
+//! The documentation of each limit says what happens when it is exceeded. A full queue never rejects a heartbeat,
+//! because a new heartbeat replaces the queued one.
 //!
 //! # TLS
 //!
-//! With the feature `tls`, which is on by default, [`tls`] adds TLS by etcd's rules: set [`TransportConfig::connector`]
+//! The `tls` feature, enabled by default, provides etcd-compatible TLS in [`tls`]. Set [`TransportConfig::connector`]
 //! to a [`tls::TlsConnector`], and pass a [`tls::TlsAcceptor`] to [`serve_peers`]. Failed handshakes are counted in
 //! `rafthttp_handshake_failures_total` by side and cause.
 //!
@@ -36,40 +37,41 @@
 //! | event | reported to |
 //! |---|---|
 //! | a setting or a URL cannot be used | the caller: [`StartError`], [`UrlError`] |
-//! | a message cannot be queued, its stream breaks, or it is wrapped and its receiver takes no such messages | [`Raft::report_unreachable`], once per message or stream |
+//! | a message cannot be queued, its stream breaks, or the receiver does not accept wrapped messages | [`Raft::report_unreachable`], once per message or stream |
 //! | a snapshot was accepted or has failed | [`Raft::report_snapshot`] and [`OutgoingSnapshot::done`]; the cause is a [`LinkEvent`] |
-//! | a peer answers that this member was removed (410 on a stream, 403 on a POST) | [`Transport::critical_error`]: stop the member |
-//! | a peer refuses the connection: another cluster, an unknown member, an old version | the log; the next dial tries again |
-//! | received bytes are not a frame, a message or a request | the log; only that stream or request ends |
-//! | [`Raft::process`] fails | the log for a stream; 500 for a POST, which the sender reports to its raft |
+//! | a peer responds that this member was removed (410 on a stream, 403 on a POST) | [`Transport::critical_error`]: stop the member |
+//! | a peer rejects the connection (wrong cluster, unknown member or old version) | the log; the dial is retried |
+//! | a received frame, message or request is malformed | the log; only that stream or request is closed |
+//! | [`Raft::process`] fails | the log for a stream; 500 for a POST, which the sender reports to its Raft |
 //!
-//! Without a [`Raft`] of your own, the calls to it arrive as [`RaftEvent`]s.
+//! If you do not implement [`Raft`] yourself, these callbacks are delivered as [`RaftEvent`]s.
 //!
-//! A message that may have been sent is never sent again, except for a [merged append](TransportConfig::merges_posted_appends).
-//! Lost streams are dialled again: the first time at once, then every 100 ms.
+//! The transport never retransmits a message that may have been sent, except for a [merged
+//! append](TransportConfig::merges_posted_appends). A broken stream is redialled immediately, and then every 100 ms.
 //!
 //! # Versions
 //!
-//! Peers announce `X-Server-Version` and `X-Min-Cluster-Version` in every request and answer, and refuse versions that
-//! do not overlap with their own. This member announces [`TransportConfig::server_version`], by default 3.6, and
-//! accepts versions from 3.0 on. It reads what Go members from 3.4 on send, and sends only what they understand.
+//! Peers send `X-Server-Version` and `X-Min-Cluster-Version` in every request and response, and reject a member whose
+//! version range does not overlap their own. This member advertises [`TransportConfig::server_version`] (3.6 by
+//! default) and accepts 3.0 and later. It understands messages from etcd 3.4 and later, and sends them only what they
+//! understand.
 //!
 //! # Networks
 //!
-//! The transport sees byte streams only. [`net::TcpConnector`] and tokio's `TcpListener` are plain TCP. With the
-//! feature `test-util`, `net::memory` connects the transports of one process. For another network, implement
-//! [`net::Connector`] and [`net::Acceptor`]: `tests/transport/simulation.rs` runs five transports for hours of virtual
-//! time on a simulated one.
+//! The transport runs over any byte stream. [`net::TcpConnector`] and tokio's `TcpListener` provide plain TCP. With the
+//! `test-util` feature, `net::memory` connects transports within one process. To use another network, implement
+//! [`net::Connector`] and [`net::Acceptor`]. For example, `tests/transport/simulation.rs` runs five transports on a
+//! simulated network for hours of virtual time.
 //!
 //! # Architecture invariants
 //!
-//! - [`Transport::send`] never waits, and holds locks only while it queues.
-//! - No request makes the port panic or answer 403, which a Go member takes for its own removal.
+//! - [`Transport::send`] never blocks, and holds locks only while enqueuing.
+//! - No request can make the peer port panic or respond with 403, which etcd interprets as its own removal.
 //! - No memory is reserved for bytes that have not arrived.
 //! - Every wait has a deadline, and [`Transport::stop`] waits for every task.
-//! - The HTTP proxy of the environment is never used.
-//! - Only the feature `raft` adds types of a raft implementation to the public API. Types of a gRPC library are never
-//!   in it. `cargo xtask layers` checks the dependencies.
+//! - HTTP proxy environment variables are ignored.
+//! - The public API exposes types from a Raft implementation only with the `raft` feature, and never exposes types from
+//!   a gRPC library. `cargo xtask layers` checks the dependencies.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! What operators see of the transport: metrics and peer activity.
+//! Transport observability: metrics and peer activity.
 //!
-//! Nothing here changes how messages travel.
+//! Nothing in this module affects message delivery.
 
 pub(crate) mod activity;
 pub(crate) mod counter_vec;

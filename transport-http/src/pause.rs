@@ -1,4 +1,4 @@
-//! Lets tests drop all messages of a peer. Only with the feature `test-util`.
+//! Lets tests drop all messages to and from a peer. Requires the `test-util` feature.
 
 use std::sync::atomic::Ordering;
 

@@ -32,7 +32,7 @@ use crate::{
 /// The channels of one peer: two outboxes and two stream readers, a pipeline, an inbox for received messages, a
 /// prober, and at most one snapshot at a time.
 ///
-/// Invariant: [`send`](Peer::send) never waits. A message that it cannot queue is counted and reported to raft.
+/// Invariant: [`send`](Peer::send) never waits. A message that it cannot queue is counted and reported to Raft.
 pub(crate) struct Peer {
     pub(crate) context: Arc<PeerContext>,
     probe_picker: Arc<UrlPicker>,
@@ -78,8 +78,8 @@ impl Peer {
         self.context.spawn(prober.run());
     }
 
-    /// Takes the first messages as long as they are for this peer, and queues each on its channel. Those that are
-    /// dropped go to `dropped`.
+    /// Takes the leading messages addressed to this peer and queues each on its channel. Dropped messages are passed to
+    /// `dropped`.
     pub(crate) fn send(
         &self,
         messages: &mut EncodedMessages<'_>,
@@ -118,7 +118,7 @@ impl Peer {
                         Ok(refused) => refused
                             .into_iter()
                             .for_each(|back| self.not_queued(stream, back, dropped)),
-                        // The stream has ended since the channel was picked, so the messages take another one.
+                        // The stream closed after the channel was picked, so fall back to another channel.
                         Err(NotAttached) if is_msgapp => msgapp = false,
                         Err(NotAttached) => other = false,
                     }
@@ -134,7 +134,8 @@ impl Peer {
         }
     }
 
-    /// New appends now overtake those that wait on other channels. Raft would send all of them again, so these are dropped.
+    /// Drops appends queued on fallback channels when a stream attaches. New appends would overtake them, and Raft
+    /// would then resend all of them anyway.
     pub(crate) fn stream_attached(&self, kind: StreamKind) {
         if let Some(ordered) = &self.append_pipeline {
             ordered.drop_queued();
@@ -197,7 +198,7 @@ impl Peer {
         self.context.picker.update(urls);
     }
 
-    /// Ends the streams and cancels all tasks. The transport waits for the tasks.
+    /// Closes the streams and cancels all tasks. The transport waits for the tasks to finish.
     pub(crate) fn stop(&self) {
         self.context.activity.close();
         self.context.cancel.cancel();

@@ -1,4 +1,4 @@
-//! The pipeline: posts messages one by one, for peers without a stream and for remotes.
+//! The pipeline sends each message in its own POST request. It is used for remotes and for peers without a stream.
 //!
 //! etcd: server/etcdserver/api/rafthttp/pipeline.go.
 
@@ -41,26 +41,26 @@ use crate::{
 
 /// Posts the messages for one peer or remote.
 ///
-/// Up to four workers run at the same time. A worker starts when a message finds no idle one, and ends when no message
-/// comes for a while.
+/// Up to four workers run concurrently. A worker is spawned when a message arrives and none is idle, and exits after an
+/// idle timeout.
 ///
-/// Invariant: a message arrives at most once, because a proposal that arrives twice is applied twice. After a failure it
-/// is dropped, and the peer is reported unreachable. Only a pipeline [for appends](Self::for_appends) may repeat one.
+/// Invariant: delivery is at most once, because a duplicated proposal would be applied twice. After a failure the
+/// message is dropped and the peer is reported unreachable. Only a pipeline [for appends](Self::for_appends) may retry.
 pub(crate) struct Pipeline {
     peer: Arc<PeerContext>,
     dialer: Dialer,
     queue: PipelineQueue,
-    /// Whether the peer has said that it takes wrapped messages, and no request has failed since.
+    /// Whether the peer has confirmed that it accepts wrapped messages, and no request has failed since.
     takes_wrapped: AtomicBool,
 }
 
 impl Pipeline {
-    /// A pipeline without workers.
+    /// Creates a pipeline. Workers are spawned on demand.
     pub(crate) fn new(peer: &Arc<PeerContext>) -> Arc<Pipeline> {
         Pipeline::with_queue(peer, "pipeline", false)
     }
 
-    /// A pipeline for appends alone, with one worker. It keeps their order, and merges those that have waited.
+    /// Creates a single-worker pipeline for appends. It preserves their order and merges queued appends.
     pub(crate) fn for_appends(peer: &Arc<PeerContext>) -> Arc<Pipeline> {
         Pipeline::with_queue(peer, "pipelineMsgApp", true)
     }
@@ -69,7 +69,7 @@ impl Pipeline {
         Arc::new(Pipeline {
             peer: Arc::clone(peer),
             dialer: Dialer {
-                // A slow network can take longer for a part of a snapshot than a stream may be blocked.
+                // On a slow network, a snapshot chunk can take longer than the stream write timeout.
                 write_timeout: peer.env.config.limits.post_timeout,
                 ..peer.env.dialer.clone()
             },
@@ -88,14 +88,14 @@ impl Pipeline {
         self.queue.push(message, start_worker)
     }
 
-    /// Drops the queued appends, and tells raft.
+    /// Drops the queued appends and reports the peer unreachable.
     pub(crate) fn drop_queued(&self) {
         if self.queue.clear(DropReason::ConnectionLost) > 0 {
             self.peer.env.reports.report_unreachable(self.peer.id);
         }
     }
 
-    /// Drops the queued messages, and refuses new ones.
+    /// Drops the queued messages, and rejects new ones.
     pub(crate) fn stop(&self) {
         for message in self.queue.stop() {
             self.peer
@@ -155,7 +155,7 @@ impl Pipeline {
             .post(kept, body.clone(), is_wrapped, answer_timeout)
             .await
         {
-            // A proxy may close a connection between two requests, and an append may arrive twice.
+            // A proxy may close a connection between requests. Retrying is safe because duplicate appends are harmless.
             Err(PostError::Client(error)) if may_repeat && has_hung_up(&error) => {
                 self.post(kept, body, is_wrapped, answer_timeout).await
             }
@@ -191,7 +191,7 @@ impl Pipeline {
         }
     }
 
-    /// Posts a message. Before the first wrapped one, it asks whether the peer takes them.
+    /// Posts a message. Before the first wrapped message, checks that the peer accepts them.
     async fn post(
         &self,
         kept: &mut Option<HttpConnection>,
@@ -221,8 +221,8 @@ impl Pipeline {
             .await
     }
 
-    /// Sends a POST, or a GET without a message, on the kept connection or a new one. After a failure the picker moves to
-    /// the next URL.
+    /// Sends a POST, or a GET if there is no message, reusing the cached connection if possible. After a failure the
+    /// picker advances to the next URL.
     async fn request<T>(
         &self,
         kept: &mut Option<HttpConnection>,
@@ -252,7 +252,7 @@ impl Pipeline {
     }
 }
 
-/// A snapshot that is being posted. Raft is told how it ended when this is dropped, also if the worker is cancelled.
+/// A guard that reports a posted snapshot's outcome to Raft when dropped, even if the worker is cancelled.
 struct PostedSnapshot<'a> {
     peer: &'a PeerContext,
     status: SnapshotStatus,

@@ -1,4 +1,4 @@
-//! The peer port: accepts connections and answers the requests of other members.
+//! The peer port, which accepts connections and serves requests from other members.
 
 pub(crate) mod handlers;
 pub(crate) mod listener;

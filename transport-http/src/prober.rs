@@ -1,4 +1,4 @@
-//! Probes a peer's port: measures its round trip time and clock difference.
+//! Probes a peer to measure round-trip time and clock drift.
 //!
 //! Invariant: the results go to logs and one histogram only.
 //!
@@ -22,18 +22,18 @@ use crate::{
     },
 };
 
-/// etcd's interval. It is shorter than the idle limit of the peer's server, so the connection stays open.
+/// etcd's probe interval. It is shorter than the peer's idle timeout, so the connection stays open.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const REPORT_UNHEALTHY: Duration = Duration::from_secs(5);
 const REPORT_HEALTHY: Duration = Duration::from_secs(30);
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
-/// Longest answer to a probe, in bytes; real ones have about fifty. Beyond it, the probe fails.
+/// Maximum size of a probe response, in bytes. A larger response fails the probe. Normal ones are about 50 bytes.
 const ANSWER_BYTES_MAX: usize = 4096;
 
 /// etcd runs two probers per peer, and these names are in its logs.
 const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
 
-/// The answer of `/raft/probing`.
+/// The response body of `/raft/probing`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Health {
@@ -43,7 +43,7 @@ struct Health {
     now: String,
 }
 
-/// The answer to a probe that arrives now: one line of JSON.
+/// Builds a probe response: one line of JSON with the current time.
 pub(crate) fn answer() -> String {
     let health = Health {
         ok: true,
@@ -79,7 +79,7 @@ pub(crate) struct Prober {
 /// The results of one series of probes.
 #[derive(Default)]
 struct ProbeStats {
-    /// Smoothed: a new sample weighs 1/8.
+    /// Exponentially weighted moving average, in which a new sample has weight 1/8.
     round_trip: Option<Duration>,
     /// Local clock minus the peer's clock, corrected by half a round trip, in seconds.
     clock_ahead: f64,
@@ -93,7 +93,7 @@ impl ProbeStats {
 }
 
 impl Prober {
-    /// Probes and reports again and again.
+    /// Runs the probe and report loop.
     pub(crate) async fn run(self) {
         let mut measured: [ProbeStats; ROUND_TRIPPERS.len()] = Default::default();
         let mut kept = None;
@@ -123,7 +123,7 @@ impl Prober {
         let was_kept = kept.is_some();
         let mut answer = self.exchange(kept, &url).await;
         if was_kept && matches!(&answer, Err(ProbeError::Client(error)) if has_hung_up(error)) {
-            // A proxy may close a connection between two requests, without saying so.
+            // A proxy may silently close a connection between requests.
             *kept = None;
             answer = self.exchange(kept, &url).await;
         }
@@ -133,7 +133,7 @@ impl Prober {
                     .round_trip
                     .map_or(took, |before| before - before / 8 + took / 8);
                 measured.round_trip = Some(smoothed);
-                // etcd records one at each report. With 30 s between them, a short look would see none.
+                // etcd records a sample only at each report, every 30 s, which a short observation window would miss.
                 self.peer.metrics.round_trip.record(smoothed);
                 self.peer.activity.measured(smoothed);
                 let apart = jiff::Timestamp::now().duration_since(now).as_secs_f64();

@@ -1,4 +1,4 @@
-//! The [`Raft`] trait, by which the transport delivers messages and reports failures, and the calls to it.
+//! The [`Raft`] trait, through which the transport delivers messages and reports failures.
 
 use std::{
     any::Any,
@@ -15,9 +15,11 @@ use transport_core::{MemberId, raftpb::Message};
 
 use crate::error::CriticalError;
 
-/// What the transport calls. Implement it for your raft, or use [`RaftEvents`](crate::RaftEvents), which is simpler.
+/// Callbacks from the transport into your Raft implementation. [`RaftEvents`](crate::RaftEvents) is a simpler
+/// alternative to implementing this trait.
 ///
-/// A panic in one of these methods is logged, and the message counts as refused. The transport goes on.
+/// If one of these methods panics, the panic is logged and the message is treated as rejected. The transport keeps
+/// running.
 ///
 /// etcd: server/etcdserver/api/rafthttp/transport.go, `Raft`.
 ///
@@ -47,8 +49,8 @@ use crate::error::CriticalError;
 /// }
 /// ```
 pub trait Raft: Send + Sync + 'static {
-    /// Delivers one received message. May wait, to slow down the sender. Returns `Ok` for a message that raft accepts
-    /// and then ignores.
+    /// Delivers one received message. May wait in order to apply backpressure. Return `Ok` for a message that Raft
+    /// accepts but ignores.
     fn process(&self, message: Message) -> impl Future<Output = Result<(), ProcessError>> + Send;
 
     /// Delivers a received message without waiting, or returns it. A returned message is delivered by
@@ -60,46 +62,47 @@ pub trait Raft: Send + Sync + 'static {
         Tried::Busy(message)
     }
 
-    /// Whether this raft takes [wrapped](Message::is_wrapped) messages. The transport asks once, at its start.
+    /// Whether this implementation accepts [wrapped](Message::is_wrapped) messages. Called once, when the transport
+    /// starts.
     ///
-    /// Return true for raft-rs, if you convert received messages with `try_into` or [`Message::into_raft_rs_bytes`].
-    /// Otherwise the peers drop those with an entry's context, a priority or a request for a snapshot, and log that.
+    /// Return true for raft-rs if you convert received messages with `try_into` or [`Message::into_raft_rs_bytes`].
+    /// Otherwise peers drop and log any message that has an entry context, a priority or a snapshot request.
     fn takes_wrapped(&self) -> bool {
         false
     }
 
-    /// Whether the member was removed from the cluster. Its stream requests are then answered with 410.
+    /// Whether the member has been removed from the cluster. If so, its stream requests are rejected with 410.
     fn is_id_removed(&self, id: MemberId) -> bool;
 
-    /// Messages to the member were lost. Must not block.
+    /// Reports that messages to the member were lost. Must not block.
     fn report_unreachable(&self, id: MemberId);
 
-    /// Sending a snapshot to the member has ended. Must not block.
+    /// Reports the outcome of a snapshot sent to the member. Must not block.
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus);
 }
 
 /// The result of [`Raft::try_process`].
 #[derive(Debug)]
 pub enum Tried {
-    /// The message was accepted or refused.
+    /// The message was accepted or rejected.
     Done(Result<(), ProcessError>),
     /// Processing the message would have to wait.
     Busy(Message),
 }
 
-/// How sending a snapshot ended.
+/// The outcome of sending a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStatus {
-    /// The receiver has stored the snapshot, and its raft has accepted the message.
+    /// The receiver has stored the snapshot, and its Raft has accepted the message.
     Finish,
     /// The snapshot must be sent again.
     Failure,
 }
 
-/// Why a received message was not accepted.
+/// The reason why a received message was rejected.
 ///
-/// A posted message is then answered with 500, and never with 403: a Go member that reads 403 takes itself for removed
-/// and stops.
+/// A posted message then gets status 500, never 403: an etcd member that receives 403 assumes it has been removed and
+/// stops.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProcessError {
@@ -112,16 +115,16 @@ pub enum ProcessError {
     /// Raft is stopped or stopping.
     #[error("raft is stopped")]
     Stopped,
-    /// Refused for another reason.
+    /// Rejected for another reason.
     #[error("{0}")]
     Dropped(String),
 }
 
-/// The calls to [`Raft`] that do not wait, as a trait object, so that only the tasks that deliver messages are generic.
+/// The non-blocking [`Raft`] callbacks as a trait object, so that only the tasks that deliver messages are generic.
 ///
 /// Invariant: none of these methods blocks or panics.
 pub(crate) trait Reports: Send + Sync {
-    /// Calls [`Raft::try_process`] for each message until one is returned, and returns that one. Refused messages are
+    /// Calls [`Raft::try_process`] for each message until one is returned, and returns that one. Rejected messages are
     /// passed to `refused`.
     fn try_process_all(
         &self,
@@ -134,9 +137,9 @@ pub(crate) trait Reports: Send + Sync {
     fn critical(&self, error: CriticalError);
 }
 
-/// The owner's [`Raft`], and the first critical error. All calls to raft go through here.
+/// Holds the application's [`Raft`] and the first critical error. All calls into Raft go through this type.
 ///
-/// It catches panics of raft, because a panic would end the task that called, and with it the traffic of a peer.
+/// It catches panics, which would otherwise kill the calling task and stop a peer's traffic.
 pub(crate) struct Owner<R> {
     raft: Arc<R>,
     pub(crate) critical: Arc<SetOnce<CriticalError>>,
@@ -163,7 +166,8 @@ impl<R: Raft> Owner<R> {
         processing.catch_unwind().await.map_err(panicked)?
     }
 
-    /// [`Raft::is_id_removed`]. False after a panic, because a wrong `true` would stop a Go member for good.
+    /// Calls [`Raft::is_id_removed`]. Returns false on panic, because a wrong `true` would permanently stop an etcd
+    /// member.
     pub(crate) fn is_id_removed(&self, id: MemberId) -> bool {
         let is_listed = self.removed.read().contains(&id);
         is_listed || guard(|| self.raft.is_id_removed(id)).unwrap_or(false)
@@ -177,7 +181,7 @@ impl<R: Raft> Reports for Owner<R> {
         refused: &dyn Fn(&ProcessError),
     ) -> Option<Message> {
         loop {
-            // One guard for all of them, because passing each message through it copies the message.
+            // Use one panic guard for the whole batch, because moving each message through a guard would copy it.
             let delivered = guard(|| {
                 for message in &mut *messages {
                     match self.raft.try_process(message) {
@@ -216,7 +220,7 @@ impl<R: Raft> Reports for Owner<R> {
     }
 }
 
-/// Turns a panic in `call` into an error. This is safe because raft and the transport share no mutable state.
+/// Turns a panic in `call` into an error. This is safe because Raft and the transport share no mutable state.
 fn guard<T>(call: impl FnOnce() -> T) -> Result<T, ProcessError> {
     catch_unwind(AssertUnwindSafe(call)).map_err(panicked)
 }

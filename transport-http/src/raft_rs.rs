@@ -1,4 +1,4 @@
-//! Connects a transport to a node of the `raft` crate. Only with the feature `raft`.
+//! Integration with the `raft` crate (raft-rs). Requires the `raft` feature.
 
 use raft::{RawNode, Ready, Storage, eraftpb};
 use transport_core::raftpb::{Message, UnknownEnum, UnsupportedField};
@@ -9,14 +9,14 @@ use crate::{
     transport::Transport,
 };
 
-/// Why a node did not take a received message. Log it and go on: raft sends lost messages again.
+/// An error from stepping a received message. Log it and continue, since Raft retransmits lost messages.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StepError {
     /// The sender uses a type of message or entry that the `raft` crate does not have.
     #[error("cannot convert a received message: {0}")]
     Unknown(#[from] UnknownEnum),
-    /// Raft refused the message, such as a proposal while there is no leader.
+    /// Raft rejected the message, such as a proposal while there is no leader.
     #[error("raft refused a received message: {0}")]
     Refused(#[from] raft::Error),
 }
@@ -38,8 +38,8 @@ impl RaftEvent {
     }
 }
 
-/// Whether a new node would reject this pre-vote for its priority. `raft` 0.7 panics then, because the rejection has no
-/// term. Without an answer, the candidate lacks this vote all the same.
+/// Whether a node in term 0 would reject this pre-vote because of its priority. `raft` 0.7 panics in that case, because
+/// the rejection has no term. Ignoring the request withholds the vote just as a rejection would.
 fn is_outranked_in_term_zero<S: Storage>(message: &eraftpb::Message, node: &RawNode<S>) -> bool {
     let priority = match message.priority {
         0 => message.deprecated_priority.try_into().unwrap_or(i64::MAX),
@@ -55,7 +55,7 @@ impl RaftEvents {
     /// Waits for the next event and passes it to a node of the `raft` crate. Returns false when the transport is stopped
     /// and no event is left.
     ///
-    /// An event that fails is dropped and logged at debug level: raft sends lost messages again. Cancel-safe.
+    /// An event that fails is dropped and logged at debug level: Raft sends lost messages again. Cancel-safe.
     pub async fn step<S: Storage>(&mut self, node: &mut RawNode<S>) -> bool {
         let Some(event) = self.recv().await else {
             return false;
@@ -70,15 +70,16 @@ impl RaftEvents {
 impl<R: Raft> Transport<R> {
     /// Like [`send`](Transport::send), for messages of the `raft` crate. It always returns `Ok`.
     ///
-    /// A message with a field that etcd lacks [is wrapped](Message::is_wrapped). If its receiver [takes
-    /// none](Raft::takes_wrapped), it is dropped and logged, and that member is reported as unreachable.
+    /// A message with a field that etcd does not have [is wrapped](Message::is_wrapped). If the receiver [does not
+    /// accept wrapped messages](Raft::takes_wrapped), the message is dropped and logged, and the member is reported
+    /// unreachable.
     pub fn send_raft(&self, messages: Vec<eraftpb::Message>) -> Result<(), UnsupportedField> {
         self.send(messages.into_iter().map(Message::from_raft_rs).collect());
         Ok(())
     }
 
-    /// Sends the messages of a [`Ready`]. Call this when its entries and hard state are durable, because some of the
-    /// messages promise that. See [`send_raft`](Self::send_raft).
+    /// Sends the messages in a [`Ready`]. Call this only after its entries and hard state are durable, because some
+    /// messages acknowledge them. See [`send_raft`](Self::send_raft).
     pub fn send_ready(&self, ready: &mut Ready) -> Result<(), UnsupportedField> {
         self.send_raft(ready.take_messages())?;
         self.send_raft(ready.take_persisted_messages())

@@ -1,4 +1,4 @@
-//! A rate limit on tokio's clock. governor itself waits in real time, and ignores a paused clock.
+//! A rate limiter driven by tokio's clock. governor's own waiting uses real time and ignores a paused clock.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -10,7 +10,7 @@ use governor::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Allows one cell per period. Idle time saves at most a burst.
+/// Allows one cell (governor's term for a token) per period. At most one burst accumulates while idle.
 pub(crate) struct RateLimit {
     clock: TokioClock,
     limiter: RateLimiter<NotKeyed, InMemoryState, TokioClock, NoOpMiddleware<Duration>>,
@@ -25,7 +25,7 @@ impl RateLimit {
         RateLimit { clock, limiter }
     }
 
-    /// Waits until so many cells are allowed, which must be at most a burst. A wait that is dropped takes none.
+    /// Waits until `cells` are available, which must not exceed the burst size. A cancelled wait consumes nothing.
     pub(crate) async fn wait(&self, cells: NonZeroU32) {
         while let Ok(Err(early)) = self.limiter.check_n(cells) {
             sleep(early.wait_time_from(self.clock.now())).await;

@@ -1,4 +1,4 @@
-//! A remote: a member of the cluster that is not a peer yet, and gets messages by the pipeline only.
+//! A remote is a cluster member that is not yet a peer. Messages to it use only the pipeline.
 //!
 //! etcd: server/etcdserver/api/rafthttp/remote.go.
 
@@ -20,12 +20,12 @@ use crate::{
     queue::encoded_message::EncodedMessage,
 };
 
-/// Lets this member answer another one before it knows the whole membership, as while it joins or lags behind.
+/// Lets this member reply to another before it knows the full membership, for example while joining or catching up.
 ///
-/// Invariant: a remote never becomes a peer. If the same id is also a peer, the peer gets the messages.
+/// Invariant: a remote never becomes a peer. If the same ID is also a peer, the peer gets the messages.
 pub(crate) struct Remote {
     pub(crate) context: Arc<PeerContext>,
-    /// Whether the owner added it. A remote that a request introduced is removed when it is idle.
+    /// Whether the application added this remote. A remote learned from a request is removed when idle.
     pub(crate) pinned: bool,
     pipeline: Arc<Pipeline>,
     last_used: Mutex<Instant>,
@@ -33,7 +33,7 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    /// A remote. Its tasks start with the first message.
+    /// Creates a remote. Its tasks are spawned with the first message.
     pub(crate) fn new(
         env: &Arc<Environment>,
         id: MemberId,

@@ -1,4 +1,4 @@
-//! The peers and remotes of a transport, by id.
+//! The peers and remotes of a transport, by ID.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -8,16 +8,16 @@ use transport_core::MemberId;
 
 use crate::{environment::PeerContext, peer::Peer, remote::Remote};
 
-/// A remote that a request introduced is removed after this long without a message.
+/// A remote learned from a request is removed after this long without a message.
 const REMOTE_EXPIRES: Duration = Duration::from_secs(600);
-/// Time between two removals of expired remotes.
+/// Interval between sweeps for expired remotes.
 pub(crate) const REMOTE_SWEEP: Duration = Duration::from_secs(60);
 /// If there are too many remotes, one without a message for this long is removed earlier.
 const REMOTE_IDLE: Duration = Duration::from_secs(60);
 
-/// Peers and remotes, in the order of their ids, so that runs of a simulation are the same.
+/// Peers and remotes, ordered by ID so that simulations are deterministic.
 ///
-/// Invariant: the number of remotes that requests have introduced is bounded.
+/// Invariant: the number of remotes learned from requests is bounded.
 #[derive(Clone, Default)]
 pub(crate) struct Roster {
     pub(crate) peers: BTreeMap<u64, Arc<Peer>>,
@@ -25,14 +25,14 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    /// What the channels of a peer or remote share.
+    /// Returns the shared state of a peer or remote.
     pub(crate) fn context(&self, id: MemberId) -> Option<&Arc<PeerContext>> {
         let peer = self.peers.get(&id.0).map(|peer| &peer.context);
         peer.or_else(|| self.remotes.get(&id.0).map(|remote| &remote.context))
     }
 
-    /// Removes introduced remotes that have expired, and idle ones until there is room for another one. Returns whether
-    /// there is room, and the removed remotes.
+    /// Among the remotes learned from requests, removes expired ones, and then idle ones until another fits. Returns
+    /// whether there is room, and the removed remotes.
     pub(crate) fn make_room(&mut self, remotes_max: usize) -> (bool, Vec<Arc<Remote>>) {
         let now = Instant::now();
         let mut introduced: Vec<(Instant, u64)> = self
@@ -54,7 +54,7 @@ impl Roster {
         (count < remotes_max, ended)
     }
 
-    /// Removes a peer, and the remote of the same id if a request introduced it.
+    /// Removes a peer, and any remote with the same ID that was learned from a request.
     pub(crate) fn remove(&mut self, id: MemberId) -> (Option<Arc<Peer>>, Option<Arc<Remote>>) {
         let is_introduced = self.remotes.get(&id.0).is_some_and(|r| !r.pinned);
         let remote = is_introduced.then(|| self.remotes.remove(&id.0)).flatten();

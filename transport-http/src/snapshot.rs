@@ -1,4 +1,4 @@
-//! Snapshots with their databases: sending, receiving, and the traits for where databases come from and go.
+//! Snapshot transfer: sending and receiving databases, and the source and sink traits.
 
 pub(crate) mod compression;
 pub(crate) mod disk;

@@ -1,4 +1,4 @@
-//! Sends a snapshot with its database, and reports how it ended.
+//! Sends a snapshot with its database, and reports the outcome.
 //!
 //! etcd: server/etcdserver/api/rafthttp/snapshot_sender.go.
 
@@ -29,13 +29,13 @@ use crate::{
 
 /// Sends snapshots to a peer, one at a time.
 ///
-/// Invariant: raft is told exactly once how each snapshot ended. It always ends, because each chunk has a deadline for
-/// the disk and for the receiver.
+/// Invariant: each snapshot's outcome is reported to Raft exactly once. A transfer always terminates, because every
+/// chunk has a deadline for both the disk read and the network write.
 pub(crate) struct SnapshotSender {
     peer: Arc<PeerContext>,
     /// Permits one snapshot.
     permits: Arc<Semaphore>,
-    /// Raft's term in the last snapshot that was sent, and what ends its transfer.
+    /// The Raft term of the most recent snapshot, and the token that cancels its transfer.
     last: Mutex<(u64, CancellationToken)>,
 }
 
@@ -48,8 +48,8 @@ impl SnapshotSender {
         })
     }
 
-    /// Sends a snapshot in a task of its own. Fails at once if another one is being sent to the peer. Snapshots are sent
-    /// even while the peer is paused.
+    /// Sends a snapshot in a separate task. Fails immediately if another snapshot is being sent to the peer. Snapshots
+    /// are sent even while the peer is paused.
     pub(crate) fn send(self: &Arc<Self>, snapshot: OutgoingSnapshot) {
         match self.begin(&snapshot.message) {
             Ok((slot, cancel)) => {
@@ -65,7 +65,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Returns what a new transfer must hold, and what ends it.
+    /// Acquires the permits and the cancellation token for a new transfer.
     fn begin(&self, message: &Message) -> Result<(SnapshotSlot, CancellationToken), &'static str> {
         if message.is_wrapped() {
             return Err(
@@ -82,7 +82,7 @@ impl SnapshotSender {
         let mut last = self.last.lock();
         let Ok(of_peer) = Arc::clone(&self.permits).try_acquire_owned() else {
             if term > last.0 {
-                // The receiver's raft would ignore the old snapshot. Raft soon sends the new one again.
+                // The receiver's Raft would ignore the old snapshot. Raft soon sends the new one again.
                 last.1.cancel();
             }
             return Err("a snapshot is already on its way");
@@ -92,7 +92,7 @@ impl SnapshotSender {
         Ok(([of_all, of_peer], cancel))
     }
 
-    /// Sends the snapshot, and reports the result to raft and to [`OutgoingSnapshot::done`].
+    /// Sends the snapshot, and reports the result to Raft and to [`OutgoingSnapshot::done`].
     async fn run(
         self: Arc<Self>,
         snapshot: OutgoingSnapshot,
@@ -115,7 +115,7 @@ impl SnapshotSender {
         let upload = Upload::new(&self.peer, snapshot.message, &database);
         let outcome = cancel.run_until_cancelled(upload.run()).await;
         let outcome = outcome.unwrap_or(Err(SendError::Stopped));
-        // This frees the slot before the report, because raft may send another snapshot at once.
+        // This frees the slot before the report, because Raft may send another snapshot immediately.
         database.close().await;
         metrics.inflights.decrement(1.0);
         if let Err(error) = &outcome {
@@ -129,7 +129,7 @@ impl SnapshotSender {
             if matches!(error, SendError::Refused(PostError::Removed)) {
                 self.peer.says_removed();
             }
-            // An election says nothing about the link.
+            // A failure caused by an election does not mean that the link is down.
             if !matches!(error, SendError::TermOver) {
                 (self.peer.activity).deactivate(Source::SendSnapshot, Action::Post, error);
                 self.peer.send_failed();

@@ -1,7 +1,7 @@
-//! Streams: long responses that carry raft messages. Each member requests two from every peer: one for appends, one for
-//! all other messages.
+//! Streams are long-lived HTTP responses that carry Raft messages. Each member requests two from every peer: one for
+//! appends and one for all other messages.
 //!
-//! To receive, `dial` requests a stream, `reader` reads it, and `inbox` passes the messages to raft. To send, messages
+//! To receive, `dial` requests a stream, `reader` reads it, and `inbox` passes the messages to Raft. To send, messages
 //! wait in the `outbox`, and `writer` writes them to the stream that the peer has requested.
 
 pub(crate) mod dial;

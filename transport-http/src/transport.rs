@@ -37,9 +37,10 @@ use crate::{
     snapshot::incoming::Transfers,
 };
 
-/// Exchanges raft messages with the other members of a cluster. Clones are handles of the same transport.
+/// Exchanges Raft messages with the other members of a cluster. Clones are handles of the same transport.
 ///
-/// `R` is what it calls. The default belongs to [`start_with_events`](Transport::start_with_events).
+/// `R` receives the transport's callbacks. The default type is the one that
+/// [`start_with_events`](Transport::start_with_events) uses.
 ///
 /// Invariant: [`send`](Transport::send) never waits, and keeps the order of messages per channel. After
 /// [`stop`](Transport::stop) no task of the transport is running.
@@ -70,9 +71,9 @@ pub(crate) struct TransportState<R: Raft> {
 }
 
 impl Transport {
-    /// Starts a transport without peers, and returns the queue of its events. Call it inside a tokio runtime.
+    /// Starts a transport with no peers, and returns it with its event receiver. Must be called inside a tokio runtime.
     ///
-    /// A member is told of its removal after [`remove_member`](Transport::remove_member).
+    /// To notify a member that it has been removed, call [`remove_member`](Transport::remove_member).
     pub fn start_with_events(config: TransportConfig) -> Result<(Self, RaftEvents), StartError> {
         let (sender, mut events) = event_queue(config.id, config.events_take_wrapped);
         let transport = Transport::start(config, Arc::new(sender))?;
@@ -82,7 +83,7 @@ impl Transport {
 }
 
 impl<R: Raft> Transport<R> {
-    /// Starts a transport without peers that calls `raft`. Call it inside a tokio runtime.
+    /// Starts a transport with no peers that delivers messages to `raft`. Must be called inside a tokio runtime.
     pub fn start(config: TransportConfig, raft: Arc<R>) -> Result<Self, StartError> {
         let runtime = Handle::try_current()?;
         if config.id == MemberId(0) {
@@ -145,14 +146,14 @@ impl<R: Raft> Transport<R> {
         Ok(())
     }
 
-    /// Adds a member that is not a peer yet. Messages to it use the pipeline only. Does nothing if the id is a peer or
+    /// Adds a member that is not a peer yet. Messages to it use the pipeline only. Does nothing if the ID is a peer or
     /// a remote already.
     pub fn add_remote(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
         self.insert_remote(id, PeerUrl::parse_list(urls)?, true);
         Ok(())
     }
 
-    /// Replaces the URLs of a peer. Open connections are kept. Unknown ids are ignored.
+    /// Replaces the URLs of a peer. Open connections are kept. Unknown IDs are ignored.
     pub fn update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
         let parsed = PeerUrl::parse_list(urls)?;
         let Some(peer) = self.roster().peers.get(&id.0).cloned() else {
@@ -168,7 +169,7 @@ impl<R: Raft> Transport<R> {
         Ok(())
     }
 
-    /// Removes a peer and ends its streams with a complete response. Unknown ids are ignored.
+    /// Removes a peer and closes its streams gracefully. Unknown IDs are ignored.
     pub fn remove_peer(&self, id: MemberId) {
         let (peer, remote) = self.0.roster.change(|roster| roster.remove(id));
         if let Some(remote) = remote {
@@ -179,10 +180,10 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// Removes a member for good, and tells it so when it next connects: its [`critical_error`](Self::critical_error)
-    /// returns. Its messages are refused, and it cannot be added again.
+    /// Permanently removes a member. Its messages are rejected, and it cannot be added again. The member is notified
+    /// when it next connects, which completes its [`critical_error`](Self::critical_error) future.
     ///
-    /// Call it when the removal is applied, and again after each start: the transport stores nothing.
+    /// Call this when the removal is applied, and again after every restart, because the transport persists nothing.
     pub fn remove_member(&self, id: MemberId) {
         self.0.owner.removed.write().insert(id);
         self.remove_peer(id);
@@ -198,7 +199,7 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// Since when the peer has been reachable without interruption. `None` if it is unreachable or unknown.
+    /// Returns when the peer last became reachable, or `None` if it is unreachable or unknown.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.roster()
             .peers
@@ -213,7 +214,7 @@ impl<R: Raft> Transport<R> {
         Some(self.roster().peers.get(&id.0)?.context.activity.stats())
     }
 
-    /// Tells from now on when peers become reachable or unreachable, and why snapshots fail.
+    /// Subscribes to future changes in peer reachability and to snapshot failures.
     pub fn link_events(&self) -> LinkEvents {
         LinkEvents {
             events: self.0.env.links.subscribe(),
@@ -230,25 +231,25 @@ impl<R: Raft> Transport<R> {
             .count()
     }
 
-    /// Ids of the peers, in ascending order.
+    /// IDs of the peers, in ascending order.
     pub fn peers(&self) -> Vec<MemberId> {
         self.roster().peers.keys().copied().map(MemberId).collect()
     }
 
-    /// Ids of the remotes, in ascending order. Besides those that were [added](Self::add_remote), these are members of the
-    /// same cluster that have sent a request while they were not peers.
+    /// Returns the IDs of the remotes in ascending order. These are the members [added](Self::add_remote) explicitly,
+    /// and cluster members that sent a request while they were not peers.
     pub fn remotes(&self) -> Vec<MemberId> {
         let roster = self.roster();
         roster.remotes.keys().copied().map(MemberId).collect()
     }
 
-    /// Waits for an error after which the owner must stop the member.
+    /// Waits for a fatal error, after which the application must stop the member.
     pub fn critical_error(&self) -> impl Future<Output = CriticalError> + Send + use<R> {
         let critical = Arc::clone(&self.0.owner.critical);
         async move { critical.wait().await.clone() }
     }
 
-    /// Ends all streams with a complete response, stops all tasks and waits for them. Can be called again.
+    /// Closes all streams gracefully, then stops all tasks and waits for them. May be called more than once.
     pub async fn stop(&self) {
         let roster = self.0.roster.change(|roster| {
             self.0.env.cancel.cancel();
@@ -303,7 +304,7 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// Logs that raft's answers to an unknown sender will be lost.
+    /// Warns that Raft's replies to an unknown sender will be lost.
     pub(crate) fn warn_of_missing_urls(&self, id: MemberId) {
         let is_wanted = !self.refuses(id) && !self.0.owner.is_id_removed(id);
         if is_wanted && let Some(held_back) = self.0.refused_remotes.open() {
@@ -317,7 +318,7 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// Whether the id can be neither peer nor remote.
+    /// Whether this ID must not be added as a peer or remote.
     fn refuses(&self, id: MemberId) -> bool {
         id == MemberId(0)
             || id == self.0.env.config.id
@@ -368,7 +369,7 @@ impl<R: Raft> Transport<R> {
     }
 }
 
-/// Removes expired remotes and those of removed members from time to time, until cancelled.
+/// Periodically removes remotes that have expired or whose member was removed, until cancelled.
 async fn remove_expired_remotes<R: Raft>(
     shared: Weak<TransportState<R>>,
     cancel: CancellationToken,
@@ -394,7 +395,7 @@ async fn clear_idle_cache(env: Arc<Environment>) {
     }
 }
 
-/// Ends all tasks, without waiting, if the last handle is dropped before a stop.
+/// Cancels all tasks without waiting if the last handle is dropped before `stop` is called.
 impl<R: Raft> Drop for TransportState<R> {
     fn drop(&mut self) {
         self.env.cancel.cancel();

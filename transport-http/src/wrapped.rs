@@ -1,14 +1,16 @@
-//! How members agree on [wrapped](transport_core::raftpb::Message::is_wrapped) messages. Go's members know nothing of it.
+//! Negotiation of [wrapped](transport_core::raftpb::Message::is_wrapped) messages, an extension that etcd does not
+//! implement.
 //!
-//! A member that takes them says so in its request for a stream, and in its answer to `GET /raft/wrapped`. They are posted
-//! to that path, so a receiver that was replaced since the GET answers 404.
+//! A member advertises support in its stream requests and in its response to `GET /raft/wrapped`. Wrapped messages are
+//! posted to the same path, so a receiver that has since been replaced by one without support responds with 404.
 //!
-//! Invariant: a wrapped message reaches only a raft that [takes it](crate::Raft::takes_wrapped).
+//! Invariant: a wrapped message is delivered only to a Raft implementation that [accepts
+//! it](crate::Raft::takes_wrapped).
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 pub(crate) const PATH: &str = "/raft/wrapped";
-/// The header of a member that takes wrapped messages.
+/// The header that advertises support for wrapped messages.
 pub(crate) const ACCEPTED: (HeaderName, HeaderValue) = (
     HeaderName::from_static("x-raft-wrapped"),
     HeaderValue::from_static("raft-rs"),

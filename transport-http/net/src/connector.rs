@@ -1,4 +1,4 @@
-//! The traits by which the transport opens and accepts connections. It sees byte streams only.
+//! Traits for opening and accepting the transport's connections, which are plain byte streams.
 
 use std::{future::Future, io, net::SocketAddr, pin::Pin, time::Duration};
 
@@ -12,26 +12,26 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Any byte stream to a peer.
+/// A type-erased byte stream to a peer.
 pub type BoxIo = Box<dyn Io>;
 
-/// A future on the heap.
+/// A boxed future.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Opens connections to peers.
 pub trait Connector: Send + Sync + 'static {
     /// Connects to the host and port of `url`. The caller sets the deadline and may drop the future.
     ///
-    /// A connector without TLS refuses an https URL ([`PeerUrl::require_plain`]). Where the network allows it, the
-    /// connection is closed when the peer acknowledges nothing for `user_timeout`.
+    /// A connector without TLS must reject https URLs (see [`PeerUrl::require_plain`]). Where the network supports it,
+    /// the connection is closed if sent data remains unacknowledged for `user_timeout`.
     fn connect<'a>(
         &'a self,
         url: &'a PeerUrl,
         user_timeout: Duration,
     ) -> BoxFuture<'a, io::Result<BoxIo>>;
 
-    /// Like [`connect`](Connector::connect), but does not wait for the handshake of a protocol such as TLS. The caller
-    /// gives the handshake a deadline of its own, because a busy peer takes longer for it than for the connection.
+    /// Like [`connect`](Connector::connect), but returns before any handshake, such as TLS. The caller applies a
+    /// separate timeout to the handshake, which takes longer than connecting when the peer is busy.
     fn dial<'a>(
         &'a self,
         url: &'a PeerUrl,
@@ -43,13 +43,13 @@ pub trait Connector: Send + Sync + 'static {
         })
     }
 
-    /// Whether the connections need a runtime with an I/O driver. By default, true. A simulation has no such driver.
+    /// Whether connections need a runtime with an I/O driver, which simulations do not have. Defaults to true.
     fn uses_sockets(&self) -> bool {
         true
     }
 }
 
-/// A new connection whose handshake is still to be done. The future makes it usable.
+/// The pending handshake of a new connection. It resolves to the usable stream.
 pub type Dialled<'a> = BoxFuture<'a, io::Result<BoxIo>>;
 
 /// Accepts connections from peers.
@@ -62,8 +62,8 @@ pub trait Acceptor: Send + 'static {
         user_timeout: Duration,
     ) -> impl Future<Output = io::Result<Accepted>> + Send;
 
-    /// Like [`accept`](Acceptor::accept), for a caller that runs another protocol, such as TLS, on the connection. An
-    /// acceptor that checks whether the first bytes are HTTP must not do so here.
+    /// Like [`accept`](Acceptor::accept), for a caller that layers another protocol, such as TLS, on the connection.
+    /// Implementations must not check here whether the first bytes are HTTP.
     fn accept_to_wrap(
         &mut self,
         user_timeout: Duration,
@@ -72,16 +72,16 @@ pub trait Acceptor: Send + 'static {
     }
 }
 
-/// An accepted connection whose handshake is still to be done.
+/// An accepted connection with a pending handshake.
 pub struct Accepted {
-    /// The other side's address.
+    /// The remote address.
     pub remote: SocketAddr,
-    /// Makes the connection usable. Await it in the connection's own task, under a deadline.
+    /// Resolves to the usable stream. Await it in the connection's own task, with a timeout.
     pub handshake: BoxFuture<'static, Result<BoxIo, HandshakeError>>,
 }
 
 impl Accepted {
-    /// A connection that needs no handshake.
+    /// Wraps a connection that needs no handshake.
     pub fn ready(io: impl Io + 'static, remote: SocketAddr) -> Accepted {
         Accepted {
             remote,

@@ -1,7 +1,7 @@
 //! A DNS stub resolver that follows the rules of resolv.conf(5), as Go's resolver and glibc's do.
 //!
-//! The `domain` crate does the exchange with one server. Its own choice among several servers is not used, because it
-//! prefers the fastest, which may be a public server that does not know private names.
+//! The `domain` crate performs the exchange with each server. Its server selection is not used, because it prefers the
+//! fastest server, which may be a public one that cannot resolve private names.
 //!
 //! Invariants: a server is asked only after the ones before it have failed to respond, and a name is reported as missing
 //! only after every search domain has been tried, however many dots it has.
@@ -66,13 +66,14 @@ impl Dns {
         }
     }
 
-    /// The addresses of a host, IPv4 first. One address family is enough, because some servers mishandle the other.
+    /// Resolves a host's addresses, IPv4 first. The lookup succeeds if either address family does, because some servers
+    /// mishandle the other.
     pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         self.search(host, |name| async move {
             let (v4, v6) =
                 tokio::join!(self.query(&name, Rtype::A), self.query(&name, Rtype::AAAA));
             let mut found = Vec::new();
-            // The answer section holds the chain of aliases, followed by the addresses of its last name.
+            // The answer section holds the CNAME chain, followed by the addresses of the canonical name.
             for section in [&v4, &v6]
                 .into_iter()
                 .flatten()
@@ -105,7 +106,7 @@ impl Dns {
         .await
     }
 
-    /// The names of an address. The list is empty if there are none.
+    /// Performs a reverse lookup. Returns an empty list if the address has no names.
     pub async fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
         let name = Name::reverse_from_addr(address).map_err(io::Error::other)?;
         let answer = match self.query(&name, Rtype::PTR).await {
@@ -177,7 +178,8 @@ impl Dns {
     }
 }
 
-/// Whether an empty response comes from a server that neither owns the name nor looks it up, and so proves nothing.
+/// Whether an empty response comes from a server that is neither authoritative nor recursive, and is therefore
+/// inconclusive.
 fn is_referral(answer: &Answer) -> bool {
     answer.header_counts().ancount() == 0 && !answer.header().aa() && !answer.header().ra()
 }

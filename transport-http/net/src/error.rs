@@ -1,19 +1,19 @@
-//! The errors of URLs and handshakes.
+//! URL and handshake errors.
 
-/// Why a peer URL cannot be used.
+/// An invalid peer URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UrlError {
     /// The list of URLs is empty.
     #[error("a peer needs at least one URL")]
     None,
-    /// Neither http nor https, nor the scheme of a Unix socket.
+    /// The scheme is not `http`, `https`, `unix` or `unixs`.
     #[error("peer URL {0:?}: the scheme must be http, https, unix or unixs")]
     Scheme(String),
-    /// Not `host:port`.
+    /// The address is not of the form `host:port`.
     #[error("peer URL {0:?}: give host and port, as in http://10.0.0.1:2380")]
     HostPort(String),
-    /// A path or query follows the port. etcd refuses such peer URLs too.
+    /// A path or query follows the port. etcd rejects such peer URLs too.
     #[error("peer URL {0:?}: nothing may follow the port")]
     Path(String),
 }
@@ -26,13 +26,13 @@ pub enum HandshakeCause {
     Timeout,
     /// The other side closed the connection.
     Closed,
-    /// The port had too many connections, and this one had sent no request.
+    /// The port reached its connection limit before this connection sent a request.
     Evicted,
     /// One side speaks TLS and the other does not.
     SchemeMismatch,
-    /// The other side showed no certificate.
+    /// The other side presented no certificate.
     NoCertificate,
-    /// No trusted authority has signed the other side's certificate.
+    /// The other side's certificate is not signed by a trusted CA.
     UnknownAuthority,
     /// The other side's certificate is expired or not valid yet.
     Expired,
@@ -44,9 +44,9 @@ pub enum HandshakeCause {
     BadCertificate,
     /// The two sides have no TLS version or cipher suite in common.
     Incompatible,
-    /// The other side refused the handshake.
+    /// The other side rejected the handshake.
     Refused,
-    /// Any other violation of TLS.
+    /// Any other TLS protocol violation.
     Protocol,
 }
 
@@ -92,14 +92,14 @@ impl HandshakeCause {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct HandshakeError {
-    /// The cause, as it is counted.
+    /// The cause, which is used as the metric label.
     pub cause: HandshakeCause,
     /// The text for logs.
     pub message: String,
 }
 
 impl HandshakeError {
-    /// An error with its cause.
+    /// Creates an error with the given cause and message.
     pub fn new(cause: HandshakeCause, message: impl Into<String>) -> Self {
         HandshakeError {
             cause,

@@ -15,7 +15,8 @@ transport_core::declare_metrics! {
         "An increase with any cause other than `closed` indicates a bad certificate or the wrong URL scheme.";
 }
 
-/// The causes that an alert counts. Their series begin at 0, because a rate misses the first value of a series.
+/// The causes that are covered by an alert. Their series are initialised to 0, because a rate query misses a series'
+/// first sample.
 const ALERTED: [HandshakeCause; 4] = [
     HandshakeCause::UnknownAuthority,
     HandshakeCause::Expired,
@@ -26,11 +27,11 @@ const ALERTED: [HandshakeCause; 4] = [
 /// Which side of a connection this member was.
 #[derive(Clone, Copy, Debug)]
 pub enum Side {
-    /// It accepted a peer's connection.
+    /// This member accepted a peer's connection.
     Accept,
-    /// It dialled a peer.
+    /// This member dialled a peer.
     Dial,
-    /// It accepted a client's connection.
+    /// This member accepted a client's connection.
     Client,
 }
 
@@ -68,12 +69,12 @@ impl HandshakeFailures {
         failures
     }
 
-    /// Failures on a port for clients.
+    /// Creates a failure tracker for a client port.
     pub fn of_clients(recorder: SharedRecorder) -> Self {
         HandshakeFailures::new(recorder, Side::Client)
     }
 
-    /// Runs the handshake of an incoming connection. If it fails, the log names the other side.
+    /// Runs the handshake of an incoming connection. On failure, logs the remote address and the names it presented.
     pub async fn watch<T>(
         &self,
         remote: SocketAddr,
@@ -94,8 +95,8 @@ impl HandshakeFailures {
             Side::Client => "client",
             Side::Accept | Side::Dial => "peer",
         };
-        // A port check closes its connection without a request, and etcd does not log that either. `ConnectionLimit`
-        // logs evictions.
+        // A TCP health check closes its connection without sending a request, and etcd does not log that either.
+        // Evictions are logged by `ConnectionLimit`.
         if matches!(
             error.cause,
             HandshakeCause::Closed | HandshakeCause::Evicted
@@ -129,7 +130,7 @@ impl HandshakeFailures {
         }
     }
 
-    /// Counts a failure. Returns what [`LogGate::open`] says for its cause.
+    /// Counts a failure, and returns the result of [`LogGate::open`] for its cause.
     fn record(&self, cause: HandshakeCause) -> Option<u64> {
         self.counter(cause).increment(1);
         self.gates[cause as usize].open()

@@ -1,4 +1,4 @@
-//! What the other side of a handshake has said about itself. The log names it if the handshake fails.
+//! The identity that the other side presented during a handshake, which is logged if the handshake fails.
 
 use std::cell::RefCell;
 
@@ -7,29 +7,29 @@ tokio::task_local! {
     static INTRODUCTION: RefCell<Introduction>;
 }
 
-/// The names in a TLS handshake. Empty without TLS.
+/// The names presented in a TLS handshake. Empty without TLS.
 #[derive(Clone, Debug, Default)]
 pub struct Introduction {
-    /// The host name that the other side wants to reach.
+    /// The server name (SNI) that the other side requested.
     pub server_name: String,
-    /// The addresses in its certificate, if it has shown one.
+    /// The IP addresses in its certificate, if it presented one.
     pub ip_addresses: Option<Vec<String>>,
-    /// The DNS names in its certificate, if it has shown one.
+    /// The DNS names in its certificate, if it presented one.
     pub dns_names: Option<Vec<String>>,
 }
 
 impl Introduction {
-    /// Adds to the introduction of the current handshake, if there is one that would be logged.
+    /// Updates the names recorded for the current handshake. Does nothing outside a watched handshake.
     pub fn add(change: impl FnOnce(&mut Introduction)) {
         let _ = INTRODUCTION.try_with(|introduction| change(&mut introduction.borrow_mut()));
     }
 
-    /// Runs a handshake that may [`add`](Self::add) to its introduction.
+    /// Runs a handshake in a scope where it can record names with [`add`](Self::add).
     pub(crate) async fn scope<T>(handshake: impl Future<Output = T>) -> T {
         INTRODUCTION.scope(RefCell::default(), handshake).await
     }
 
-    /// The introduction of the current handshake. Empty outside of one.
+    /// Takes the names recorded for the current handshake. Returns empty names outside a handshake.
     pub(crate) fn take() -> Introduction {
         INTRODUCTION.try_with(RefCell::take).unwrap_or_default()
     }

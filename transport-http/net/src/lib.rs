@@ -1,10 +1,10 @@
-//! Opens and accepts the byte streams of `transport-http`. It knows neither HTTP nor TLS.
+//! Opens and accepts the byte streams that `transport-http` runs on. This crate is independent of HTTP and TLS.
 //!
 //! A [`Connector`] opens a connection to a [`PeerUrl`], and an [`Acceptor`] accepts one. [`TcpConnector`] and tokio's
-//! `TcpListener` are plain TCP, and [`UnixSocket`] is for the same machine. `transport-http-tls` adds TLS to any of
-//! them. [`HandshakeFailures`] counts and logs the connections that fail before their first request.
+//! `TcpListener` provide plain TCP, and [`UnixSocket`] serves peers on the same machine. `transport-http-tls` adds TLS
+//! to any of them. [`HandshakeFailures`] counts and logs connections that fail before their first request.
 //!
-//! Users of the transport find these items in `transport_http::net`, and do not need this crate.
+//! These items are re-exported in `transport_http::net`, so applications do not need to depend on this crate.
 
 #![forbid(unsafe_code)]
 
@@ -31,7 +31,7 @@ pub use tcp::TcpConnector;
 pub use unix::UnixSocket;
 pub use url::PeerUrl;
 
-/// What `transport-http` and `transport-http-tls` share. It may change in any version.
+/// Internals shared with `transport-http` and `transport-http-tls`. They may change in any version.
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "dns")]

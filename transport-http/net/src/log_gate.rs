@@ -1,4 +1,4 @@
-//! Limits a log line to one per interval, and counts the lines that were held back.
+//! Rate-limits a log message to once per interval, and counts the suppressed occurrences.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Guards a log line that a fault could repeat with every message.
+/// A rate limiter for a log message that a fault could otherwise trigger for every Raft message.
 #[derive(Default)]
 pub struct LogGate(Mutex<(Option<Instant>, u64)>);
 
 impl LogGate {
-    /// `Some` if the line may be logged now, with the number of lines held back since the last one.
+    /// Returns the number of occurrences suppressed since the last one logged, or `None` if this one must be suppressed
+    /// too.
     pub fn open(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let now = Instant::now();

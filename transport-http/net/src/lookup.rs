@@ -27,7 +27,7 @@ pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     let parts = address.rsplit_once(':');
     match parts.map(|(host, port)| (host, port.parse())) {
         Some((host, Ok(port))) if !host.starts_with('[') => lookup_host(host, port),
-        // An IPv6 address, or a mistake that the standard library explains.
+        // An IPv6 address, or invalid input for which the standard library provides the error.
         _ => address.to_socket_addrs().map(Iterator::collect),
     }
 }

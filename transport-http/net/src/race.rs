@@ -9,8 +9,8 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-/// Most attempts of one dial: a long list of URLs in a request header must not open hundreds of sockets. Beyond it, the
-/// remaining addresses and URLs are not tried.
+/// Maximum number of attempts per dial. Further addresses and URLs are not tried, so that a long URL list in a request
+/// header cannot open hundreds of sockets.
 const ATTEMPTS_MAX: usize = 8;
 /// How long an attempt runs before the next one starts (RFC 8305, section 5).
 const STAGGER: Duration = Duration::from_millis(250);

@@ -1,4 +1,4 @@
-//! Looks up the addresses of host names.
+//! Host name resolution with a short-lived cache.
 //!
 //! Invariant: at most one thread per host runs a lookup, and at most [`HOSTS_MAX`] hosts are cached.
 
@@ -19,23 +19,24 @@ use tokio::time::Instant;
 
 use crate::lookup::lookup_host;
 
-/// How long a result is cached: dials that start together share it, and a changed address is noticed soon.
+/// How long a result is cached: long enough for concurrent dials to share it, and short enough to pick up address
+/// changes quickly.
 const CACHED: Duration = Duration::from_secs(1);
-/// Most hosts in the cache. A cluster has a handful; more can only come from request headers. Beyond it, the dial
-/// fails.
+/// Maximum number of cached hosts. When the cache is full of pending lookups, a dial to a new host fails. A cluster has
+/// only a handful of hosts, so more can only come from request headers.
 const HOSTS_MAX: usize = 256;
 
 /// Asks the system for the addresses of a host. Blocks.
 type Ask = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
 
-/// A lookup that is running or has ended. Its clones wait for the same result.
+/// A pending or completed lookup. Clones resolve to the same result.
 type Lookup = Shared<BoxFuture<'static, Resolved>>;
 
-/// When a lookup ended, and its result.
+/// A lookup's completion time and result.
 type Resolved = (Instant, Result<Arc<[IpAddr]>, Arc<io::Error>>);
 
-/// Looks up hosts with the system's resolver, which blocks a thread and cannot be cancelled. When a dial gives up, its
-/// lookup goes on, and the next dial to that host waits for the same lookup.
+/// Resolves hosts with the system resolver, which blocks a thread and cannot be cancelled. If a dial gives up, its
+/// lookup keeps running, and the next dial to that host reuses it.
 pub struct Resolver {
     hosts: Mutex<HashMap<String, Lookup>>,
     ask: Arc<Ask>,
@@ -98,7 +99,8 @@ impl Resolver {
     }
 }
 
-/// Alternates IPv4 and IPv6, so that a broken family delays the dial once and not once per address.
+/// Interleaves IPv4 and IPv6 addresses, so that a broken address family delays the dial once rather than once per
+/// address.
 fn alternate_families(addresses: Vec<IpAddr>) -> Arc<[IpAddr]> {
     let first_is_v6 = addresses.first().is_some_and(IpAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses

@@ -1,7 +1,7 @@
 //! Plain TCP connections to and from peers.
 //!
-//! Invariant: every TCP socket has TCP_NODELAY, keep-alive and, where the system has it, TCP_USER_TIMEOUT, so that a silent
-//! network never holds a connection for minutes.
+//! Invariant: every TCP socket has `TCP_NODELAY`, keepalive and, where supported, `TCP_USER_TIMEOUT` set, so that a
+//! silent network failure cannot stall a connection for minutes.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,13 +19,13 @@ use super::{
 };
 use crate::error::{HandshakeCause, HandshakeError};
 
-/// How long a connection may be idle before the system probes it (etcd: 30 s).
+/// Idle time before TCP keepalive probes start (30 s, as in etcd).
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// Connects over plain TCP, or through a Unix socket if the URL names one.
 ///
-/// The addresses of a host are tried in order until one connects. The next attempt starts when the one before has
-/// failed or has taken 250 ms. Clones share the addresses that were looked up.
+/// A host's addresses are tried in order until one connects. Each attempt starts when the previous one fails or has run
+/// for 250 ms. Clones share the DNS cache.
 #[derive(Clone, Debug, Default)]
 pub struct TcpConnector {
     resolver: Arc<Resolver>,
@@ -50,7 +50,7 @@ impl Connector for TcpConnector {
             // The resolver returns at least one address or an error.
             let none = || Err(io::ErrorKind::NotFound.into());
             let stream = race(attempts.collect()).await.unwrap_or_else(none)?;
-            // Some systems lack an option. The connection works without it.
+            // Not every system supports all options, and the connection works without them.
             let _ = tune(&stream, user_timeout);
             Ok(Box::new(stream) as BoxIo)
         })

@@ -1,6 +1,6 @@
 //! Unix sockets, for members and clients on the same machine.
 //!
-//! Invariant: the file of a socket on which another process listens is never removed.
+//! Invariant: a socket file is never removed while another process is listening on it.
 
 use std::{
     fs, io,
@@ -19,17 +19,18 @@ use super::connector::{Accepted, Acceptor};
 #[derive(Debug)]
 pub struct UnixSocket {
     listener: UnixListener,
-    /// As it was given.
+    /// The path as passed to `bind`.
     path: PathBuf,
-    /// Its absolute path, because a program may change its working directory.
+    /// The absolute path, in case the process changes its working directory.
     file: PathBuf,
 }
 
 impl UnixSocket {
-    /// Listens on a file. A socket that an ended process has left there is replaced. Call it inside a tokio runtime.
+    /// Binds a socket at `path`, replacing a stale socket left by a process that has exited. Must be called inside a
+    /// tokio runtime.
     ///
     /// # Errors
-    /// `AddrInUse` if another process listens there, and `AlreadyExists` if the file is no socket.
+    /// Returns `AddrInUse` if another process is listening there, and `AlreadyExists` if the file is not a socket.
     pub fn bind(path: &Path) -> io::Result<UnixSocket> {
         remove_stale(path)?;
         Ok(UnixSocket {
@@ -44,7 +45,7 @@ impl UnixSocket {
         &self.path
     }
 
-    /// Accepts a connection. The other side is on this machine, so its address is given as loopback, with port 0.
+    /// Accepts a connection. The remote address is reported as loopback with port 0, since the other side is local.
     /// Cancel-safe.
     pub async fn accept(&self) -> io::Result<(UnixStream, SocketAddr)> {
         let (stream, _) = self.listener.accept().await?;
@@ -61,7 +62,7 @@ fn remove_stale(path: &Path) -> io::Result<()> {
         let reason = "the file exists and is no socket; move it away, or choose another path";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
     }
-    // Without blocking, because the process that listens there may accept nothing.
+    // Connect without blocking, because the listening process may not be accepting connections.
     let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     probe.set_nonblocking(true)?;
     match probe.connect(&SockAddr::unix(path)?) {
@@ -72,7 +73,8 @@ fn remove_stale(path: &Path) -> io::Result<()> {
 
 impl Drop for UnixSocket {
     fn drop(&mut self) {
-        // Before the socket is closed: afterwards, the file may belong to the next process. It may be gone already.
+        // Unlink before closing the socket, because afterwards the file may belong to the next process. It may already
+        // be gone.
         let _ = fs::remove_file(&self.file);
     }
 }

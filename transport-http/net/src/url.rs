@@ -62,8 +62,9 @@ impl PeerUrl {
         })
     }
 
-    /// The URL of a Unix socket anywhere. Members have no such URLs, because requests from strangers contain URLs too,
-    /// and must not lead to every socket of this machine. Certificates are verified for the name of the file.
+    /// Creates a URL for a Unix socket at an arbitrary path. Peer URLs cannot take this form, because they also arrive
+    /// in untrusted requests, which must not be able to reach every socket on the machine. Certificates are verified
+    /// against the file name.
     pub fn of_socket(path: &Path, is_secure: bool) -> PeerUrl {
         let scheme = if is_secure { "unixs" } else { "unix" };
         let file = path.file_name().unwrap_or_default().to_string_lossy();
@@ -76,7 +77,7 @@ impl PeerUrl {
         }
     }
 
-    /// Parses a list and sorts it by text, as etcd does. The smallest URL is used first.
+    /// Parses a list of URLs and sorts it lexicographically, as etcd does. The first URL is dialled first.
     pub fn parse_list<S: AsRef<str>>(texts: &[S]) -> Result<Vec<PeerUrl>, UrlError> {
         let mut urls = texts
             .iter()
@@ -99,7 +100,7 @@ impl PeerUrl {
         self.https
     }
 
-    /// Fails for a URL with TLS. Connectors without TLS call it.
+    /// Returns an error if the URL requires TLS. Connectors without TLS call this.
     pub fn require_plain(&self) -> io::Result<()> {
         if self.https {
             return Err(io::Error::new(
@@ -110,7 +111,7 @@ impl PeerUrl {
         Ok(())
     }
 
-    /// The same URL without TLS. A TLS connector passes it to the connector below.
+    /// Returns the same URL without TLS. A TLS connector passes this to its underlying connector.
     pub fn to_plain(&self) -> PeerUrl {
         PeerUrl {
             text: self.text.replacen("s://", "://", 1),
@@ -119,7 +120,7 @@ impl PeerUrl {
         }
     }
 
-    /// Host name or address, an IPv6 address without brackets.
+    /// Returns the host name or IP address. IPv6 addresses have no brackets.
     pub fn host(&self) -> &str {
         &self.host
     }

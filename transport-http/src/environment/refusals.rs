@@ -1,6 +1,6 @@
 //! Logs the requests and messages that this member rejects, with etcd's messages and field names.
 //!
-//! Invariant: each message is rate-limited on its own, so a frequent cause never hides a rare one.
+//! Invariant: each log message is rate-limited separately, so a frequent cause never hides a rare one.
 //!
 //! etcd: server/etcdserver/api/rafthttp/http.go, and `EtcdServer.Process`.
 
@@ -15,7 +15,7 @@ use transport_http_net::internal::LogGate;
 
 use crate::raft::ProcessError;
 
-/// Logs a warning with the local member's ID, unless the gate of this name is closed.
+/// Logs a warning with the local member's ID, subject to the named rate limiter.
 macro_rules! gated {
     ($log:ident.$gate:ident, $($fields_and_message:tt)+) => {
         if let Some(held_back) = $log.gates.$gate.open() {
@@ -24,7 +24,7 @@ macro_rules! gated {
     };
 }
 
-/// The warnings about rejected input. All senders share the rate limits, because anyone can claim a new ID.
+/// Rate-limited warnings about rejected input. All senders share the limits, because anyone can claim a new ID.
 pub(crate) struct RefusalLog {
     local: Identity,
     gates: Gates,
@@ -135,7 +135,7 @@ impl RefusalLog {
         Verdict::MessageMalformed
     }
 
-    /// Logs a snapshot request that does not start with a snapshot message. `kind` is the type that it has, if any.
+    /// Logs a snapshot request that does not start with a snapshot message. `kind` is the actual message type, if any.
     pub(crate) fn envelope(&self, verdict: &Verdict, from: Option<MemberId>, kind: Option<&str>) {
         let from = from.unwrap_or(MemberId(0));
         match verdict {
@@ -172,7 +172,7 @@ impl RefusalLog {
         }
     }
 
-    /// Logs a posted message or snapshot that raft has not accepted.
+    /// Logs a posted message or snapshot that Raft has not accepted.
     pub(crate) fn unprocessed(&self, error: &ProcessError, snapshot_sender: Option<MemberId>) {
         self.misdirected(error);
         if let ProcessError::Dropped(error) = error {

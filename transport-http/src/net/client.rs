@@ -1,6 +1,7 @@
 //! A small HTTP client for the other endpoints of a peer port: `/members`, `/version`, `/leases` and so on.
 //!
-//! Invariant: it uses no proxy and follows no redirect, every wait has a deadline, and every answer has a limit.
+//! Invariant: the client uses no proxy and follows no redirects. Every wait has a deadline, and every response has a
+//! size limit.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +22,8 @@ const IDLE_MAX: Duration = Duration::from_secs(4);
 
 /// Sends requests to other members. It opens a connection per request, unless [`keeping`](Client::keeping) is set.
 ///
-/// [`TransportConfig::client`](crate::TransportConfig::client) makes one that connects as the transport does.
+/// [`TransportConfig::client`](crate::TransportConfig::client) returns a client with the transport's connection
+/// settings.
 #[derive(Clone)]
 pub struct Client {
     dialer: Dialer,
@@ -34,13 +36,13 @@ impl Client {
         Client { dialer, kept }
     }
 
-    /// A client over plain TCP. `io_timeout` is the limit for connecting and for each write.
+    /// Creates a plain TCP client. `io_timeout` applies to connecting and to each write.
     pub fn plain(io_timeout: Duration) -> Self {
         Client::over(Arc::new(TcpConnector::default()), io_timeout)
     }
 
-    /// A client over any connector. `io_timeout` is the limit for connecting and for each write. A TLS handshake may
-    /// take 10 s.
+    /// Creates a client that uses `connector`. `io_timeout` applies to connecting and to each write. The TLS handshake
+    /// timeout is 10 s.
     pub fn over(connector: Arc<dyn Connector>, io_timeout: Duration) -> Self {
         Client::new(Dialer {
             connector,
@@ -60,8 +62,8 @@ impl Client {
         Client { kept, ..self }
     }
 
-    /// Sends a request and reads the whole answer, within the given time. The request's URI is absolute
-    /// (`http://host:port/path`). Fails if the answer's body exceeds `body_limit` bytes.
+    /// Sends a request and reads the full response within the given time. The request URI must be absolute
+    /// (`http://host:port/path`). Fails if the response body exceeds `body_limit` bytes.
     pub async fn send(
         &self,
         request: Request<Bytes>,
@@ -90,7 +92,8 @@ impl Client {
         let exchange = async {
             if let Some(connection) = self.kept.take(&url).await {
                 match on(connection).await {
-                    // A proxy may close a connection between two requests. As in Go, only a read is repeated.
+                    // A proxy may close a connection between requests. Like Go's HTTP client, retry only read-only
+                    // requests.
                     Err(error) if head.method.is_safe() && has_hung_up(&error) => {}
                     answered => return answered,
                 }
@@ -101,7 +104,7 @@ impl Client {
         answered.unwrap_or_else(|_| Err(deadline(&url, "answer", within)))
     }
 
-    /// [`send`](Self::send) for a GET.
+    /// Sends a GET request with [`send`](Self::send).
     pub async fn get(
         &self,
         url: &str,
@@ -139,7 +142,7 @@ pub async fn get(
 #[derive(Default)]
 struct KeptConnections {
     max: usize,
-    /// Each with the time it became idle, the latest last.
+    /// Connections and the time each became idle, oldest first.
     idle: Mutex<Vec<(Instant, HttpConnection)>>,
 }
 
@@ -159,8 +162,8 @@ impl KeptConnections {
         }
     }
 
-    /// Keeps a connection whose answer was read to the end. If there are too many, the one that was idle for longest is
-    /// closed.
+    /// Returns a connection to the pool after its response has been fully read. If the pool is full, closes the
+    /// connection that has been idle longest.
     fn keep(&self, connection: HttpConnection) {
         let mut idle = self.idle.lock();
         idle.push((Instant::now(), connection));

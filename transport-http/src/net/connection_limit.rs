@@ -18,15 +18,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use transport_http_net::internal::LogGate;
 
-/// Interval at which a connection that waits looks for an idle one again.
+/// How often a waiting connection checks for an idle connection to evict.
 const RETRY: Duration = Duration::from_millis(250);
 
 /// Limits the open connections of one port, or of several ports together. Clones share the limit.
 ///
-/// A connection is pending until its first request, and idle while it has no open one. When the limit is reached, the
-/// connection that has been idle longest is closed for a new one. The oldest pending one is closed instead if none is
-/// idle, or if more than a quarter are pending: a flood of silent connections must not displace real clients. If all
-/// are in use, new connections wait.
+/// A connection is pending until its first request, and idle while it has no request in progress. At the limit, the
+/// connection that has been idle longest is evicted to admit a new one. If none is idle, or more than a quarter are
+/// pending, the oldest pending connection is evicted instead, so that a flood of silent connections cannot displace
+/// real clients. If all connections are in use, new ones wait.
 ///
 /// Invariant: at most `max` permits exist.
 #[derive(Clone)]
@@ -88,7 +88,7 @@ impl ConnectionLimit {
         }))
     }
 
-    /// Adds a connection to the idle ones, and returns its number among them.
+    /// Registers a connection as idle and returns its sequence number.
     fn enter(&self, evicted: &Arc<CancellationToken>, is_pending: bool) -> u64 {
         let mut idle = self.0.idle.lock();
         idle.next += 1;
@@ -137,7 +137,7 @@ impl ConnectionLimit {
     }
 }
 
-/// The permission for one connection to be open. It ends when its last clone is dropped.
+/// A permit for one open connection. It is released when the last clone is dropped.
 #[derive(Clone)]
 pub struct ConnectionPermit(Arc<Permit>);
 
@@ -151,14 +151,14 @@ struct Permit {
 
 #[derive(Clone, Copy)]
 enum Usage {
-    /// With its number among the idle connections.
+    /// Holds the connection's sequence number in the idle list.
     Idle(u64),
-    /// With the number of open requests.
+    /// Holds the number of requests in progress.
     Busy(usize),
 }
 
 impl ConnectionPermit {
-    /// Marks the connection as in use for the rest of its life. It may be called again.
+    /// Marks the connection as in use until it closes. May be called more than once.
     pub fn activate(&self) {
         self.0.add_request();
     }
@@ -181,7 +181,8 @@ impl ConnectionPermit {
         !self.0.has_had_request.load(Relaxed)
     }
 
-    /// Waits until the connection must be closed for a newer one. That is decided only while it is not in use.
+    /// Waits until the connection is evicted to admit a newer one. A connection is never chosen for eviction while in
+    /// use.
     pub async fn evicted(&self) {
         self.0.evicted.cancelled().await;
     }
@@ -209,7 +210,7 @@ impl Drop for Permit {
     }
 }
 
-/// A request whose response is not complete. Its connection is not idle.
+/// A guard that marks a connection as in use until a response is complete.
 #[doc(hidden)]
 pub struct OpenRequest(Arc<Permit>);
 

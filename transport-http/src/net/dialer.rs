@@ -13,27 +13,27 @@ use super::{
 };
 use crate::error::ClientError;
 
-/// Time for the TLS handshake after the connection is open (etcd: client/pkg/transport/transport.go, the same).
+/// Timeout for the TLS handshake on an open connection (the same as in etcd: client/pkg/transport/transport.go).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The usual [`Dialer::read_bytes`].
 pub(crate) const READ_BYTES: usize = 16 << 10;
 
-/// A connector with the deadlines of its connections.
+/// A connector and the timeouts for its connections.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) dial_timeout: Duration,
     pub(crate) write_timeout: Duration,
     pub(crate) user_timeout: Duration,
-    /// Most room that hyper reserves for a read. Its buffer can grow to twice this size, and never shrinks.
+    /// Maximum space that hyper reserves for one read. Its buffer can grow to twice this size and never shrinks.
     pub(crate) read_bytes: usize,
 }
 
 impl Dialer {
-    /// Connects to the first of the peer's URLs that answers, and makes it the picked one. The picked URL is tried
-    /// first. If none answers, the picker moves to the next one. Cancel-safe: dropping the future closes the connections
-    /// it has opened.
+    /// Connects to the first of the peer's URLs that accepts a connection, starting with the current URL, and makes it
+    /// current. If all fail, the picker advances to the next URL. Cancel-safe: dropping the future closes any
+    /// connections it has opened.
     pub(crate) async fn connect_any(
         &self,
         picker: &UrlPicker,

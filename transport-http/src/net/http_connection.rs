@@ -33,28 +33,28 @@ use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 use super::{PeerUrl, write_deadline::WriteDeadline};
 use crate::error::{ClientError, EndedAfterHandshake};
 
-/// Longest answer to a stream, message or snapshot request, in bytes; an error text has a few dozen. Beyond it, the
-/// request has failed.
+/// Maximum size in bytes of the response to a stream, message or snapshot request. A larger response fails the request.
+/// Error messages are typically a few dozen bytes.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// A server refuses a certificate within this time. It may have to look up the names in it.
+/// How long a server may take to reject a certificate. It may need DNS lookups for the certificate's names.
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(5);
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// The dialler's end of a connection, on which requests are answered one after the other.
+/// The client side of a connection, which carries one request at a time.
 ///
-/// The connection has no task: the caller that waits for it drives it. Dropping it closes the socket.
+/// There is no background task: the caller drives the connection while awaiting it. Dropping it closes the socket.
 ///
 /// Invariant: a request is never sent twice.
 pub(crate) struct HttpConnection {
     url: Arc<PeerUrl>,
     opened: Instant,
     sender: SendRequest<RequestBody>,
-    /// Reads and writes the socket. `None` after the connection has ended.
+    /// Drives the socket I/O. `None` once the connection has closed.
     driver: Option<Box<Connection<TokioIo<WriteDeadline>, RequestBody>>>,
     is_write_blocked: Arc<AtomicBool>,
-    /// The body of the last answer.
+    /// The body of the last response.
     body: Option<Incoming>,
 }
 
@@ -66,7 +66,7 @@ impl HttpConnection {
     ) -> Result<Self, ClientError> {
         let is_write_blocked = io.is_blocked();
         let handshake = Builder::new()
-            // As Go writes them.
+            // Match the header case that Go uses.
             .title_case_headers(true)
             // Otherwise hyper may copy each body.
             .writev(true)
@@ -91,7 +91,7 @@ impl HttpConnection {
         &self.url
     }
 
-    /// Polls the connection once. Returns whether it takes another request: the last answer has ended, and it is open.
+    /// Polls the connection once and returns whether it is reusable: it is open, and the last response is complete.
     pub(crate) async fn probe(&mut self) -> bool {
         poll_fn(|cx| {
             self.drive(cx);
@@ -100,13 +100,13 @@ impl HttpConnection {
         .await
     }
 
-    /// Takes the kept connection, if it leads to `url` and takes another request.
+    /// Takes the cached connection if it is connected to `url` and reusable.
     pub(crate) async fn reuse(kept: &mut Option<Self>, url: &PeerUrl) -> Option<Self> {
         let mut connection = kept.take()?;
         (*connection.url == *url && connection.probe().await).then_some(connection)
     }
 
-    /// [`send_body`](Self::send_body) for a body in one piece.
+    /// Like [`send_body`](Self::send_body), for a fully buffered body.
     pub(crate) async fn send(
         &mut self,
         method: &Method,
@@ -121,10 +121,10 @@ impl HttpConnection {
         (self.send_body(method, path, headers, Full::new(body), within)).await
     }
 
-    /// Sends a request and reads the head of its answer, which may come before the end of the request.
+    /// Sends a request and reads the response head, which may arrive before the request has been fully sent.
     ///
-    /// Fails if the other side takes no bytes for the write timeout, or if the head does not arrive `within` this time
-    /// after the last byte of the request.
+    /// Fails if a write stalls for the write timeout, or if the head does not arrive `within` the given time after the
+    /// last byte of the request.
     pub(crate) async fn send_body(
         &mut self,
         method: &Method,
@@ -133,7 +133,7 @@ impl HttpConnection {
         body: impl Body<Data = Bytes, Error = Infallible> + Send + 'static,
         within: Duration,
     ) -> Result<Parts, ClientError> {
-        // hyper drops the body when it has taken all of it. The count of this `Arc` shows that.
+        // hyper drops the body once it has consumed it, which we detect through this `Arc`'s reference count.
         let unsent = Arc::new(());
         let in_body = Arc::clone(&unsent);
         let body = body.map_err(move |never| (never, &in_body).0);
@@ -164,7 +164,7 @@ impl HttpConnection {
         Ok(head)
     }
 
-    /// The error of a request that got no answer.
+    /// Converts the error for a request that received no response.
     fn unanswered(&self, error: hyper::Error) -> ClientError {
         let error = failed(&self.url, error, false);
         let is_new = self.body.is_none() && self.opened.elapsed() < REFUSAL_DELAY_MAX;
@@ -178,7 +178,7 @@ impl HttpConnection {
         }
     }
 
-    /// Reads the body of the answer to its end. Fails if it exceeds `limit` bytes.
+    /// Reads the full response body. Fails if it exceeds `limit` bytes.
     pub(crate) async fn collect(
         &mut self,
         within: Duration,
@@ -200,13 +200,13 @@ impl HttpConnection {
         read.unwrap_or_else(|_| Err(deadline(&self.url, "end of the answer", within)))
     }
 
-    /// Returns the next piece of the body, and `None` at its end.
+    /// Returns the next chunk of the body, or `None` at its end.
     pub(crate) fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, ClientError>>> {
-        // The driver and the body wake each other for each piece. They share this task, which would be scheduled again
-        // for nothing. So the task's waker is used only when there is no piece.
+        // The driver and the body wake each other for every chunk. Both run on this task, so that would reschedule it
+        // needlessly. Register the task's waker only when no chunk is ready.
         let quiet = &mut Context::from_waker(Waker::noop());
         self.drive(quiet);
         let mut frame = self.poll_body(quiet);
@@ -229,7 +229,7 @@ impl HttpConnection {
         })
     }
 
-    /// Lets hyper read and write what it can. It passes an error to the answer or its body.
+    /// Drives hyper's connection I/O. Errors surface through the response or its body.
     fn drive(&mut self, cx: &mut Context<'_>) {
         (self.driver).take_if(|driver| driver.poll_without_shutdown(cx).is_ready());
     }
@@ -245,7 +245,7 @@ pub(crate) fn has_hung_up(error: &ClientError) -> bool {
     }
 }
 
-/// Sorts an error of hyper by its cause.
+/// Classifies a hyper error by its cause.
 fn failed(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
     let url = url.to_string();
     let causes = iter::successors(Some(&error as &dyn Error), |error| (*error).source());
@@ -253,7 +253,7 @@ fn failed(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
         let malformed = || HttpError::Malformed(cause.to_string());
         let of_io = cause.downcast_ref().map(io::Error::kind);
         let source = match (of_io, cause.downcast_ref::<hyper::Error>()) {
-            // hyper reports a malformed body as an error of I/O.
+            // hyper reports a malformed body as an I/O error.
             (Some(UnexpectedEof), _) if is_in_body => HttpError::Truncated,
             (Some(InvalidInput | InvalidData), _) if is_in_body => malformed(),
             (Some(kind), _) => {
@@ -270,7 +270,7 @@ fn failed(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
     ClientError::Http { url, source: error }
 }
 
-/// The error of a step that took too long.
+/// Builds a timeout error.
 pub(crate) fn deadline(url: &PeerUrl, what: &'static str, after: Duration) -> ClientError {
     let url = url.to_string();
     ClientError::Deadline { url, what, after }

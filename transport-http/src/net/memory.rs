@@ -1,4 +1,4 @@
-//! A network in memory, for tests: it connects the transports of one process without sockets.
+//! An in-memory network for tests, which connects transports in one process without sockets.
 //!
 //! With a paused tokio clock, hours pass in milliseconds. Tests can [`cut`](MemoryNetwork::cut) connections or let them
 //! [`swallow`](MemoryNetwork::swallow) all data.
@@ -25,12 +25,12 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::{Accepted, Acceptor, BoxFuture, BoxIo, Connector, PeerUrl};
 
-/// Most bytes in flight in one direction of a connection. Beyond it, the writer waits.
+/// Maximum number of bytes in flight in each direction of a connection. At the limit, the writer waits.
 pub const CONNECTION_BYTES_MAX: usize = 64 << 10;
-/// Most connections that wait to be accepted, per listener. Beyond it, a dial waits.
+/// Maximum number of unaccepted connections per listener. At the limit, a dial waits.
 pub const BACKLOG_MAX: usize = 128;
 
-/// A network of listeners. Clones are the same network.
+/// An in-memory network. Clones refer to the same network.
 ///
 /// As a [`Connector`] it connects to its own listeners, without TLS. For TLS on top of it, see
 /// [`TlsConnector::over`](crate::tls::TlsConnector::over).
@@ -74,11 +74,11 @@ pub struct MemoryNetwork {
 struct NetworkState {
     listeners: Mutex<BTreeMap<SocketAddr, mpsc::Sender<Accepted>>>,
     opened: AtomicUsize,
-    /// Faults of the connections that are opened from now on.
+    /// Fault state assigned to newly opened connections.
     faults: Mutex<Arc<Faults>>,
 }
 
-/// The faults of a group of connections.
+/// Injected faults shared by a group of connections.
 #[derive(Default)]
 struct Faults {
     swallowed: AtomicBool,

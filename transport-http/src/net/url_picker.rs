@@ -6,11 +6,11 @@ use parking_lot::Mutex;
 
 use super::PeerUrl;
 
-/// The URLs of a peer: the picked one first, then the others in the order of rotation. The peer's stream readers,
-/// pipeline and snapshot sender share it.
+/// A peer's URLs in rotation order, starting with the current one. Shared by the peer's stream readers, pipeline and
+/// snapshot sender.
 ///
-/// Invariant: the pick changes only when the picked URL has failed or another one was faster. Several failures of the
-/// same URL rotate once.
+/// Invariant: the current URL changes only when it fails or another URL connects faster. Several failures of the same
+/// URL cause only one rotation.
 ///
 /// etcd: server/etcdserver/api/rafthttp/urlpick.go, `urlPicker`.
 pub(crate) struct UrlPicker(Mutex<Vec<Arc<PeerUrl>>>);
@@ -37,7 +37,7 @@ impl UrlPicker {
         self.0.lock().clone()
     }
 
-    /// Picks `url`, which has answered, if it is still in the list.
+    /// Makes `url` current after a successful connection, if it is still in the list.
     pub(crate) fn prefer(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
         if let Some(at) = urls.iter().position(|known| **known == *url) {
@@ -45,7 +45,7 @@ impl UrlPicker {
         }
     }
 
-    /// Picks the next URL if `url`, which has failed, is still the picked one.
+    /// Advances to the next URL if the failed `url` is still current.
     pub(crate) fn unreachable(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
         if *urls[0] == *url {

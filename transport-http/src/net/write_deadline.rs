@@ -1,4 +1,4 @@
-//! The deadline on writes to a peer.
+//! A write timeout for peer connections.
 
 use std::{
     future::Future,
@@ -19,7 +19,7 @@ use tokio::{
 
 use super::BoxIo;
 
-/// A byte stream whose writes fail with `TimedOut` when the other side takes no bytes for the write timeout.
+/// A byte stream whose writes fail with `TimedOut` if they make no progress for the write timeout.
 pub(crate) struct WriteDeadline {
     io: BoxIo,
     timeout: Duration,
@@ -37,7 +37,7 @@ impl WriteDeadline {
         }
     }
 
-    /// Tells whether the last write had to wait, also after the stream was moved into hyper.
+    /// Returns a flag that is set while a write is blocked. It remains usable after the stream is moved into hyper.
     pub(crate) fn is_blocked(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_blocked)
     }

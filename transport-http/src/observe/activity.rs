@@ -1,4 +1,4 @@
-//! Whether a peer is reachable. Each change is logged and counted once.
+//! Tracks whether a peer is reachable. Each transition is logged and counted once.
 //!
 //! etcd: server/etcdserver/api/rafthttp/peer_status.go.
 
@@ -23,16 +23,16 @@ use super::{
 
 /// The status of a peer, shared by all its channels.
 ///
-/// Invariant: a peer with an [`OpenStream`] stays active, even if its other channels fail. A dial that began in an
-/// outage can time out seconds after the streams are back. After [`close`](Activity::close) the status is inactive and
-/// stays so, though tasks of the peer may still run.
+/// Invariant: a peer with an [`OpenStream`] stays active even if its other channels fail. This matters because a dial
+/// started during an outage can time out seconds after the streams have reconnected. After [`close`](Activity::close)
+/// the peer is permanently inactive, although its tasks may still be running.
 pub(crate) struct Activity {
     local: MemberId,
     peer: MemberId,
     status: Mutex<CloseableStatus>,
     active: Gauge,
     disconnected: Counter,
-    /// Events are sent under the lock of `status`, so they keep its order.
+    /// Events are sent while `status` is locked, so they are ordered like the status changes.
     links: broadcast::Sender<LinkEvent>,
     pub(crate) sent_bytes: AtomicU64,
     pub(crate) received_bytes: AtomicU64,
@@ -48,7 +48,7 @@ struct CloseableStatus {
     last_error: Option<String>,
 }
 
-/// A stream from the peer that is open, from its answer to its end. The peer sends at least link heartbeats on it.
+/// A guard held while a stream from the peer is open. The peer sends at least link heartbeats on the stream.
 pub(crate) struct OpenStream<'a>(&'a Activity);
 
 impl Drop for OpenStream<'_> {
@@ -77,7 +77,7 @@ impl Activity {
         }
     }
 
-    /// A message or request succeeded.
+    /// Marks the peer active after a successful message or request.
     pub(crate) fn activate(&self) {
         let mut status = self.status.lock();
         if status.is_closed || status.peer.activate(Instant::now()) != Transition::Activated {
@@ -89,14 +89,14 @@ impl Activity {
         tracing::info!("local-member-id" = %self.local, "peer-id" = %self.peer, "peer became active");
     }
 
-    /// The peer has opened a stream. Drop the result when the stream has ended.
+    /// Records that a stream from the peer has opened. Drop the returned guard when it closes.
     pub(crate) fn stream_opened(&self) -> OpenStream<'_> {
         self.status.lock().open_streams += 1;
         self.activate();
         OpenStream(self)
     }
 
-    /// A message, request or stream failed.
+    /// Records a failed message, request or stream.
     pub(crate) fn deactivate(&self, source: Source, action: Action, reason: &dyn fmt::Display) {
         let mut status = self.status.lock();
         if status.is_closed {
@@ -140,7 +140,7 @@ impl Activity {
         self.status.lock().peer.active_since()
     }
 
-    /// The peer was removed.
+    /// Marks the peer permanently inactive after its removal.
     pub(crate) fn close(&self) {
         let mut status = self.status.lock();
         if !status.is_closed && status.peer.deactivate() == Transition::Deactivated {
@@ -152,7 +152,7 @@ impl Activity {
     }
 
     pub(crate) fn tell(&self, event: LinkEvent) {
-        // Fails if the owner has not asked for events.
+        // Fails only if nobody has subscribed to link events.
         let _ = self.links.send(event);
     }
 

@@ -6,8 +6,7 @@ use transport_core::metrics::{Counter, Labels, Metric, SharedRecorder};
 
 /// One counter per value of a label. A value's series is registered when the value is first counted.
 ///
-/// Most values never occur, and few occur at all: the counters are a list that grows at its end and is read without a
-/// lock.
+/// Only a few label values ever occur, so the counters are stored in an append-only list that is read without locking.
 pub(crate) struct CounterVec {
     recorder: SharedRecorder,
     metric: &'static Metric,
@@ -41,8 +40,8 @@ impl CounterVec {
         }
     }
 
-    /// Registers the series of these values at once. An alert needs that, because a rate misses the first value of a
-    /// series.
+    /// Registers the series for these values up front. Alerts need this, because a rate query misses a series' first
+    /// sample.
     pub(crate) fn starting_at_zero(self, values: impl IntoIterator<Item = &'static str>) -> Self {
         for value in values {
             self.register(value).counter.increment(0);

@@ -11,11 +11,11 @@ use std::{
 use parking_lot::Mutex;
 use transport_core::MemberId;
 
-/// Most remotes, introduced by requests, that get series of their own during the life of a transport. Beyond it,
-/// they share the label `other`.
+/// Maximum number of remotes learned from requests that get their own series over the transport's lifetime. Further
+/// remotes share the label `other`.
 const INTRODUCED_MAX: usize = 1024;
 const OTHER: &str = "other";
-/// The labels that hold a peer's id.
+/// The labels that hold a peer's ID.
 const LABELS: [&str; 3] = ["Remote", "To", "From"];
 
 /// The series of removed peers and remotes. Clones share them.
@@ -33,7 +33,7 @@ struct Labels {
     introduced: BTreeSet<u64>,
 }
 
-/// The label of a peer. The peer's series end when the last of its labels is dropped.
+/// A handle to a peer's label value. The peer's series are hidden once the last handle is dropped.
 pub(crate) struct RemoteLabel {
     label: String,
     series: EndedSeries,
@@ -104,7 +104,7 @@ fn is_ended(line: &str, ended: &BTreeSet<String>) -> bool {
     let Some((_, labels)) = line.split_once('{').filter(|_| of_a_peer) else {
         return false;
     };
-    // Our ids and names contain no quotes, so a quote always ends a value.
+    // Our IDs and names contain no quotes, so a quote always ends a value.
     let mut words = labels.split('"');
     while let (Some(name), Some(value)) = (words.next(), words.next()) {
         let name = name.trim_start_matches(',').trim_end_matches('=');

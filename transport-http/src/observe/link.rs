@@ -1,4 +1,4 @@
-//! What the owner of a transport learns about its peers without metrics: events and statistics.
+//! Link events and statistics, which let an application monitor its peers without metrics.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,11 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
 use transport_core::MemberId;
 
-/// Most events that wait in one [`LinkEvents`]. Beyond it, the oldest ones become one [`LinkEvent::Missed`].
+/// Maximum number of events buffered in one [`LinkEvents`]. On overflow, the oldest are replaced by one
+/// [`LinkEvent::Missed`].
 pub(crate) const LINK_EVENTS_MAX: usize = 256;
 
-/// A change of the link to a peer.
+/// A change in the state of the link to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LinkEvent {
@@ -19,21 +20,22 @@ pub enum LinkEvent {
     Down {
         /// The peer.
         peer: MemberId,
-        /// What has failed.
+        /// A description of the failure.
         cause: String,
     },
-    /// A snapshot did not reach the peer. Raft sends it again, so a cause that stays keeps the peer behind.
+    /// A snapshot did not reach the peer. Raft retries, but the peer cannot catch up while the cause persists.
     SnapshotFailed {
         /// The peer.
         peer: MemberId,
-        /// The error, with the peer's own words if it has refused the snapshot.
+        /// The error, including the peer's message if it rejected the snapshot.
         cause: String,
     },
-    /// Events were not taken in time. [`peer_stats`](crate::Transport::peer_stats) has the present state.
+    /// Events were dropped because the receiver lagged. Call [`peer_stats`](crate::Transport::peer_stats) for the
+    /// current state.
     Missed,
 }
 
-/// The link events of a transport, from the call of [`link_events`](crate::Transport::link_events) on.
+/// Receives the link events that occur after the call to [`link_events`](crate::Transport::link_events).
 ///
 /// ```
 /// use transport_http::{LinkEvent, LinkEvents};
@@ -71,16 +73,16 @@ impl LinkEvents {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerStats {
-    /// Since when it has been reachable without interruption; `None` while it is unreachable.
+    /// When the peer last became reachable, or `None` while it is unreachable.
     pub active_since: Option<Instant>,
-    /// The smoothed round trip time; `None` before the first answer to a probe.
+    /// The smoothed round-trip time, or `None` until the first probe succeeds.
     pub round_trip: Option<Duration>,
-    /// Bytes of messages and snapshots that were handed to its connections.
+    /// Bytes of messages and snapshots passed to the peer's connections.
     pub sent_bytes: u64,
-    /// Bytes of messages and snapshots from it.
+    /// Bytes of messages and snapshots received from the peer.
     pub received_bytes: u64,
-    /// Sends that have failed: a full queue, a broken stream or a failed request.
+    /// Number of sends that failed because of a full queue, a broken stream or a failed request.
     pub send_failures: u64,
-    /// The last error of any of its connections. It stays when the peer is reachable again.
+    /// The most recent error on any connection to the peer. It is not cleared when the peer becomes reachable again.
     pub last_error: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! What log lines say about a dropped or rejected message.
+//! Log fields that describe a dropped or rejected message.
 
 use transport_core::{lane::DropReason, raftpb::Message};
 

@@ -1,7 +1,7 @@
 //! Handles for the metrics of a transport and its peers.
 //!
-//! Handles are resolved once per peer, not per message. The number of series is bounded: a label is the id of a peer or
-//! a remote, never a value that a request merely claims.
+//! Handles are resolved once per peer, not per message. Cardinality is bounded: a label value is always the ID of a
+//! known peer or remote, never an unchecked value from a request.
 
 use std::sync::Arc;
 
@@ -24,17 +24,18 @@ pub(crate) const UNKNOWN_SNAPSHOT_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
 /// The `Remote` label of a member that is neither a peer nor a remote.
 const UNKNOWN_REMOTE: &str = "unknown";
 
-/// The reasons for a drop that an alert counts.
+/// The drop reasons that are covered by an alert.
 const OVERLOAD: [DropReason; 4] = [
     DropReason::ControlFull,
     DropReason::BulkFull,
     DropReason::ProcessFull,
     DropReason::TooLong,
 ];
-/// The causes for the end of a stream. An alert counts all of them.
+/// The reasons why a stream can close. An alert covers all of them.
 pub(crate) const STREAM_ENDS: [&str; 4] = ["ended", "connection", "frame", "silent"];
 
-/// One batch in this many is timed: the clock and the histogram cost as much as a small message.
+/// Only one in this many batches is timed, because reading the clock and updating the histogram cost as much as a small
+/// message.
 pub(crate) const TIMED_EVERY: u32 = 16;
 
 /// The metrics of one transport.
@@ -69,12 +70,12 @@ impl Metrics {
         }
     }
 
-    /// Handles for a peer, or for a remote that the owner added.
+    /// Handles for a peer, or for a remote that the application added.
     pub(crate) fn peer(&self, id: MemberId) -> PeerMetrics {
         self.handles(self.ended.begin(id))
     }
 
-    /// Handles for a remote that a request introduced. Only a bounded number of them get series of their own.
+    /// Handles for a remote learned from a request. Only a bounded number of these get their own series.
     pub(crate) fn introduced(&self, id: MemberId) -> PeerMetrics {
         self.handles(self.ended.begin_bounded(id))
     }
@@ -96,7 +97,7 @@ impl Metrics {
         }
     }
 
-    /// Counts a refused request. Refusals are rare, so the counter is resolved each time.
+    /// Counts a rejected request. Rejections are rare, so the counter is resolved each time.
     pub(crate) fn request_refused(&self, endpoint: &'static str, cause: &'static str) {
         let labels = [("endpoint", endpoint), ("cause", cause)];
         REFUSED_REQUESTS
@@ -111,7 +112,7 @@ impl Metrics {
             .increment(1);
     }
 
-    /// Counts a snapshot that was refused before its sender was known.
+    /// Counts a snapshot that was rejected before its sender was known.
     pub(crate) fn snapshot_refused(&self) {
         let label = [("From", UNKNOWN_SNAPSHOT_SENDER)];
         SNAPSHOT_RECEIVE_FAILURES
@@ -131,7 +132,7 @@ impl Metrics {
         }
     }
 
-    /// Counts a snapshot to `to` that goes on after a break.
+    /// Counts a snapshot transfer to `to` that resumed after an interruption.
     pub(crate) fn snapshot_resumed(&self, to: MemberId) {
         let id = to.to_string();
         (SNAPSHOT_RESUMES.counter(&self.recorder, &[("To", id.as_str())])).increment(1);
@@ -151,7 +152,7 @@ impl Metrics {
         Progress::new(peer, direction, total, gauges)
     }
 
-    /// Handles for a snapshot from `from`: the id of a peer or remote, or [`UNKNOWN_SNAPSHOT_SENDER`].
+    /// Handles for a snapshot from `from`: the ID of a peer or remote, or [`UNKNOWN_SNAPSHOT_SENDER`].
     pub(crate) fn snapshot_receive(&self, from: &str) -> SnapshotMetrics {
         let label = [("From", from)];
         SnapshotMetrics {
@@ -180,7 +181,7 @@ pub(crate) struct PeerMetrics {
     pub(crate) received_bytes: Counter,
     pub(crate) received_failures: Counter,
     pub(crate) round_trip: Histogram,
-    /// Posted messages that raft did not get.
+    /// Posted messages that were not delivered to Raft.
     pub(crate) posted: DroppedMessages,
     recorder: SharedRecorder,
     remote: RemoteLabel,

@@ -1,11 +1,11 @@
-//! How far a snapshot has come, in the metrics and in the log.
+//! Reports snapshot transfer progress in metrics and logs.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use transport_core::{MemberId, metrics::Gauge};
 
-/// Time between two lines in the log.
+/// Interval between progress log lines.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
 /// The progress of one snapshot. Its gauges return to 0 when it is dropped.
@@ -13,10 +13,11 @@ pub(crate) struct Progress {
     peer: MemberId,
     /// `send` or `receive`.
     direction: &'static str,
-    /// Go's members do not tell it.
+    /// Total size in bytes. Unknown if the sender is an etcd member.
     total: Option<u64>,
     done: u64,
-    /// Total and done. They are only changed by amounts, because a snapshot may begin before the last one is dropped.
+    /// Total and transferred bytes. They are updated by deltas, because a transfer may start before the previous one is
+    /// dropped.
     gauges: [Gauge; 2],
     logged_at: Instant,
 }
@@ -43,7 +44,7 @@ impl Progress {
         self.done
     }
 
-    /// So many bytes of the database are transferred.
+    /// Sets the number of database bytes transferred so far.
     pub(crate) fn set(&mut self, done: u64) {
         self.gauges[1].increment(done as f64 - self.done as f64);
         self.done = done;

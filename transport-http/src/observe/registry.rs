@@ -1,6 +1,7 @@
 //! The declarations of this crate's metrics.
 //!
-//! Names, types, labels and buckets of `etcd_*` metrics are the same as in etcd. The `rafthttp_*` metrics are our own.
+//! The names, types, labels and buckets of `etcd_*` metrics match etcd's. The `rafthttp_*` metrics are specific to this
+//! crate.
 
 use transport_core::metrics::{Buckets, Metric};
 

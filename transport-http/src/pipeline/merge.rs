@@ -1,6 +1,7 @@
 //! Encodes consecutive appends as one message.
 //!
-//! In protobuf, two encoded messages in a row are one: their lists are joined, and of two numbers the later one counts.
+//! Concatenated protobuf messages decode as one message: repeated fields are joined, and the last value of a scalar
+//! field wins.
 
 use std::iter::Peekable;
 
@@ -9,7 +10,8 @@ use transport_core::raftpb::{Message, MessageType};
 
 use crate::queue::encoded_message::EncodedMessage;
 
-/// Largest merged message, in bytes. Go's are as large, and nginx takes no more by default. Beyond it, there is another POST.
+/// Maximum size of a merged message, in bytes. This matches etcd's message size and nginx's default body limit.
+/// Remaining appends go in the next POST.
 pub(super) const MERGED_BYTES_MAX: usize = 1 << 20;
 
 /// The body of one POST.
@@ -20,7 +22,7 @@ pub(super) struct Merged {
     pub(super) encoded_entries: u64,
 }
 
-/// Encodes `first`, and takes the appends of `rest` that continue it.
+/// Encodes `first`, merging in the contiguous appends that follow it in `rest`.
 pub(super) fn encode(
     first: &EncodedMessage,
     rest: &mut Peekable<impl Iterator<Item = EncodedMessage>>,
@@ -36,7 +38,7 @@ pub(super) fn encode(
         end = last_index(&next);
         messages += 1;
         encoded_entries += next.own_entries();
-        // A zero is not encoded, so the position of the first append stays.
+        // Zero values are not encoded, so the merged message keeps the index and log term of the first append.
         (next.as_mut().index, next.as_mut().log_term) = (0, 0);
         next.encode(&mut body);
     }
@@ -47,7 +49,7 @@ pub(super) fn encode(
     }
 }
 
-/// Whether both are appends of one leader in one term, and so are parts of one log.
+/// Whether both are appends from the same leader and term, and therefore from the same log.
 fn is_same_flow(one: &Message, other: &Message) -> bool {
     let flow = |message: &Message| (message.msg_type, message.from, message.term);
     one.kind() == Some(MessageType::Append) && flow(one) == flow(other)

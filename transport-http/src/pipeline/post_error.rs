@@ -1,11 +1,11 @@
-//! Why a posted message or snapshot was not accepted.
+//! Errors from posting a message or snapshot.
 
 use http::{StatusCode, response::Parts};
 use transport_core::handshake::{Headers, PostVerdict};
 
 use crate::{environment::PeerContext, error::ClientError};
 
-/// The error of a POST that was not answered with 204.
+/// The error for a POST that did not receive a 204 response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PostError {
     #[error(transparent)]
@@ -22,7 +22,7 @@ pub(crate) enum PostError {
     Status(StatusCode, String),
 }
 
-/// Returns `Ok` if the peer's raft has accepted the message. Logs the same rejections as etcd's `checkPostResponse`.
+/// Returns `Ok` if the peer's Raft has accepted the message. Logs the same rejections as etcd's `checkPostResponse`.
 pub(crate) fn check_answer(peer: &PeerContext, head: &Parts, body: &[u8]) -> Result<(), PostError> {
     let (env, status) = (&peer.env, head.status);
     match PostVerdict::read(status, body) {
@@ -57,7 +57,7 @@ pub(crate) fn check_answer(peer: &PeerContext, head: &Parts, body: &[u8]) -> Res
     }
 }
 
-/// The beginning of an answer, for the error text.
+/// Returns the start of a response body, for use in an error message.
 fn excerpt(body: &[u8]) -> String {
     String::from_utf8_lossy(body)
         .trim_end()

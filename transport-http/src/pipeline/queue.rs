@@ -1,4 +1,4 @@
-//! The queue of the pipeline, and its idle workers.
+//! The pipeline's message queue and worker accounting.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::{
     queue::{encoded_message::EncodedMessage, metered_lane::MeteredLane},
 };
 
-/// Most concurrent POSTs per peer or remote. Beyond it, messages wait in the queue.
+/// Maximum number of concurrent POSTs per peer or remote. Further messages wait in the queue.
 const WORKERS_MAX: usize = 4;
-/// Most messages in the queue. Beyond it, a message is dropped, unless it is a heartbeat.
+/// Maximum number of queued messages. Further messages are dropped, except for heartbeats.
 const MESSAGES_MAX: usize = 64;
-/// How long a worker and its connection wait for the next message. A server with etcd's read timeout closes an idle
-/// connection soon after.
+/// How long an idle worker keeps its connection while waiting for a message. A server with etcd's read timeout would
+/// close the connection soon afterwards.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 
 /// Messages that wait for a worker.
 ///
-/// Invariant: a message waits only for an idle worker, or while all workers are busy. The number of
-/// workers changes under the same lock as the queue.
+/// Invariant: whenever a message is queued, either an idle worker is about to take it or all workers are busy. The
+/// worker count is protected by the same lock as the queue.
 pub(crate) struct PipelineQueue {
     state: Mutex<PipelineState>,
-    /// Whether it holds only appends. They have one worker, and only a limit in bytes.
+    /// Whether this is an append-only queue, which has a single worker and is limited only by size in bytes.
     pub(crate) is_ordered: bool,
     arrived: Notify,
     pub(crate) dropped: DroppedMessages,
@@ -93,7 +93,7 @@ impl PipelineQueue {
         Ok(())
     }
 
-    /// Drops all messages, and refuses new ones. Returns the dropped messages.
+    /// Drops all messages, and rejects new ones. Returns the dropped messages.
     pub(crate) fn stop(&self) -> Vec<EncodedMessage> {
         self.state.lock().lane.stop()
     }
@@ -103,8 +103,8 @@ impl PipelineQueue {
         self.state.lock().lane.clear(reason)
     }
 
-    /// Waits for the next message. A heartbeat and a heartbeat response are returned together, and so are ordered appends.
-    /// Returns false if no message came for [`IDLE_MAX`], and the worker must end.
+    /// Waits for the next message. A heartbeat and a heartbeat response are returned together, as are ordered appends.
+    /// Returns false if no message arrived within [`IDLE_MAX`], in which case the worker must exit.
     pub(crate) async fn pop(&self, into: &mut Vec<EncodedMessage>) -> bool {
         let until = Instant::now() + IDLE_MAX;
         let bytes_max = if self.is_ordered { MERGED_BYTES_MAX } else { 1 };
@@ -119,14 +119,13 @@ impl PipelineQueue {
                     state.idle -= 1;
                     state.workers -= usize::from(!has_come);
                     if !state.lane.is_empty() {
-                        // Several notifications without a waiting worker count as one, so the next worker is notified
-                        // here.
+                        // Notifications are coalesced when no worker is waiting, so wake the next worker here.
                         self.arrived.notify_last();
                     }
                     return has_come;
                 }
             }
-            // The loop looks at the time again.
+            // The next iteration checks the deadline.
             let _ = timeout_at(until, arrived).await;
         }
     }

@@ -1,6 +1,6 @@
-//! Answers the requests under `/raft`: streams, posted messages, snapshots and probes.
+//! Handles requests under `/raft`: streams, posted messages, snapshots and probes.
 //!
-//! `transport-core` decides which requests are accepted, and with which status and body the others are refused.
+//! `transport-core` decides which requests are accepted, and supplies the status and body for rejections.
 //!
 //! Invariant: no request causes a panic or a 403, or takes more memory than [`Limits`](crate::Limits) allow.
 //!
@@ -33,10 +33,10 @@ use crate::{
 };
 
 impl<R: Raft> Transport<R> {
-    /// Answers all requests under `/raft`, and returns a request for any other path.
+    /// Handles a request under `/raft`. A request for any other path is returned to the caller as `Err`.
     ///
-    /// The answer to a stream request has an endless body. Serve it over HTTP/1.1, without a read deadline on the
-    /// connection. For a router such as axum's, the transport is a [`Service`](tower_service::Service).
+    /// A stream response has an unbounded body, so serve it over HTTP/1.1 with no read deadline on the connection. For
+    /// routers such as axum's, the transport also implements [`Service`](tower_service::Service).
     pub async fn serve(
         &self,
         request: Request<HyperBody>,
@@ -51,7 +51,7 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// Answers any request. An unknown path gets 404.
+    /// Handles any request. Unknown paths get 404.
     pub(super) async fn answer(
         &self,
         request: Request<PeerBody>,
@@ -173,7 +173,7 @@ impl<R: Raft> Transport<R> {
             None => shared.env.metrics.posted_by_strangers.count(reason, 1),
         };
         if let Destination::Nowhere(reason) = Destination::of(&message, &shared.env) {
-            // Raft would accept and ignore such a message, so the answer is the same.
+            // Raft would accept and ignore such a message, so respond with success.
             dropped(reason);
             return Ok(self.delivered());
         }
@@ -218,7 +218,7 @@ impl<R: Raft> Transport<R> {
             if !reserved.take(chunk.len()) {
                 return Err(log.unreadable("the memory for posted messages is exhausted"));
             }
-            // Most bodies arrive in one piece, which is not copied.
+            // Most bodies arrive in a single chunk, which is not copied.
             match first.take() {
                 None if whole.is_empty() => first = Some(chunk),
                 None => whole.extend_from_slice(&chunk),
@@ -233,7 +233,7 @@ impl<R: Raft> Transport<R> {
         Ok((whole, reserved))
     }
 
-    /// Passes a message to raft. Fails if raft takes too long or the transport is stopped.
+    /// Passes a message to Raft. Fails if Raft takes too long or the transport is stopped.
     pub(super) async fn process(
         &self,
         message: Message,
@@ -256,7 +256,7 @@ impl<R: Raft> Transport<R> {
         processed.inspect_err(|error| shared.env.refusals.unprocessed(error, snapshot_sender))
     }
 
-    /// The answer to an accepted message or snapshot.
+    /// Builds the response for an accepted message or snapshot.
     pub(super) fn delivered(&self) -> Response<PeerBody> {
         let mut response = Response::new(PeerBody::empty());
         *response.status_mut() = StatusCode::NO_CONTENT;
@@ -264,7 +264,8 @@ impl<R: Raft> Transport<R> {
         response
     }
 
-    /// Counts a failure under the id of a known sender. Other ids would create series without limit.
+    /// Counts a failure, labelled with the sender's ID only if it is known. Arbitrary IDs would make cardinality
+    /// unbounded.
     pub(super) fn count_received_failure(&self, from: Option<MemberId>) {
         match from.and_then(|from| self.roster().context(from).cloned()) {
             Some(sender) => sender.metrics.received_failures.increment(1),
@@ -282,7 +283,7 @@ fn endpoint_label(endpoint: Endpoint) -> &'static str {
     }
 }
 
-/// The name of a refusal's cause in metrics.
+/// Returns the metric label for a rejection's cause.
 fn cause_label(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::MethodNotAllowed { .. } => "method",
@@ -301,14 +302,14 @@ fn cause_label(verdict: &Verdict) -> &'static str {
     }
 }
 
-/// Bytes taken from a budget. They are returned when this is dropped.
+/// Bytes reserved from a budget, which are released on drop.
 struct Reservation {
     budget: SharedBudget,
     bytes: usize,
 }
 
 impl Reservation {
-    /// Takes the memory for the decoded entries of a message. An entry of 4 bytes takes 56 bytes in memory.
+    /// Reserves memory for a message's decoded entries. An entry that is 4 bytes on the wire takes 56 bytes in memory.
     fn take_for_entries(
         &mut self,
         encoded: &Bytes,
@@ -355,7 +356,7 @@ pub(super) fn not_found() -> Response<PeerBody> {
     response
 }
 
-/// The redirect that Go's mux sends for a path that lacks its final slash.
+/// Builds the redirect that Go's `ServeMux` sends when the trailing slash is missing.
 fn redirect_to_streams(request: &Request<PeerBody>) -> Response<PeerBody> {
     let query = request
         .uri()

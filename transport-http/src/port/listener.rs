@@ -1,8 +1,8 @@
 //! Accepts connections on a peer port and serves HTTP/1.1 on them.
 //!
-//! Each connection has a task of its own, which also does the handshake. A request head, and the pause before the next
-//! request, must end within the read timeout. The connection of a stream has no read deadline, because its dialler
-//! sends nothing more.
+//! Each connection runs in its own task, which also performs the handshake. The read timeout limits both reading a
+//! request head and the idle time between requests. A stream connection has no read deadline, because the client sends
+//! nothing after its request.
 
 use std::{
     convert::Infallible,
@@ -39,21 +39,21 @@ use crate::{
 
 /// Pause after a failed accept, which usually means that there are no free file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Longest request line with its headers, in bytes. A member's has a few hundred, and its peer URLs. Beyond it, the
-/// request is refused with 431.
+/// Maximum size of the request line and headers, in bytes. Larger requests are rejected with 431. A member sends a few
+/// hundred bytes plus its peer URLs.
 const REQUEST_HEAD_BYTES_MAX: usize = 16 << 10;
-/// Most bytes that hyper reads ahead, and most that it collects for a write, per connection. This is hyper's own
-/// default. Beyond it, the socket waits.
+/// Maximum size of hyper's read and write buffers per connection, which is also hyper's default. A full buffer applies
+/// backpressure.
 const HTTP_BUFFER_BYTES_MAX: usize = 408 << 10;
-/// How long running requests may take to end when the port closes.
+/// Grace period for in-flight requests when the port closes.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
 impl<R: Raft> Transport<R> {
-    /// Listens on a TCP address, and returns the address with its port. Answers the other members until
-    /// [`stop`](Transport::stop). Requests that are not under `/raft` get 404.
+    /// Listens on a TCP address and returns the bound address. Serves other members until [`stop`](Transport::stop) is
+    /// called. Requests outside `/raft` get 404.
     ///
-    /// A transport that listens runs until `stop`, even if all its handles are dropped. For TLS or endpoints of your
-    /// own, use [`serve_peers`].
+    /// A listening transport runs until `stop`, even if all its handles are dropped. To add TLS or your own endpoints,
+    /// use [`serve_peers`].
     pub async fn listen(&self, address: impl ToSocketAddrs) -> io::Result<SocketAddr> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
@@ -72,8 +72,8 @@ impl<R: Raft> Transport<R> {
 
 /// Serves a peer port until `shutdown`, then closes all connections and returns. [`Transport::listen`] is simpler.
 ///
-/// `fallback` answers the requests that are not under `/raft`. Stop the transport before the port, so that the streams
-/// end with a complete response.
+/// `fallback` handles requests outside `/raft`. Stop the transport before the port, so that streams are closed
+/// gracefully.
 pub async fn serve_peers<A, R, F, Fut>(
     mut acceptor: A,
     transport: Transport<R>,
@@ -117,7 +117,7 @@ pub async fn serve_peers<A, R, F, Fut>(
     connections.wait().await;
 }
 
-/// Serves one accepted connection until it ends or `shutdown`. For callers with an accept loop of their own.
+/// Serves one accepted connection until it closes or `shutdown` is cancelled. Use this if you run your own accept loop.
 pub async fn serve_connection<R, F, Fut>(
     io: BoxIo,
     remote: SocketAddr,
@@ -137,10 +137,10 @@ pub async fn serve_connection<R, F, Fut>(
     port.serve(io, remote, None).await;
 }
 
-/// What the connections of a peer port share.
+/// State shared by the connections of a peer port.
 struct PeerPort<R: Raft, F> {
     transport: Transport<R>,
-    /// Answers the requests that are not under `/raft`.
+    /// Handles requests outside `/raft`.
     fallback: F,
     shutdown: CancellationToken,
 }
@@ -151,7 +151,7 @@ where
     F: Fn(Request<HyperBody>) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Response<PeerBody>> + Send + 'static,
 {
-    /// Serves an accepted connection after its handshake, until it ends or must be closed for a newer one.
+    /// Completes the handshake, then serves the connection until it closes or is evicted.
     async fn serve_accepted(self: Arc<Self>, accepted: Accepted, permit: ConnectionPermit) {
         let remote = accepted.remote;
         let served = async {
@@ -188,7 +188,7 @@ where
         self.shutdown.run_until_cancelled(watched).await?.ok()
     }
 
-    /// Serves a connection. It is in use during each request, and as a stream.
+    /// Serves a connection. It counts as in use during each request, and permanently once it carries a stream.
     async fn serve(
         self: &Arc<Self>,
         io: BoxIo,
@@ -206,15 +206,16 @@ where
                 None => Ok(()),
             }
         };
-        // The end is checked first: a connection that waits for its socket would not notice that it was replaced.
+        // Check for cancellation first: a connection that is blocked on its socket would not notice that it was
+        // replaced.
         if let Some(Err(error)) = end.0.run_until_cancelled(serving).await {
             // The peer has closed the connection or does not speak HTTP.
             tracing::debug!(remote = %remote, error, "peer connection ended");
         }
     }
 
-    /// Answers requests with hyper until the connection ends or a stream is accepted on it, which is returned. The stream
-    /// continues without hyper, whose buffers would be most of the memory of an idle peer.
+    /// Serves requests with hyper until the connection closes or a stream request is accepted, and returns that stream.
+    /// The stream continues without hyper, whose buffers would dominate an idle peer's memory use.
     async fn serve_requests(
         self: &Arc<Self>,
         io: BoxIo,
@@ -276,12 +277,12 @@ where
         let Some((headers, body)) = self.with_grace(requests).await.transpose()?.flatten() else {
             return Ok(None);
         };
-        // hyper has written nothing of the answer. Bytes that it has read beyond the request are ignored.
+        // hyper has not written any of the response. Any bytes it read past the request are discarded.
         let io = connection.into_parts().io.into_inner();
         Ok(Some(StreamWriter::new(io, &headers, body)))
     }
 
-    /// Runs `work` to its end, but at most until [`SHUTDOWN_GRACE`] after the port closes.
+    /// Runs `work` to completion, but gives up [`SHUTDOWN_GRACE`] after the port closes.
     async fn with_grace<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         tokio::select! {

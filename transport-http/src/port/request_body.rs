@@ -12,7 +12,7 @@ use crate::config::Limits;
 /// A request body that fails if its sender is silent for too long, or slower than
 /// [`Limits::body_progress_bytes`](crate::Limits::body_progress_bytes) per window.
 ///
-/// Only time spent waiting for the sender counts, and not the time that a local disk takes.
+/// Only time spent waiting for the sender counts. Local disk time does not.
 pub(crate) struct TimedBody {
     body: PeerBody,
     silence_max: Duration,
@@ -60,7 +60,7 @@ impl TimedBody {
         }
     }
 
-    /// The next piece, or `None` at the end of a complete body.
+    /// Returns the next chunk, or `None` at the end of a complete body.
     pub(crate) async fn chunk(&mut self) -> Option<io::Result<Bytes>> {
         loop {
             let begun = Instant::now();

@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 
 use crate::stream::{outbox::WriteLimit, writer::StreamBody};
 
-/// Body of a response: empty, one piece, an endless stream of messages, or any other body.
+/// A response body: empty, a single buffer, an unbounded message stream, or any other boxed body.
 ///
 /// The transport and the caller's own endpoints use the same type, so that they can share a connection.
 pub struct PeerBody(BodyKind);
@@ -24,12 +24,12 @@ enum BodyKind {
 }
 
 impl PeerBody {
-    /// A body without bytes.
+    /// Creates an empty body.
     pub fn empty() -> Self {
         PeerBody(BodyKind::Piece(None))
     }
 
-    /// Any other body.
+    /// Wraps an arbitrary body.
     pub fn boxed<B>(body: B) -> Self
     where
         B: Body<Data = Bytes> + Send + 'static,

@@ -1,4 +1,4 @@
-//! The peer port as a service of tower, for the application's own HTTP server.
+//! Exposes the peer port as a tower service, for use in an application's own HTTP server.
 
 use std::{
     convert::Infallible,
@@ -14,9 +14,9 @@ use tower_service::Service;
 use super::response_body::PeerBody;
 use crate::{net::BoxFuture, raft::Raft, transport::Transport};
 
-/// Answers the requests under `/raft`, and all others with 404. With axum: `router.fallback_service(transport)`.
+/// Handles requests under `/raft` and returns 404 for all others. With axum, use `router.fallback_service(transport)`.
 ///
-/// The [guide](crate::guide#on-the-port-of-your-server) says what the server must do.
+/// See the [guide](crate::guide#on-the-port-of-your-server) for the server's requirements.
 impl<R, B> Service<Request<B>> for Transport<R>
 where
     R: Raft,

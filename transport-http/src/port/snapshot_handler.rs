@@ -1,4 +1,4 @@
-//! Answers `POST /raft/snapshot`: stores the database and passes the message to raft.
+//! Handles `POST /raft/snapshot` by storing the database and passing the message to Raft.
 //!
 //! etcd: server/etcdserver/api/rafthttp/http.go, `snapshotHandler`.
 
@@ -30,7 +30,7 @@ use crate::{
 };
 
 impl<R: Raft> Transport<R> {
-    /// Answers `POST /raft/snapshot`, or a request of the transfer with this id.
+    /// Handles `POST /raft/snapshot`, or a request for the resumable transfer with this ID.
     pub(super) async fn serve_snapshot(
         &self,
         transfer: Option<u64>,
@@ -49,11 +49,11 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// If this is dropped, the writing task ends and deletes its file.
+    /// Receives a snapshot in a single request. If the future is dropped, the writer task exits and deletes its file.
     async fn serve_whole(&self, request: Request<PeerBody>) -> Result<Response<PeerBody>, Verdict> {
         let from = self.check_sender(request.method(), request.headers())?;
         let mut body = self.snapshot_body(request);
-        // The permit comes first, because the message may be long too.
+        // Acquire the permit first, because the message itself may be large.
         let _permit = self.receive_permit()?;
         let mut envelope = self.read_envelope(from, &mut body).await?;
         let first = std::mem::take(&mut envelope.database);
@@ -91,7 +91,7 @@ impl<R: Raft> Transport<R> {
 
     pub(super) fn snapshot_body(&self, request: Request<PeerBody>) -> TimedBody {
         let limits = &self.0.env.config.limits;
-        // The sender is silent while its disk pauses.
+        // The sender sends nothing while its disk stalls, so use the longer timeout.
         TimedBody::new(request.into_body(), limits, limits.snapshot_chunk_timeout)
     }
 
@@ -118,7 +118,7 @@ impl<R: Raft> Transport<R> {
         })
     }
 
-    /// Stores a database of `length` bytes, if that is known, and then passes the message to raft.
+    /// Stores a database of `length` bytes, if that is known, and then passes the message to Raft.
     pub(super) async fn receive_snapshot(
         &self,
         envelope: Envelope,
@@ -187,7 +187,7 @@ impl<R: Raft> Transport<R> {
         saved
     }
 
-    /// Refuses a snapshot before its database is transferred if raft would refuse it anyway.
+    /// Rejects a snapshot before its database is transferred if Raft would reject it anyway.
     pub(super) fn admit_snapshot(&self, message: &Message) -> Result<(), Verdict> {
         let shared = &self.0;
         let (from, to) = (MemberId(message.from), MemberId(message.to));
@@ -203,7 +203,7 @@ impl<R: Raft> Transport<R> {
     }
 }
 
-/// The answer if raft does not take the snapshot.
+/// Builds the response for a snapshot that Raft rejects.
 pub(super) fn refused(error: ProcessError) -> Verdict {
     let cause = error.to_string();
     Verdict::SnapshotRefused { cause }

@@ -1,4 +1,4 @@
-//! Reads a snapshot from a request body: first the message, then the database, which goes to the sink piece by piece.
+//! Reads a snapshot from a request body: first the message, then the database, which is streamed to the sink.
 //!
 //! Invariant: the sink commits only a database that was received completely.
 //!
@@ -30,11 +30,11 @@ use crate::{
 
 /// The free space is checked each time this many bytes have been received.
 const SPACE_CHECK_BYTES: usize = 1 << 20;
-/// Most pieces between socket and disk, and most that are written at once. A piece is at most hyper's read buffer, or
-/// a block. Beyond it, the socket waits.
+/// Maximum number of chunks buffered between the socket and the disk, and written in one batch. A chunk is at most one
+/// block or the size of hyper's read buffer. A full queue applies backpressure.
 const PIECES_AHEAD_MAX: usize = 4;
 
-/// Reads the message before the database, which may have `limit` bytes. Pass the result to [`check`].
+/// Reads the message that precedes the database, up to `limit` bytes. Pass the result to [`check`].
 pub(crate) async fn envelope(body: &mut TimedBody, limit: u64) -> Result<Envelope, Verdict> {
     let mut decoder = EnvelopeDecoder::new(limit);
     while let Some(piece) = body.chunk().await {
@@ -57,7 +57,7 @@ pub(super) fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
     if envelope.message.kind() != Some(MessageType::Snapshot) {
         return Err(Verdict::SnapshotWrongType);
     }
-    // Such a snapshot is useless, and the newest Go members crash on it.
+    // A snapshot without metadata is useless, and crashes recent etcd versions.
     if envelope
         .message
         .snapshot
@@ -69,20 +69,20 @@ pub(super) fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
     Ok(envelope)
 }
 
-/// The writing task's end of the pieces.
+/// The writer task's end of the chunk queue.
 pub(super) struct Pieces {
     received: mpsc::Receiver<Piece>,
     cancel: CancellationToken,
 }
 
-/// A queue of pieces that ends with `cancel`.
+/// Creates a chunk queue that is closed by `cancel`.
 pub(super) fn pieces(cancel: CancellationToken) -> (mpsc::Sender<Piece>, Pieces) {
     let (sender, received) = mpsc::channel(PIECES_AHEAD_MAX);
     (sender, Pieces { received, cancel })
 }
 
 impl Pieces {
-    /// Waits for at least one piece.
+    /// Waits for at least one chunk.
     async fn next(&mut self, within: Duration) -> Vec<Piece> {
         let mut pieces = Vec::with_capacity(PIECES_AHEAD_MAX);
         let receiving = timeout(
@@ -101,7 +101,7 @@ impl Pieces {
     }
 }
 
-/// Writes the database to the sink, in a task of its own. Returns its size in bytes when it is durable.
+/// Writes the database to the sink in a separate task. Returns its size in bytes once it is durable.
 pub(super) async fn save(
     env: &Environment,
     message: &Message,
@@ -111,13 +111,13 @@ pub(super) async fn save(
     let (sink, limits) = (Arc::clone(&env.config.snapshot_sink), &env.config.limits);
     let (reserve, message) = (limits.snapshot_disk_reserve_bytes, message.clone());
     let begin = move |sink| DatabaseWriter::begin(sink, reserve, &message, progress);
-    // A request notices a silent sender first.
+    // Long enough that the request handler detects a silent sender first.
     let within = RESUME_TIMEOUT.max(limits.snapshot_chunk_timeout.saturating_mul(2));
     let saving = (env.tracker).spawn_on(write(sink, begin, pieces, within), &env.runtime);
     saving.await.map_err(unsaved)?.map_err(unsaved)
 }
 
-/// Passes a request body to the writing task, until either ends.
+/// Forwards a request body to the writer task until the body ends or the task exits.
 pub(super) async fn feed(pieces: mpsc::Sender<Piece>, first: Vec<Bytes>, body: &mut TimedBody) {
     let mut first = first.into_iter();
     while let Ok(room) = pieces.reserve().await {
@@ -133,7 +133,7 @@ pub(super) async fn feed(pieces: mpsc::Sender<Piece>, first: Vec<Bytes>, body: &
     }
 }
 
-/// Fails if fewer than `reserve` bytes are free. The raft log needs that space to record the snapshot.
+/// Fails if fewer than `reserve` bytes are free. The Raft log needs that space to record the snapshot.
 fn check_space(sink: &dyn SnapshotSink, reserve: u64) -> io::Result<()> {
     match sink.free_bytes()? {
         Some(free) if free < reserve => Err(io::Error::new(
@@ -182,7 +182,7 @@ impl DatabaseWriter {
     }
 }
 
-/// Writes the pieces to the sink until the database is complete.
+/// Writes chunks to the sink until the database is complete.
 async fn write(
     sink: Arc<dyn SnapshotSink>,
     begin: impl FnOnce(Arc<dyn SnapshotSink>) -> io::Result<DatabaseWriter> + Send + 'static,

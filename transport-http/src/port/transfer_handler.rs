@@ -1,6 +1,7 @@
-//! Answers the requests of a [transfer](crate::snapshot::transfer): a snapshot that resumes where its connection broke.
+//! Handles the requests of a resumable snapshot [transfer](crate::snapshot::transfer).
 //!
-//! A task of its own writes the database and passes the message to raft, so a request may end at any instant.
+//! A separate task writes the database and passes the message to Raft, so a request can safely be interrupted at any
+//! point.
 
 use std::{
     io,
@@ -35,7 +36,7 @@ use crate::{
     transport::Transport,
 };
 
-/// Passes the blocks of a request to the task, until that has all or has ended.
+/// Forwards a request's blocks to the writer task until the database is complete or the task exits.
 async fn feed(
     transfer: &Transfer,
     offset: &mut u64,
@@ -44,7 +45,7 @@ async fn feed(
 ) -> io::Result<()> {
     let mut decoder = BlockDecoder::new(*offset, transfer.length);
     first.into_iter().for_each(|piece| decoder.feed(piece));
-    // If the task has ended, its outcome has the cause.
+    // If the task has exited, its result holds the cause.
     while let Ok(room) = transfer.pieces.reserve().await {
         if let Some(block) = decoder.next_block().map_err(io::Error::other)? {
             *offset += block.length as u64;
@@ -66,7 +67,7 @@ fn is_replaced() -> Verdict {
 }
 
 impl<R: Raft> Transport<R> {
-    /// Answers a request under `/raft/transfer/`.
+    /// Handles a request under `/raft/transfer/`.
     pub(super) async fn serve_transfer(
         &self,
         id: u64,
@@ -83,7 +84,7 @@ impl<R: Raft> Transport<R> {
         let mut body = self.snapshot_body(request);
         let (transfer, first, resumed) = match known {
             Some(known) => {
-                // The transfer has a permit, and one request at a time.
+                // The transfer already holds a permit, and allows one request at a time.
                 let (_alone, replaced) = known.take_over().await;
                 let reading = replaced.run_until_cancelled(self.read_envelope(from, &mut body));
                 let Envelope {
@@ -97,7 +98,7 @@ impl<R: Raft> Transport<R> {
                 (Arc::clone(&known), database, Some(message))
             }
             None => {
-                // The permit comes first, because the message may be long too.
+                // Acquire the permit first, because the message itself may be large.
                 let permit = self.receive_permit()?;
                 let mut envelope = self.read_envelope(from, &mut body).await?;
                 let first = std::mem::take(&mut envelope.database);
@@ -125,7 +126,7 @@ impl<R: Raft> Transport<R> {
         answer.ok_or_else(is_replaced)?
     }
 
-    /// After an election, raft has ignored the message with which the transfer began.
+    /// Redelivers the message with a newer term. After an election, Raft ignores the message that started the transfer.
     async fn deliver_in_later_term(
         &self,
         transfer: &Transfer,

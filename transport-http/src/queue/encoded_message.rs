@@ -1,6 +1,6 @@
-//! Outgoing messages, with the entries that several peers get already encoded.
+//! Outgoing messages whose log entries are encoded once and shared between peers.
 //!
-//! A leader sends the same entries to all followers. They are encoded once, on the raft thread, and every message
+//! A leader sends the same entries to all followers. They are encoded once, on the Raft thread, and every message
 //! refers to the same bytes. With a single peer nothing is shared, and the peer's connection encodes the entries.
 
 use std::{mem, vec};
@@ -86,7 +86,7 @@ impl AsMut<Message> for EncodedMessage {
 }
 
 impl Queued for EncodedMessage {
-    /// Shared bytes count in full, because any message may be the last that refers to them.
+    /// Shared bytes are charged in full, because any message may hold the last reference to them.
     #[inline]
     fn footprint(&self) -> usize {
         let entries = self.entries.as_ref().map_or(0, SharedEntries::bytes);
@@ -94,7 +94,7 @@ impl Queued for EncodedMessage {
     }
 }
 
-/// The messages of one call of `send`, taken from the front in runs for the same peer and channel.
+/// The messages passed to one `send` call, consumed in consecutive runs for the same peer and channel.
 pub(crate) struct EncodedMessages<'a> {
     messages: MessageBatch<'a>,
     /// One for each message, or empty if no entries are shared.
@@ -102,7 +102,7 @@ pub(crate) struct EncodedMessages<'a> {
 }
 
 impl<'a> EncodedMessages<'a> {
-    /// Messages whose connections encode the entries.
+    /// Wraps messages without sharing their entries. Each connection encodes its own.
     pub(crate) fn unshared(messages: &'a mut Vec<Message>) -> Self {
         EncodedMessages {
             messages: MessageBatch::from(messages),
@@ -157,7 +157,7 @@ impl<'a> From<&'a mut Vec<Message>> for MessageBatch<'a> {
     }
 }
 
-/// Entries that were encoded for several peers, kept for peers that get them a little later.
+/// A cache of encoded entries, for peers that are sent the same entries slightly later.
 pub(crate) struct SentEntries {
     state: Mutex<SentState>,
     encodes: Counter,

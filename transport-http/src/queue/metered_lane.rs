@@ -11,7 +11,7 @@ use crate::observe::metrics::{DroppedMessages, QueueMetrics};
 
 /// A [`Lane`] with metrics. Its user keeps it behind a lock.
 ///
-/// Invariant: a message that goes in comes out again or is counted as dropped.
+/// Invariant: every enqueued message is either dequeued or counted as dropped.
 pub(crate) struct MeteredLane<T = Message> {
     lane: Lane<T>,
     metrics: QueueMetrics,
@@ -30,7 +30,7 @@ impl<T: Queued> MeteredLane<T> {
         }
     }
 
-    /// Queues a message like [`Lane::push`], and counts it if it is refused. After a stop every message is refused.
+    /// Queues a message like [`Lane::push`], and counts it if it is rejected. After a stop every message is rejected.
     #[allow(clippy::result_large_err)] // a refused message is returned by move
     pub(crate) fn push(&mut self, message: T) -> Result<Pushed, NotQueued<T>> {
         if self.stopped {
@@ -69,7 +69,7 @@ impl<T: Queued> MeteredLane<T> {
         queued
     }
 
-    /// Refuses a message for the given reason.
+    /// Rejects a message for the given reason.
     pub(crate) fn refuse(&self, message: T, reason: DropReason) -> NotQueued<T> {
         self.dropped(reason, 1);
         NotQueued { message, reason }
@@ -96,7 +96,7 @@ impl<T: Queued> MeteredLane<T> {
         messages
     }
 
-    /// Drops all messages, and refuses new ones. Returns the dropped messages.
+    /// Drops all messages, and rejects new ones. Returns the dropped messages.
     pub(crate) fn stop(&mut self) -> Vec<T> {
         self.stopped = true;
         let mut dropped = Vec::new();
@@ -129,7 +129,7 @@ impl<T: Queued> MeteredLane<T> {
     }
 }
 
-/// The messages that a worker has taken out of a queue. Those that are left when the worker ends are counted as dropped.
+/// Tracks the messages that a worker has dequeued. Any that remain when the worker exits are counted as dropped.
 pub(crate) struct TakenOut<'a> {
     pub(crate) left: usize,
     pub(crate) dropped: &'a DroppedMessages,

@@ -1,6 +1,6 @@
-//! Compresses the blocks of a database with zstd, while the link is the limit.
+//! Compresses database blocks with zstd while the network is the bottleneck.
 //!
-//! Each block stands alone, so a transfer can resume at any of them.
+//! Blocks are compressed independently, so a transfer can resume at any block.
 
 use std::{io, time::Duration};
 
@@ -10,10 +10,10 @@ use transport_core::frame::block::Block;
 /// Whether this build has the feature `zstd`.
 pub(crate) const IS_BUILT: bool = cfg!(feature = "zstd");
 
-/// On a link that is faster than this, in bytes per second, the compressor would be the limit.
+/// Link speed, in bytes per second, above which compression would become the bottleneck.
 const FAST_LINK: f64 = 150e6;
 
-/// How fast the link has taken the bytes of one request.
+/// The measured link throughput for one request.
 #[derive(Default)]
 pub(crate) struct LinkSpeed {
     bytes: u64,
@@ -32,7 +32,7 @@ impl LinkSpeed {
     }
 }
 
-/// The compressed bytes, unless they are longer.
+/// Compresses `plain`, or returns it unchanged if compression does not shrink it.
 #[cfg(feature = "zstd")]
 pub(crate) fn compress(plain: Bytes) -> Bytes {
     /// The fastest of zstd's usual levels.
@@ -46,7 +46,7 @@ pub(crate) fn compress(plain: Bytes) -> Bytes {
     plain
 }
 
-/// The bytes of the database in a block. It takes no more memory than the block has announced.
+/// Decompresses a block, allocating no more than its declared length.
 pub(crate) fn decompress(block: Block) -> io::Result<Bytes> {
     if !block.is_compressed() {
         return Ok(block.payload);

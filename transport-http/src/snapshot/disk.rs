@@ -4,7 +4,7 @@
 
 use std::io;
 
-/// Runs `work` on a blocking thread if `blocks` is set. Otherwise it runs at once, which keeps tests with a simulated
+/// Runs `work` on a blocking thread if `blocks` is set. Otherwise runs it inline, which keeps tests with a simulated
 /// clock deterministic.
 pub(crate) async fn step<T: Send + 'static>(
     blocks: bool,

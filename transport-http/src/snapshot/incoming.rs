@@ -1,10 +1,11 @@
-//! What the receiver of a [transfer](super::transfer) keeps between its requests.
+//! Receiver state for a resumable [transfer](super::transfer), kept across its requests.
 //!
 //! Invariants:
 //!
-//! * There is one transfer, and one request feeds it. Only a snapshot of the same or a later term replaces it unfinished.
-//! * Its offset counts exactly the blocks that its task has got.
-//! * It stays known after its end, so a lost answer is repeated, and raft gets the message once in each term.
+//! * At most one transfer is active, fed by one request at a time. An unfinished transfer can be replaced only by a
+//!   snapshot from the same or a later term.
+//! * The offset covers exactly the blocks passed to the writer task.
+//! * A finished transfer is remembered, so a lost response can be repeated and Raft receives the message once per term.
 
 use std::{
     io,
@@ -22,13 +23,13 @@ use transport_core::{MemberId, frame::block::Block, handshake::Verdict};
 
 use super::leader::{KnownLeader, SenderRole};
 
-/// What a request passes to the writing task.
+/// An item that a request handler sends to the writer task.
 pub(crate) enum Piece {
     Plain(Bytes),
     Block(Block),
     /// The database is complete.
     End,
-    /// It never will be.
+    /// The transfer failed before the database was complete.
     Broken(io::Error),
 }
 
@@ -36,7 +37,7 @@ pub(crate) enum Piece {
 #[derive(Default)]
 pub(crate) struct Transfers(Mutex<Option<Arc<Transfer>>>);
 
-/// A snapshot that is being received, or how it has ended.
+/// The state of an incoming snapshot, or its outcome once finished.
 pub(crate) struct Transfer {
     pub(crate) id: u64,
     pub(crate) sender: MemberId,
@@ -44,17 +45,17 @@ pub(crate) struct Transfer {
     pub(crate) index: u64,
     /// The term of its last request.
     pub(crate) term: AtomicU64,
-    /// The last term in which raft has got the message, or gets it from the task.
+    /// The latest term in which the message was delivered to Raft, or will be delivered by the writer task.
     pub(crate) delivered_term: AtomicU64,
     pub(crate) length: u64,
     /// Locked by the request that feeds the transfer.
     pub(crate) offset: AsyncMutex<u64>,
-    /// Ends that request, whose connection may be dead without a sign.
+    /// Cancels the feeding request, whose connection may have died silently.
     pub(crate) request: Mutex<CancellationToken>,
     pub(crate) pieces: mpsc::Sender<Piece>,
-    /// `None` until the task has ended.
+    /// `None` until the writer task has finished.
     pub(crate) outcome: watch::Receiver<Option<Result<(), Verdict>>>,
-    /// Ends the task, unless it has the whole database.
+    /// Cancels the writer task, unless it already has the complete database.
     pub(crate) cancel: CancellationToken,
 }
 
@@ -63,7 +64,7 @@ impl Transfers {
         self.0.lock().clone().filter(|known| known.id == id)
     }
 
-    /// Ends the transfer in favour of a snapshot of this term, and keeps `next` in its place.
+    /// Cancels the current transfer in favour of a snapshot from `term`, and replaces it with `next`.
     pub(crate) fn replace(&self, term: u64, next: Option<Arc<Transfer>>) -> Result<(), Verdict> {
         let mut known = self.0.lock();
         if let Some(known) = &*known {
@@ -76,7 +77,7 @@ impl Transfers {
         Ok(())
     }
 
-    /// Ends the transfer if another member than its sender leads.
+    /// Cancels the transfer if a member other than its sender is now the leader.
     pub(crate) fn end_if_replaced(&self, leader: KnownLeader) {
         if let Some(known) = &*self.0.lock()
             && leader.role_of(known.sender, known.term.load(Relaxed)) == SenderRole::Replaced
@@ -85,14 +86,15 @@ impl Transfers {
         }
     }
 
-    /// Makes way for a snapshot that comes in one request.
+    /// Cancels the current transfer in favour of a non-resumable snapshot.
     pub(crate) fn give_way(&self, term: u64) -> Result<(), Verdict> {
         self.replace(term, None)
     }
 }
 
 impl Transfer {
-    /// Ends the request that feeds the transfer. Returns the offset, and what ends the caller in turn.
+    /// Cancels the request that is feeding the transfer. Returns the offset, and a token that is cancelled if the
+    /// caller is superseded in turn.
     pub(crate) async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
         let own = self.cancel.child_token();
         std::mem::replace(&mut *self.request.lock(), own.clone()).cancel();
@@ -108,7 +110,7 @@ impl Transfer {
     }
 }
 
-/// The answer if a database cannot be stored.
+/// Builds the response for a database that cannot be stored.
 pub(crate) fn unsaved(cause: impl ToString) -> Verdict {
     Verdict::SnapshotUnsaved {
         cause: cause.to_string(),

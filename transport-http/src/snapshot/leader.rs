@@ -1,27 +1,27 @@
-//! What the leader and the term mean for a snapshot on its way.
+//! Determines how leader and term changes affect an in-flight snapshot.
 
 use transport_core::MemberId;
 
-/// The last arguments of [`set_leader`](crate::Transport::set_leader). Term 0 without a call.
+/// The latest values passed to [`set_leader`](crate::Transport::set_leader). The term is 0 until the first call.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct KnownLeader {
     pub(crate) term: u64,
     pub(crate) id: Option<MemberId>,
 }
 
-/// What has become of the sender of a snapshot.
+/// The current role of a snapshot's sender.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SenderRole {
-    /// It leads in this term.
+    /// The sender is the leader in this term.
     Leads(u64),
-    /// No member leads, so it may be elected again.
+    /// There is no leader, so the sender may be re-elected.
     Waits,
-    /// Another member leads.
+    /// Another member is the leader.
     Replaced,
 }
 
 impl KnownLeader {
-    /// The role of a member that has led in `term`.
+    /// Returns the current role of a member that was the leader in `term`.
     pub(crate) fn role_of(self, sender: MemberId, term: u64) -> SenderRole {
         match self.id {
             _ if self.term < term.max(1) => SenderRole::Leads(term),

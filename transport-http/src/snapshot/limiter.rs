@@ -1,4 +1,4 @@
-//! The rate limit for the bytes of snapshots.
+//! Bandwidth limiting for outgoing snapshots.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -8,17 +8,17 @@ use transport_core::frame::block::BLOCK_BYTES_MAX;
 use crate::rate_limit::RateLimit;
 
 const CHUNK_BYTES_MIN: u64 = 4 << 10;
-/// Least number of chunks per second. At a low rate chunks are small, because a receiver gives up on a sender that is
-/// silent for its read timeout.
+/// Minimum number of chunks per second. Chunks shrink at low rates, because the receiver gives up if nothing arrives
+/// within its read timeout.
 const CHUNKS_PER_SECOND: u64 = 4;
 /// Bytes are counted in cells of this size, because governor rounds the time of a cell to nanoseconds.
 const CELL_BYTES: u64 = 1 << 10;
-/// A timer may be this part of a second late without a loss of rate.
+/// A timer may fire up to `1 / LATE_PARTS` seconds late without reducing throughput.
 const LATE_PARTS: u64 = 100;
 
 /// Limits the bytes per second of all snapshots together, so that they leave room for heartbeats and appends.
 ///
-/// Invariant: over any time, the bytes sent exceed the rate by at most one chunk and the bytes of 10 ms.
+/// Invariant: over any interval, the bytes sent exceed the rate by at most one chunk plus 10 ms worth of data.
 pub(crate) struct SnapshotLimiter {
     /// `None` for no limit. The lock makes snapshots take turns.
     rate_limit: Option<Mutex<RateLimit>>,

@@ -1,4 +1,4 @@
-//! Snapshots whose message has the whole state.
+//! Snapshots that carry the entire state in the Raft message.
 
 use std::io;
 
@@ -6,11 +6,11 @@ use transport_core::raftpb::Message;
 
 use super::traits::{OutgoingSnapshot, SnapshotSink, SnapshotSource, SnapshotWriter};
 
-/// The default sink. It takes only a database of no bytes.
+/// The default sink, which accepts only an empty database.
 pub(crate) struct NoDatabase;
 
 impl OutgoingSnapshot {
-    /// A snapshot whose message has the whole state, in `snapshot.data`. Its receiver needs no sink.
+    /// Creates a snapshot whose entire state is in the message's `snapshot.data`. The receiver needs no sink.
     pub fn without_database(message: Message) -> Self {
         OutgoingSnapshot::new(message, ())
     }

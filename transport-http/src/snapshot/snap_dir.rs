@@ -23,8 +23,8 @@ use crate::observe::registry::{SNAP_DB_FSYNC_SECONDS, SNAP_DB_SAVE_SECONDS};
 /// A directory of databases, each in a file `<index>.snap.db`. An existing file is kept when the same database is
 /// received again.
 ///
-/// Invariant: a file under its final name is complete and durable. A failed transfer deletes its temporary file. After
-/// a crash, a file `tmp*` may remain, which the owner deletes at the next start.
+/// Invariant: a file with its final name is complete and durable. A failed transfer deletes its temporary file. A crash
+/// may leave a `tmp*` file behind, which the application should delete at the next startup.
 ///
 /// etcd: server/etcdserver/api/snap/db.go, `SaveDBFrom`.
 pub struct SnapDir {
@@ -60,7 +60,7 @@ impl SnapDir {
     }
 
     fn temporary(&self) -> io::Result<(PathBuf, File)> {
-        // Skips the files of an earlier process.
+        // Skip names left behind by an earlier process.
         loop {
             let number = self.created.fetch_add(1, Ordering::Relaxed);
             let path = self.dir.join(format!("tmp{}-{number}", std::process::id()));
@@ -98,7 +98,7 @@ impl SnapshotSink for SnapDir {
 
     #[cfg(unix)]
     fn free_bytes(&self) -> io::Result<Option<u64>> {
-        // Some file systems cannot tell, or report nothing but zeros. A write then finds out.
+        // Some file systems do not report free space, or report only zeros. A full disk then shows up as a write error.
         let space = rustix::io::retry_on_intr(|| rustix::fs::statvfs(&self.dir)).ok();
         let known = space.filter(|space| space.f_blocks > 0 || space.f_bavail > 0);
         Ok(known.map(|space| space.f_bavail.saturating_mul(space.f_frsize)))
@@ -153,7 +153,7 @@ impl SnapshotWriter for DatabaseFile {
     }
 }
 
-/// Makes the names in a directory durable. Windows cannot open a directory for this.
+/// Syncs a directory to make its entries durable. Skipped on Windows, which cannot open a directory for syncing.
 fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(windows) {
         return Ok(());
@@ -169,7 +169,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Repeats a call that a signal has interrupted, as can happen on network file systems.
+/// Retries a system call that was interrupted by a signal, as can happen on network file systems.
 fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
@@ -179,7 +179,7 @@ fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// A sink that refuses all databases, for members that receive no snapshots.
+/// A sink that rejects all databases, for members that receive no snapshots.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoSnapshots;
 

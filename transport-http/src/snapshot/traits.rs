@@ -1,4 +1,4 @@
-//! Where the databases of snapshots come from and go.
+//! Source and sink traits for snapshot databases.
 
 use std::{fmt, io};
 
@@ -11,17 +11,17 @@ use transport_core::{
 /// Stores received databases. Its methods may block: they run on blocking threads unless [`blocks`](Self::blocks)
 /// returns false.
 pub trait SnapshotSink: Send + Sync + 'static {
-    /// Begins to store the database of `message`, a snapshot message with metadata.
+    /// Starts storing the database for `message`, which is a snapshot message with metadata.
     fn create(&self, message: &Message) -> io::Result<Box<dyn SnapshotWriter>>;
 
-    /// Free bytes where databases are stored, or `None` if unknown. Called before a database is received and after
-    /// every 16 MiB of it.
+    /// Returns the free storage space in bytes, or `None` if unknown. Called before a database is received and after
+    /// every MiB written.
     fn free_bytes(&self) -> io::Result<Option<u64>> {
         Ok(None)
     }
 
-    /// Whether the sink or its writers may wait for a disk. A sink in memory returns false, and is then called without
-    /// a blocking thread.
+    /// Whether the sink or its writers may block on disk I/O. An in-memory sink returns false, and is then called
+    /// directly instead of on a blocking thread.
     fn blocks(&self) -> bool {
         true
     }
@@ -50,15 +50,16 @@ pub trait SnapshotSource: Send + 'static {
     /// Reads some bytes. Returns 0 at the end.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize>;
 
-    /// Goes back to an offset that was read before, or stays at 0. With it, a snapshot to a peer with this transport resumes
-    /// after a broken connection, and may be compressed. By default it is unsupported, and the snapshot then fails.
+    /// Seeks back to a previously read offset, or to 0 before the first read. If this is implemented and the peer also
+    /// uses this transport, a snapshot resumes after a broken connection and may be compressed. The default returns
+    /// `Unsupported`, so a broken connection fails the snapshot.
     fn seek(&mut self, offset: u64) -> io::Result<()> {
         let _ = offset;
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Whether a read may wait for a disk. A database in memory returns false, and is then read without a blocking
-    /// thread.
+    /// Whether reads may block on disk I/O. An in-memory source returns false, and is then read directly instead of on
+    /// a blocking thread.
     fn blocks(&self) -> bool {
         true
     }
@@ -81,12 +82,12 @@ pub struct OutgoingSnapshot {
     pub message: Message,
     /// The database.
     pub source: Box<dyn SnapshotSource>,
-    /// Receives once whether the peer has accepted the snapshot.
+    /// Notified once with whether the peer accepted the snapshot.
     pub done: Option<oneshot::Sender<bool>>,
 }
 
 impl OutgoingSnapshot {
-    /// A snapshot whose outcome goes only to raft.
+    /// Creates a snapshot whose outcome is reported only to Raft.
     pub fn new(message: Message, source: impl SnapshotSource) -> Self {
         OutgoingSnapshot {
             message,
@@ -95,13 +96,13 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Bytes of message and database, as the metric of sent bytes counts them.
+    /// Returns the combined size of the message and the database, as counted in the sent-bytes metric.
     pub fn total_bytes(&self) -> u64 {
         encoded_len(&self.message) as u64 + self.source.len()
     }
 }
 
-/// Tells the owner of a snapshot whether the peer has accepted it.
+/// Notifies the application of whether the peer accepted a snapshot.
 pub(crate) fn tell(done: Option<oneshot::Sender<bool>>, accepted: bool) {
     if let Some(done) = done {
         // The receiver of this channel may be gone.
@@ -109,7 +110,7 @@ pub(crate) fn tell(done: Option<oneshot::Sender<bool>>, accepted: bool) {
     }
 }
 
-/// Index in the raft log of the snapshot in `message`, or 0 without metadata.
+/// Index in the Raft log of the snapshot in `message`, or 0 without metadata.
 pub(crate) fn snapshot_index(message: &Message) -> u64 {
     let metadata = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
     metadata.map_or(0, |metadata| metadata.index)

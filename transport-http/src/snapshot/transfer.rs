@@ -1,9 +1,10 @@
-//! What both ends of a resumable transfer agree on. Go's members know nothing of it.
+//! The protocol for resumable snapshot transfers, an extension that etcd does not implement.
 //!
-//! The sender asks `GET /raft/transfer/<id>`; the id is random, and names one open database. A member of ours answers with
-//! the number of bytes that it has. The sender posts the message and the remaining
-//! [blocks](transport_core::frame::block) to the same path. After any other answer it posts to `/raft/snapshot` as Go
-//! does. Each request has a connection of its own, because a proxy may close one after any answer.
+//! The sender requests `GET /raft/transfer/<id>`, where the random ID identifies one open database. A receiver that
+//! uses this transport responds with the number of bytes it already has. The sender then posts the message and the
+//! remaining [blocks](transport_core::frame::block) to the same path. After any other response it falls back to etcd's
+//! `POST /raft/snapshot`. Each request uses a new connection, because a proxy may close a connection after any
+//! response.
 //!
 //! A sender that is elected again resumes with its new term in the message.
 
@@ -12,27 +13,28 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::ACCEPT_ENCODING};
 
 pub(crate) const PATH_PREFIX: &str = "/raft/transfer/";
-/// In the answer to the GET: the bytes of the database that the receiver has.
+/// GET response header: the number of database bytes that the receiver already has.
 pub(crate) const OFFSET: HeaderName = HeaderName::from_static("x-snapshot-offset");
-/// In the POST: the size of the whole database.
+/// POST request header: the total size of the database.
 pub(crate) const LENGTH: HeaderName = HeaderName::from_static("x-snapshot-length");
-/// In the answer to the GET, if the receiver can decompress.
+/// GET response header, present if the receiver supports decompression.
 pub(crate) const ACCEPTS_ZSTD: (HeaderName, HeaderValue) =
     (ACCEPT_ENCODING, HeaderValue::from_static("zstd"));
 
-/// In the answer to the GET, if the transfer may go on in a later term. Earlier releases keep the first message.
+/// GET response header, present if the transfer can continue in a later term. Earlier releases keep using the first
+/// message.
 pub(crate) const ACCEPTS_TERMS: (HeaderName, HeaderValue) = (
     HeaderName::from_static("x-snapshot-terms"),
     HeaderValue::from_static("any"),
 );
 
-/// The answer to a POST that was too slow, cut short or damaged. The transfer can resume.
+/// The status for a POST that was too slow, truncated or corrupt. The transfer can resume.
 pub(crate) const INTERRUPTED: StatusCode = StatusCode::REQUEST_TIMEOUT;
 
-/// Time without progress after which both ends give up.
+/// How long both sides wait without progress before giving up.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number in a header.
+/// Parses a numeric header.
 pub(crate) fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }

@@ -8,22 +8,22 @@ use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use crate::snapshot::{disk::step, traits::SnapshotSource};
 
-/// The permission to send a snapshot: one per peer, and a few per transport.
+/// The permits needed to send a snapshot: one from the per-peer limit and one from the per-transport limit.
 pub(super) type SnapshotSlot = [OwnedSemaphorePermit; 2];
 
-/// An open database. A read whose request has failed may still run, so each read names its offset.
+/// An open database. Each read specifies its offset, because a read for a failed request may still be running.
 pub(super) struct Database {
     open: Arc<Mutex<Open>>,
     pub(super) len: u64,
     blocks: bool,
-    /// Time for each read.
+    /// Timeout for each read.
     within: Duration,
 }
 
 struct Open {
     source: Box<dyn SnapshotSource>,
     at: u64,
-    /// A thread that reads also holds it. So a thread that hangs in a broken disk prevents others from hanging too.
+    /// Also held by the reading thread, so a thread stuck on a failed disk prevents more threads from getting stuck.
     _slot: SnapshotSlot,
 }
 
@@ -83,7 +83,7 @@ impl Database {
             drop(open);
             Ok(())
         });
-        // A thread that hangs keeps the slot, and the next snapshot is refused for that.
+        // A stuck thread keeps the slot, so the next snapshot is rejected.
         let _ = timeout(self.within, closing).await;
     }
 

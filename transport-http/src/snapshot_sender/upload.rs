@@ -1,9 +1,10 @@
-//! The requests of one snapshot: a single POST as Go sends it, or a [transfer](crate::snapshot::transfer) that resumes.
+//! Uploads one snapshot, either as a single etcd-style POST or as a resumable [transfer](crate::snapshot::transfer).
 //!
 //! Invariants:
 //!
-//! * Blocks go only to a receiver that has just named an offset. Go would store them as the database.
-//! * The message has only a term in which this member has led.
+//! * Blocks are sent only to a receiver that has just reported an offset. etcd would store the framed blocks as if they
+//!   were the database.
+//! * The message only ever carries a term in which this member was the leader.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -44,19 +45,20 @@ use crate::{
     },
 };
 
-/// Time limit for the body of an answer, after its head has arrived.
+/// Timeout for reading a response body after its head has arrived.
 const ANSWER_BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most GETs in a row that the other side may hang up on. Beyond it, the snapshot is sent as Go sends it.
+/// Maximum number of consecutive GETs on which the other side may close the connection. After that, the snapshot is
+/// sent as a single POST.
 const HANG_UPS_MAX: usize = 3;
 /// Pause before a transfer resumes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
-    /// The receiver has refused the snapshot.
+    /// The receiver has rejected the snapshot.
     #[error(transparent)]
     Refused(PostError),
-    /// The connection has failed or was too slow, or a proxy has answered.
+    /// The connection failed or was too slow, or the response came from a proxy.
     #[error(transparent)]
     Link(PostError),
     #[error("the receiver has got nothing new for {RESUME_TIMEOUT:?}")]
@@ -75,7 +77,7 @@ impl From<ClientError> for SendError {
     }
 }
 
-/// What a receiver of ours has answered to the GET.
+/// The GET response from a receiver that supports resumable transfers.
 #[derive(Clone, Copy)]
 struct Offer {
     offset: u64,
@@ -83,16 +85,17 @@ struct Offer {
     outlives_term: bool,
 }
 
-/// One snapshot on its way to a peer.
+/// An in-flight snapshot upload to a peer.
 pub(super) struct Upload<'a> {
     peer: &'a PeerContext,
     message: Message,
     database: &'a Database,
     progress: Progress,
     path: String,
-    /// The last offset that the receiver has named, and when that last grew. `None` while a break cannot be resumed.
+    /// The last offset that the receiver reported, and when it last advanced. `None` while the upload cannot be
+    /// resumed.
     confirmed: Option<(u64, Instant)>,
-    /// Since when the receiver has not named one.
+    /// When the upload was interrupted, if the receiver has not reported an offset since.
     broken_at: Option<Instant>,
 }
 
@@ -114,11 +117,11 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Returns when the receiver's raft has the snapshot, or when it has failed for good.
+    /// Runs until the receiver's Raft node has accepted the snapshot, or the upload has failed permanently.
     pub(super) async fn run(mut self) -> Result<(), SendError> {
         let can_seek = self.database.try_rewind().await;
         let (mut leader, own) = (self.peer.env.leader.subscribe(), self.peer.env.config.id);
-        // It can, until bytes have gone to a receiver that cannot go on in another term.
+        // The upload can pause for an election until data is sent to a receiver that cannot resume in a later term.
         let can_pause = AtomicBool::new(true);
         loop {
             let term = self.message.term;
@@ -142,7 +145,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Sends the snapshot, and resumes after each break.
+    /// Sends the snapshot, resuming after each interruption.
     async fn run_in_term(
         &mut self,
         can_seek: bool,
@@ -170,8 +173,8 @@ impl<'a> Upload<'a> {
             true => self.offer().await?,
             false => None,
         };
-        // The receiver takes no bytes while its disk pauses. But a break costs a transfer little, so it notices one as soon
-        // as a stream does.
+        // The receiver stops reading while its disk stalls, so allow a long timeout. A resumable transfer is cheap to
+        // interrupt, however, so it detects a dead connection as quickly as a stream does.
         let patient = env.config.limits.snapshot_chunk_timeout;
         let dialer = Dialer {
             write_timeout: patient,
@@ -185,8 +188,8 @@ impl<'a> Upload<'a> {
         posted.inspect_err(|_| picker.unreachable(connection.url()))
     }
 
-    /// The answer to [`ask`](Self::ask). Also `None` if the other side hangs up each time, as a proxy may for a path that
-    /// Go's members do not use.
+    /// Calls [`ask`](Self::ask) with retries. Also returns `None` if the connection is closed every time, as a proxy
+    /// may do for a path that etcd does not use.
     async fn offer(&mut self) -> Result<Option<Offer>, SendError> {
         let PeerContext { env, picker, .. } = self.peer;
         for _ in 0..HANG_UPS_MAX {
@@ -200,7 +203,7 @@ impl<'a> Upload<'a> {
         Ok(None)
     }
 
-    /// Asks where to begin. `None` if the receiver knows no transfers.
+    /// Queries the resume offset. Returns `None` if the receiver does not support resumable transfers.
     async fn ask(&mut self, connection: &mut HttpConnection) -> Result<Option<Offer>, SendError> {
         let env = &self.peer.env;
         let (headers, within) = (env.identity.request_headers(None), env.config.read_timeout);
@@ -211,7 +214,7 @@ impl<'a> Upload<'a> {
             .await;
         let offset = transfer::number(&head.headers, &OFFSET);
         let Some(offset) = offset.filter(|offset| *offset <= self.database.len) else {
-            // A member of Go's may have taken the receiver's place.
+            // The receiver may have been replaced by an etcd member.
             if self.confirmed.is_some() && head.status != StatusCode::NOT_FOUND {
                 self.judge(&head, &text.unwrap_or_default())?;
             }
@@ -235,7 +238,7 @@ impl<'a> Upload<'a> {
         }))
     }
 
-    /// Posts the message and the database: in blocks after an offer, and otherwise as it is.
+    /// Posts the message and the database, framed in blocks for a resumable transfer and unframed otherwise.
     async fn post(
         &mut self,
         connection: &mut HttpConnection,
@@ -254,13 +257,14 @@ impl<'a> Upload<'a> {
         let within = env.config.limits.snapshot_answer_timeout;
         let head = tokio::select! {
             biased;
-            // The connection is not polled after an error. It would end the request as if it were complete.
+            // Stop polling the connection after a read error, or it would finish the request as if the body were
+            // complete.
             Err(error) = self.read(offer, chunks) => return Err(error.into()),
-            // A receiver that refuses the snapshot answers at once.
+            // A receiver that rejects the snapshot responds without waiting for the body.
             head = connection.send_body(&Method::POST, &path, headers, body, within) => head?,
         };
         let text = connection.collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX);
-        // Without the text, the status is enough for the error.
+        // If the body cannot be read, the status alone is enough to build the error.
         self.judge(&head, &text.await.unwrap_or_default())
     }
 

@@ -1,6 +1,6 @@
 //! Requests a stream from a peer.
 //!
-//! Invariant: the connection, the head of the answer and the body of a refusal each have a deadline.
+//! Invariant: connecting, reading the response head and reading an error body each have a deadline.
 //!
 //! etcd: server/etcdserver/api/rafthttp/stream.go, `streamReader.dial`.
 
@@ -21,7 +21,7 @@ use crate::{
     wrapped,
 };
 
-/// Why a dial brought no stream.
+/// An error from dialling a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub(crate) enum DialError {
 }
 
 impl DialError {
-    /// Whether the peer has refused the stream, or probably this member's certificate.
+    /// Whether the peer rejected the stream, or appears to have rejected this member's certificate.
     pub(crate) fn is_refusal(&self) -> bool {
         match self {
             DialError::Client(ClientError::Broken { source, .. }) => source
@@ -72,8 +72,8 @@ impl DialError {
 /// etcd's default rate of dials per second.
 const DEFAULT_FREQUENCY: f64 = 10.0;
 
-/// The rate limit of the dials of one stream reader. The first dial is immediate, and idle time saves none, as with Go's
-/// golang.org/x/time/rate and a burst of 1.
+/// Rate-limits a stream reader's dials. The first dial is immediate and no credit accumulates while idle, like
+/// golang.org/x/time/rate with a burst of 1.
 pub(crate) struct DialLimit(RateLimit);
 
 impl DialLimit {
@@ -92,7 +92,8 @@ impl DialLimit {
     }
 }
 
-/// Room for a read of appends. Less costs throughput, and more lets an idle peer exceed 256 KiB.
+/// Read buffer size for the append stream. A smaller buffer reduces throughput, and a larger one lets an idle peer
+/// exceed 256 KiB.
 const APPEND_READ_BYTES: usize = 64 << 10;
 
 /// Requests a stream of this kind from `peer`. After a failure the picker moves to the peer's next URL. Cancel-safe:

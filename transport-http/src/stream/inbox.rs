@@ -1,4 +1,4 @@
-//! Received messages of a peer that raft has not processed yet.
+//! Received messages of a peer that Raft has not processed yet.
 //!
 //! etcd: server/etcdserver/api/rafthttp/peer.go, `recvc` and `propc`.
 
@@ -26,18 +26,18 @@ use crate::{
     raft::{Owner, ProcessError, Raft},
 };
 
-/// Most bytes that a worker takes out of its queue at once, or one message. Beyond it, messages wait in the queue,
-/// where a heartbeat can overtake them.
+/// Maximum number of bytes that a worker dequeues in one batch, unless a single message is larger. The rest stay in the
+/// queue, where a heartbeat can overtake them.
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// A waiting worker keeps room for this many messages.
+/// Batch capacity, in messages, that an idle worker retains.
 const IDLE_BATCH: usize = 32;
 
 /// Two queues for one peer: proposals, and all other messages.
 ///
-/// Each queue has a worker that passes its messages to [`Raft::process`], one after the other. Proposals have their own
-/// because they may wait for as long as there is no leader. While the queue for other messages is empty, a message goes
-/// to [`Raft::try_process`] directly, which saves the switch to another task.
+/// Each queue has a worker that passes its messages to [`Raft::process`] sequentially. Proposals are queued separately
+/// because they can block for as long as there is no leader. While the other queue is empty, messages go directly to
+/// [`Raft::try_process`], which avoids a task switch.
 ///
 /// Invariant: the stream reader never waits here. A message that does not fit is dropped and counted, and a heartbeat
 /// always fits.
@@ -72,7 +72,7 @@ impl Destination {
 }
 
 struct ReceiveQueue {
-    /// As in metrics and logs.
+    /// The queue's name in metrics and logs.
     name: &'static str,
     state: Mutex<ReceiveState>,
     arrived: Notify,
@@ -156,7 +156,7 @@ impl Inbox {
         }
     }
 
-    /// Drops the queued messages, and refuses new ones.
+    /// Drops the queued messages, and rejects new ones.
     pub(crate) fn stop(&self) {
         for queue in [&self.receive, &self.proposals] {
             queue.state.lock().lane.stop();
@@ -186,8 +186,8 @@ impl Inbox {
         }
     }
 
-    /// Passes messages to raft until it returns one, and returns that one. The messages before it are processed, so the
-    /// order of the stream is kept.
+    /// Delivers messages to Raft until one would block, and returns that message. All earlier messages have been
+    /// processed, so stream order is preserved.
     fn deliver(&self, messages: &mut MessageBatch<'_>) -> Option<Message> {
         let mut received = iter::from_fn(|| {
             messages.next_if(|next| Destination::of(next, &self.peer.env) == Destination::Receive)
@@ -242,7 +242,7 @@ impl Inbox {
         self.receive.dropped.count(DropReason::Paused, 1);
     }
 
-    /// Passes the messages of a queue to raft.
+    /// Passes the messages of a queue to Raft.
     async fn work<R: Raft>(&self, queue: &ReceiveQueue, owner: &Owner<R>) {
         let mut messages = Vec::new();
         let mut taken = TakenOut {
@@ -259,7 +259,7 @@ impl Inbox {
                     self.not_processed(queue, &error);
                 }
             }
-            // Lets other tasks of this thread run, even if raft never waits.
+            // Lets other tasks of this thread run, even if Raft never waits.
             tokio::task::coop::consume_budget().await;
         }
     }

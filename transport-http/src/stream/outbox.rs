@@ -1,4 +1,4 @@
-//! The messages that wait for a stream to a peer, and the one connection that empties the queue.
+//! The send queue for a stream to a peer, which is drained by a single attached connection.
 //!
 //! etcd: server/etcdserver/api/rafthttp/stream.go, `streamWriter`.
 
@@ -29,22 +29,22 @@ use crate::{
     queue::{encoded_message::EncodedMessage, metered_lane::MeteredLane},
 };
 
-/// Largest message that the caller of `send` writes itself, in bytes of memory. Beyond it, the connection's task writes
-/// the message.
+/// Maximum in-memory size, in bytes, of a message that the caller of `send` writes directly. Larger messages are
+/// written by the connection's task.
 const DIRECT_BYTES_MAX: usize = 16 << 10;
 
 /// Queues messages for one stream to one peer.
 ///
-/// The raft thread calls [`push_all`](Outbox::push_all), which takes a short lock. The connection calls
-/// [`take`](Outbox::take) when its socket can take more.
+/// The Raft thread calls [`push_all`](Outbox::push_all), which holds a lock briefly. The connection calls
+/// [`take`](Outbox::take) when its socket is writable.
 ///
-/// Invariant: at most one connection is attached. A new one replaces the old one at once. Messages that the old one has
-/// not written are dropped, and raft is told once.
+/// Invariant: at most one connection is attached, and a new one replaces the old one immediately. Messages that the old
+/// connection has not written are dropped, and the loss is reported to Raft once.
 pub(crate) struct Outbox {
     pub(crate) kind: StreamKind,
     pub(crate) peer: Arc<PeerContext>,
     pub(crate) stream_metrics: StreamOutMetrics,
-    /// Number of the attached connection, or 0. It changes under the lock of `state`.
+    /// Sequence number of the attached connection, or 0 if there is none. Modified only while `state` is locked.
     attached: AtomicU64,
     state: Mutex<OutboxState>,
     opened: LogGate,
@@ -76,11 +76,11 @@ impl OutboxState {
     }
 }
 
-/// Closes the connection of a stream at once, even during a write.
+/// Closes the connection of a stream immediately, even during a write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionEnd(pub(crate) CancellationToken);
 
-/// No connection is attached, so the messages must take another channel.
+/// No connection is attached, so the messages must use another channel.
 pub(crate) struct NotAttached;
 
 /// How much a connection may write.
@@ -106,7 +106,7 @@ impl WriteLimit {
 
 /// The result of [`Outbox::take`].
 pub(crate) enum Taken {
-    /// Messages, and the bytes they took in the queue. `is_all` tells whether the queue is empty now.
+    /// A batch of messages and their size in the queue. `is_all` is true if the queue is now empty.
     Batch { bytes: usize, is_all: bool },
     /// No messages. The connection's task is woken when there are some.
     Nothing,
@@ -145,8 +145,8 @@ impl Outbox {
         self.attached.load(Ordering::Relaxed) != 0
     }
 
-    /// Queues messages, and returns those that do not fit. If the connection waits for messages, it is added to
-    /// `pending_writes`. Without a connection, no message is taken.
+    /// Queues messages and returns those that do not fit. An idle connection is added to `pending_writes`. If no
+    /// connection is attached, no messages are consumed.
     pub(crate) fn push_all(
         &self,
         messages: impl Iterator<Item = EncodedMessage>,
@@ -187,7 +187,7 @@ impl Outbox {
         match old {
             // The old connection's task wakes up, finds itself replaced and ends its response.
             Some(waker) => waker.wake(),
-            // The old connection is writing, perhaps to a socket that takes no more bytes.
+            // The old connection is in the middle of a write, possibly to a stalled socket.
             None => old_end.0.cancel(),
         }
         if replaced {
@@ -217,8 +217,8 @@ impl Outbox {
         }
     }
 
-    /// Moves queued messages to `batch`, up to the size of one write, for connection `number`. The connection must have
-    /// written the batch before. If `limit` does not allow what is queued, the connection's task is woken instead.
+    /// Moves up to one write's worth of messages into `batch` for connection `number`, which must have finished writing
+    /// its previous batch. If the queued messages exceed `limit`, wakes the connection's task instead.
     pub(crate) fn take(
         &self,
         number: u64,
@@ -258,7 +258,7 @@ impl Outbox {
         Taken::Nothing
     }
 
-    /// Connection `number` broke. Does nothing if it was replaced before.
+    /// Handles the failure of connection `number`. Does nothing if it has already been replaced.
     pub(crate) fn lost(&self, number: u64, action: Action, reason: &dyn fmt::Display) {
         let mut state = self.state.lock();
         if self.attached.load(Ordering::Relaxed) != number {
@@ -281,7 +281,7 @@ impl Outbox {
         self.log_closed(reason);
     }
 
-    /// Ends the stream with a complete response, and refuses new connections.
+    /// Closes the stream gracefully, and rejects new connections.
     pub(crate) fn stop(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
@@ -296,7 +296,7 @@ impl Outbox {
         }
     }
 
-    /// Drops the queued appends, and tells raft.
+    /// Drops the queued appends and reports the peer unreachable.
     pub(crate) fn drop_appends(&self) {
         let (mut state, mut queued) = (self.state.lock(), Vec::new());
         state.lane.drain(usize::MAX, &mut queued);
@@ -355,7 +355,7 @@ struct PendingWrite {
     task: Waker,
     /// Set if the queue holds a single small message, which the caller of `send` writes itself.
     ///
-    /// Waking the task, which would do the same a moment later, is a third of the cost of such a message.
+    /// Waking the task just to do the same write would account for a third of the cost of such a message.
     direct: Option<Weak<dyn WriteNow>>,
 }
 

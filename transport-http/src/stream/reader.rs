@@ -1,4 +1,4 @@
-//! The receiving side of a stream: dials, decodes until the stream ends, and dials again.
+//! The receiving side of a stream. It dials, decodes messages until the stream closes, and then redials.
 //!
 //! etcd: server/etcdserver/api/rafthttp/stream.go, `streamReader`.
 
@@ -33,21 +33,21 @@ use crate::{
     },
 };
 
-/// Most messages that are passed to the inbox at once. Beyond it, there are more batches.
+/// Maximum number of messages passed to the inbox in one batch.
 const BATCH_MESSAGES_MAX: usize = 32;
 
-/// The reader yields after this many bytes without a wait, counting the memory of decoded messages too. Otherwise the
-/// raft task would wait for the reader's thread.
+/// The reader yields after processing this many bytes without waiting, including the memory for decoded messages.
+/// Otherwise it could starve the Raft task on the same thread.
 const TURN_BYTES: usize = 128 << 10;
 
-/// Smaller pieces are copied to a buffer that they share. Otherwise each queued message could keep a whole read buffer
-/// of hyper alive.
+/// Chunks smaller than this are copied to a shared buffer. Otherwise each queued message could keep an entire hyper
+/// read buffer alive.
 const SMALL_PIECE_BYTES: usize = 2 << 10;
 
-/// An idle stream keeps room for this many messages.
+/// Batch capacity, in messages, that an idle stream retains.
 const IDLE_BATCH: usize = 4;
 
-/// Why an open stream ended.
+/// The reason why an open stream closed.
 #[derive(Debug, thiserror::Error)]
 enum StreamEnd {
     /// The peer completed the response, because another connection replaced this one or because the peer stops.
@@ -74,10 +74,10 @@ impl StreamEnd {
     }
 }
 
-/// Reads one stream from one peer in a task of its own, and passes the messages to the peer's inbox.
+/// Reads one stream from a peer in a separate task, and passes the messages to the peer's inbox.
 ///
-/// Invariant: a stream without a byte for the read timeout is dropped, so a silent network is noticed within that time.
-/// The first retry is immediate, and the following ones come at a fixed rate.
+/// Invariant: a stream that receives no data for the read timeout is closed, so a silent network failure is detected
+/// within that time. The first retry is immediate, and later retries happen at a fixed rate.
 pub(crate) struct StreamReader {
     kind: StreamKind,
     peer: Arc<PeerContext>,
@@ -103,7 +103,7 @@ impl StreamReader {
         }
     }
 
-    /// Dials and reads the stream again and again.
+    /// Dials and reads the stream in a loop.
     pub(crate) async fn run(self) {
         let retries = DialLimit::new(self.peer.env.config.dial_retry_frequency);
         loop {
@@ -217,7 +217,7 @@ impl StreamReader {
                     return Poll::Ready(Some(piece));
                 }
                 in_turn = 0;
-                // The timer is reset when it fires, not with each piece.
+                // The timer is reset only when it fires, not for every chunk.
                 while timer.as_mut().poll(cx).is_ready() {
                     let deadline = last_byte + read_timeout;
                     if Instant::now() >= deadline {

@@ -1,7 +1,7 @@
 //! The sending side of a stream: encodes the messages in the outbox of a peer and writes them to the socket.
 //!
-//! hyper answers the request for the stream and hands the connection over. From then on no HTTP library holds buffers
-//! for it, so that an idle stream costs little memory.
+//! hyper parses the stream request and then hands over the connection. From then on no HTTP library holds buffers for
+//! it, so an idle stream uses little memory.
 
 use std::{
     future::{Future, poll_fn},
@@ -36,18 +36,18 @@ use crate::{
     stream::outbox::{ConnectionEnd, Outbox, Taken, WriteLimit, WriteNow},
 };
 
-/// Most pieces of a frame that are passed to the system in one write. Beyond it, the rest takes another write.
+/// Maximum number of buffers in one vectored write. The rest of the frame goes in the next write.
 const SLICES_MAX: usize = 64;
-/// Most bytes that a peer may send on a stream, where none are expected. Beyond it, the connection is closed.
+/// Maximum number of unexpected bytes that a peer may send on a stream before the connection is closed.
 const IGNORED_BYTES_MAX: usize = 16 << 10;
-/// Most memory that an idle connection keeps for its next frame, in bytes. Beyond it, the memory is freed.
+/// Maximum buffer capacity, in bytes, that an idle connection retains. A larger buffer is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 1 << 10;
-/// An idle connection keeps room for this many messages.
+/// Batch capacity, in messages, that an idle connection retains.
 const IDLE_BATCH: usize = 4;
 
-/// Writes a stream to its connection. Its own task and the callers of `send` do that.
+/// Writes a stream to its connection. It is driven both by its own task and by callers of `send`.
 ///
-/// Invariant: only the waker of its task is registered, also when a caller of `send` polls the socket. A caller of
+/// Invariant: only the task's waker is ever registered, even when a caller of `send` polls the socket. A caller of
 /// `send` writes at most one message and never waits for the task.
 pub(crate) struct StreamWriter {
     state: Mutex<ConnectionState>,
@@ -69,7 +69,7 @@ struct ConnectionState {
 }
 
 impl StreamWriter {
-    /// Answers the request for a stream with 200, these headers and `body`.
+    /// Creates a writer that responds to a stream request with status 200, these headers and `body`.
     pub(crate) fn new(io: WriteDeadline, headers: &HeaderMap, body: Box<StreamBody>) -> Self {
         let now = jiff::Timestamp::now();
         let printer = jiff::fmt::rfc2822::DateTimePrinter::new();
@@ -131,7 +131,8 @@ impl WriteNow for StreamWriter {
 }
 
 impl ConnectionState {
-    /// Writes until the socket takes no more or `limit` is reached. Ready when the stream or the connection has ended.
+    /// Writes until the socket would block or `limit` is reached. Returns `Ready` once the stream or the connection has
+    /// closed.
     fn poll(&mut self, cx: &mut Context<'_>, mut limit: WriteLimit) -> Poll<io::Result<()>> {
         loop {
             if self.poll_written(cx)?.is_pending() {
@@ -156,7 +157,7 @@ impl ConnectionState {
         }
     }
 
-    /// Ready when the system has taken all unsent bytes.
+    /// Returns `Ready` once all buffered bytes have been written to the socket.
     fn poll_written(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -196,7 +197,7 @@ impl ConnectionState {
 
 /// The content of a stream: each frame holds all messages that are queued, or a link heartbeat.
 ///
-/// Payloads of 4 KiB or more are not copied into the frame. They are pieces of their own.
+/// Payloads of 4 KiB or more are referenced as separate buffers instead of being copied into the frame.
 ///
 /// Invariant: a frame is ready at least every third of the read timeout, so that the peer can tell an idle stream from
 /// a silent network. Dropping the body detaches the connection from its outbox.
@@ -209,7 +210,7 @@ pub(crate) struct StreamBody {
     encoder: StreamEncoder,
     output: Output,
     batch: Vec<EncodedMessage>,
-    /// Frames of messages so far.
+    /// Number of message batches encoded so far.
     batches: u32,
     heartbeat_at: Instant,
     timer: Pin<Box<Sleep>>,
@@ -223,7 +224,7 @@ impl StreamBody {
         takes_wrapped: bool,
     ) -> Option<StreamBody> {
         let number = outbox.attach(end)?;
-        // The first heartbeat is sent with the headers, so that the peer knows at once that the stream works.
+        // The first heartbeat is sent with the headers, so that the peer knows immediately that the stream works.
         let heartbeat_at = Instant::now();
         Some(StreamBody {
             number,
@@ -273,7 +274,7 @@ impl StreamBody {
         }
     }
 
-    /// The next piece of the frame, or `None` after the last one.
+    /// Returns the frame's next buffer, or `None` after the last one.
     pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
         self.output.pop()
     }
@@ -334,7 +335,7 @@ impl StreamBody {
                 Some(length)
             }
             Err(error) => {
-                // Both framings have a form for heartbeats, so this does not happen.
+                // Unreachable in practice, because both framings can encode a heartbeat.
                 self.outbox.lost(self.number, Action::Heartbeat, &error);
                 None
             }
@@ -353,7 +354,7 @@ impl StreamBody {
         length
     }
 
-    /// Drops a message that the framing cannot carry. The stream goes on.
+    /// Drops a message that the framing cannot carry. The stream stays open.
     fn not_encoded(&self, message: &Message, error: EncodeError) {
         self.outbox.dropped(DropReason::TooLong);
         self.outbox.peer.send_failed();

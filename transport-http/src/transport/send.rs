@@ -19,8 +19,9 @@ use crate::{
 };
 
 impl<R: Raft> Transport<R> {
-    /// Queues each message for the member in its `to`, without waiting. Messages to 0 are ignored. Messages to unknown
-    /// members are dropped and counted. If a snapshot is lost, [`Raft::report_snapshot`] says so.
+    /// Queues each message for the member in its `to` field, without blocking. Messages addressed to ID 0 are ignored.
+    /// Messages to unknown members are dropped and counted. A lost snapshot is reported through
+    /// [`Raft::report_snapshot`].
     pub fn send(&self, mut messages: Vec<Message>) {
         if messages.is_empty() {
             return;
@@ -37,8 +38,8 @@ impl<R: Raft> Transport<R> {
         self.queue(&roster, messages, &mut |_, _| {});
     }
 
-    /// As [`send`](Transport::send), but returns the messages that it has not queued, each with the reason. A queued
-    /// message can still be lost. Entries for several peers are encoded once for each, so this takes more CPU time.
+    /// Like [`send`](Transport::send), but returns the messages that could not be queued, each with the reason. A
+    /// queued message can still be lost. This uses more CPU time, because entries are encoded separately for each peer.
     #[must_use = "`send` is faster if the refused messages do not matter"]
     pub fn try_send(&self, mut messages: Vec<Message>) -> Vec<NotQueued> {
         let mut refused = Vec::new();
@@ -86,24 +87,25 @@ impl<R: Raft> Transport<R> {
                 dropped(message, DropReason::UnknownPeer);
             }
         }
-        // The connections write now, and not earlier, so that each writes all its messages at once.
+        // Flush only after the whole batch is queued, so that each connection needs a single write.
         pending_writes.write();
     }
 
-    /// Tells the snapshots on the way who leads. It is optional; if you use it, call it after each change of leader or term.
+    /// Informs in-flight snapshot transfers of the current leader. This is optional, but if you use it, call it after
+    /// every change of leader or term.
     ///
-    /// A snapshot pauses while no member leads, and goes on with the new term if its sender is elected again. Raft then asks
-    /// for another one: do not send that, but wait for the report of the first. When another member leads, the sender gives up,
-    /// and so does the receiver of a transfer that could resume.
-    /// A snapshot that cannot resume, such as one to a member of Go's, fails with the next leader.
+    /// A transfer pauses while there is no leader, and continues in the new term if its sender is re-elected. Raft then
+    /// asks for another snapshot: do not send it, but wait for the outcome of the first. If another member is elected,
+    /// the sender aborts, and so does the receiver of a resumable transfer. A transfer that cannot resume, such as one
+    /// to an etcd member, fails as soon as the next leader is elected.
     pub fn set_leader(&self, term: u64, leader: Option<MemberId>) {
         let known = KnownLeader { term, id: leader };
         self.0.env.leader.send_replace(known);
         self.0.transfers.end_if_replaced(known);
     }
 
-    /// Sends a snapshot with its database in the background. The result goes to [`Raft::report_snapshot`], also if the
-    /// peer is unknown.
+    /// Sends a snapshot with its database in the background. The outcome is reported through [`Raft::report_snapshot`],
+    /// even if the peer is unknown.
     pub fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
         let to = snapshot.message.to;
         if let Some(peer) = self.roster().peers.get(&to) {

@@ -1,7 +1,7 @@
-//! TLS by etcd's rules, for connections between members and for clients.
+//! etcd-compatible TLS for peer and client connections.
 //!
-//! This is [`transport_http_tls_core`] with all its features, so it accepts every certificate that etcd accepts. Users of
-//! the transport find these items in `transport_http::tls`, and do not need this crate.
+//! This crate is [`transport_http_tls_core`] with all features enabled, including support for uncommon key types. Its
+//! items are re-exported in `transport_http::tls`, so applications do not need to depend on it.
 
 #![forbid(unsafe_code)]
 

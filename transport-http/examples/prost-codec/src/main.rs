@@ -1,6 +1,7 @@
-//! Three members of raft-rs with `prost-codec` commit an entry with a context. The same glue serves any fork.
+//! Three raft-rs members built with `prost-codec` commit an entry that has a context. The same glue code works for any
+//! fork.
 //!
-//! Run it with `cargo run` in this folder. The build of `raft` with this codec needs `protoc` 3.
+//! Run it with `cargo run` in this directory. Building `raft` with this codec requires `protoc` 3.
 
 use std::{error::Error, time::Duration};
 
@@ -13,7 +14,7 @@ use transport_http::{
 
 type Outcome = Result<(), Box<dyn Error>>;
 
-// These two functions are all the glue.
+// These two functions are the only glue code needed.
 
 fn send(transport: &Transport, messages: Vec<eraftpb::Message>) -> Outcome {
     let convert = |message: &eraftpb::Message| Message::from_raft_rs_bytes(message.encode_to_vec());

@@ -1,7 +1,8 @@
 //! Reads `/etc/resolv.conf`.
 //!
-//! The parser of the `domain` crate stops at the first line that it does not know, and loses the name servers after it.
-//! Invariant: such a line or option has no effect on the others, as in Go and the C library.
+//! The `domain` crate's parser stops at the first unknown line, and would miss any name servers after it.
+//!
+//! Invariant: an unknown line or option does not affect the others, as in Go and the C library.
 
 use std::{fs, net::IpAddr, time::Duration};
 
@@ -9,7 +10,7 @@ use domain::resolv::stub::conf::ResolvConf;
 
 /// The system's DNS settings. Blocks.
 pub fn system_settings() -> ResolvConf {
-    // Without the file, the name server is this machine.
+    // If the file is missing, the name server defaults to localhost.
     let file = fs::read("/etc/resolv.conf").unwrap_or_default();
     let host_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     settings(&String::from_utf8_lossy(&file), host_name.trim())

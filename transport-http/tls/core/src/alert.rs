@@ -1,7 +1,7 @@
-//! Reports why a server has refused a certificate, instead of a broken pipe.
+//! Surfaces the TLS alert when a server rejects a client certificate, instead of a broken pipe error.
 //!
-//! In TLS 1.3 the handshake ends for a client before the server has seen its certificate. The server then sends an alert
-//! and closes the connection, so a write may fail before the alert is read.
+//! In TLS 1.3 the client completes its handshake before the server has seen its certificate. The server then sends an
+//! alert and closes the connection, so a write may fail before the alert is read.
 
 use std::{
     io::{self, IoSlice},
@@ -17,14 +17,14 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 use transport_http_net::BoxIo;
 
-/// Longest wait for an alert after a write has failed. The alert is in the socket by then, but tokio reads it only after
-/// its next poll of the system.
+/// How long to wait for an alert after a failed write. The alert is already in the socket buffer, but tokio only sees
+/// it after the next poll of its I/O driver.
 const ALERT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The connection of a client. If a write fails and an alert has arrived, the alert is the error.
+/// A client TLS stream. If a write fails and an alert has arrived, the alert is returned as the error.
 pub(super) struct AlertingStream {
     io: TlsStream<BoxIo>,
-    /// The error of a write, while its cause is awaited.
+    /// The write error, held while waiting for an alert that explains it.
     failed: Option<(io::Error, Pin<Box<Sleep>>)>,
 }
 

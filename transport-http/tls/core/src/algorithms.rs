@@ -1,7 +1,7 @@
-//! The signatures that are accepted in certificates and handshakes.
+//! The signature algorithms accepted in certificates and handshakes.
 //!
-//! ring verifies most of them. RustCrypto verifies the kinds that ring lacks and Go accepts: RSA keys of less than 2048
-//! or more than 8192 bits, P-521 keys, and SHA-512 with a smaller curve.
+//! ring verifies most of them. RustCrypto verifies those that Go accepts but ring does not support: RSA keys shorter
+//! than 2048 or longer than 8192 bits, P-521 keys, and SHA-512 with a smaller curve.
 //!
 //! Invariant: no algorithm uses SHA-1 or MD5.
 
@@ -22,8 +22,8 @@ use webpki::ring as usual;
 
 use super::fields::AlgorithmBytes;
 
-/// All algorithms of certificates, and those of each signature scheme of TLS. In TLS 1.3 only the first one of a scheme
-/// applies.
+/// The algorithms accepted in certificates, and their mapping to TLS signature schemes. TLS 1.3 uses only the first
+/// algorithm listed for a scheme.
 pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
     all: &[
         usual::ECDSA_P256_SHA256,
@@ -74,7 +74,7 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
     ],
 };
 
-/// With the feature `rare-keys`, no key or signature lacks a feature.
+/// Always returns `None`, because the `rare-keys` feature leaves no key or signature type disabled.
 pub(super) fn unsupported(
     _: &AlgorithmBytes<'_>,
     _: Option<AlgorithmIdentifier>,
@@ -159,7 +159,7 @@ static P521_SHA512: Ecdsa = Ecdsa(alg_id::ECDSA_P521, alg_id::ECDSA_SHA512, on_p
 /// Verifies a signature. Takes the key, the message and the signature.
 type Verify = fn(&[u8], &[u8], &[u8]) -> signature::Result<()>;
 
-/// ECDSA with a curve and a hash that ring does not combine.
+/// An ECDSA curve and hash combination that ring does not support.
 #[derive(Debug)]
 struct Ecdsa(AlgorithmIdentifier, AlgorithmIdentifier, Verify);
 

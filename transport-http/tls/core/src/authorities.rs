@@ -1,11 +1,12 @@
-//! X.509 path building: the trusted certificates (CAs), and the search for a chain from another certificate to one of them.
+//! X.509 path building: the trusted CAs, and the search for a chain from a certificate to one of them.
 //!
-//! No library fits. webpki refuses critical policies, constraints on URIs and mailboxes, and more than six
-//! intermediates. certval and pkix-path parse with `x509_cert`, which refuses the long policies of company authorities.
-//! OpenSSL needs more than a C compiler to build. And all of them follow RFC 5280 where Go does not.
+//! No existing library is suitable. webpki rejects critical policies, name constraints on URIs and email addresses, and
+//! chains with more than six intermediates. certval and pkix-path parse with `x509_cert`, which rejects the long policy
+//! OIDs that enterprise CAs use. OpenSSL needs more than a C compiler to build. All of them also follow RFC 5280 in
+//! places where Go deviates from it.
 //!
-//! Invariant: the rules are those of Go's `crypto/x509`. So is the order of the search, because it has a limit. A trusted
-//! certificate may identify its owner without a chain.
+//! Invariant: the rules match Go's `crypto/x509`. So does the search order, which matters because the search is
+//! bounded. A certificate that is itself trusted needs no chain.
 
 use std::iter::once;
 
@@ -20,16 +21,17 @@ use super::{
     fields::Fields,
 };
 
-/// Most issuers that are tried for one certificate, as in Go: each costs a signature. Beyond it, the certificate is refused.
+/// Maximum number of candidate issuers tried for one certificate, as in Go, since each costs a signature check. If it
+/// is exceeded, the certificate is rejected.
 const ISSUERS_MAX: usize = 100;
 
-/// The certificates in a file of trusted authorities, or those of the system.
+/// The trusted CA certificates, from a CA file or the system trust store.
 #[derive(Debug, Default)]
 pub(super) struct Authorities(Vec<Trusted>);
 
 #[derive(Debug)]
 struct Trusted {
-    /// A copy, so that a search reads only the certificates that it needs.
+    /// A copy of the subject, so that a search parses only the certificates it needs.
     subject: Vec<u8>,
     certificate: CertificateDer<'static>,
 }
@@ -49,7 +51,7 @@ impl Authorities {
         self.0.iter().map(name).collect()
     }
 
-    /// Checks that a certificate is trusted for this purpose, by itself or by a chain through the `others`.
+    /// Verifies that a certificate is trusted for `purpose`, either directly or by a chain through `others`.
     pub(super) fn verify(
         &self,
         purpose: Purpose,
@@ -58,7 +60,7 @@ impl Authorities {
         now: UnixTime,
     ) -> Result<(), ChainError> {
         let own_fields = read_sent(own)?;
-        // Go also refuses a malformed certificate that the chain does not need.
+        // Like Go, reject a malformed certificate even if the chain does not need it.
         let sent = others.iter().map(|other| read_sent(other));
         let sent = sent.collect::<Result<Vec<_>, _>>()?;
         chain::check_certificate(&own_fields, now)?;
@@ -93,7 +95,7 @@ fn read_sent(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
     Ok(fields)
 }
 
-/// A search in depth for a valid chain.
+/// A depth-first search for a valid chain.
 struct Search<'a> {
     authorities: &'a Authorities,
     sent: &'a [Fields<'a>],
@@ -103,8 +105,8 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Looks for a way from the last of the `intermediates`, or else from `own`, to a trusted authority. The error is that
-    /// of the first issuer that was refused for a reason.
+    /// Extends the chain from the last of the `intermediates`, or from `own` if there are none, to a trusted CA. On
+    /// failure, returns the first error that is more specific than an unknown issuer.
     fn complete(
         &mut self,
         own: &Fields<'a>,

@@ -1,6 +1,6 @@
 //! Generates a self-signed certificate for a member (`--auto-tls`, `--peer-auto-tls`).
 //!
-//! Other members do not verify it. It encrypts the traffic, and does not authenticate the member.
+//! Other members do not verify the certificate, so it provides encryption but not authentication.
 //!
 //! etcd: client/pkg/transport/listener.go, `SelfCert`.
 
@@ -22,14 +22,14 @@ use super::{
     settings::TlsSettings,
 };
 
-/// Longest validity of a certificate. Beyond it, the setting is refused, as Go's durations cannot hold it.
+/// Maximum validity period. Larger values are rejected, because they would overflow Go's `time.Duration`.
 const YEARS_MAX: u32 = 290;
 
 impl TlsSettings {
-    /// Replaces the files of these settings with a self-signed certificate in `dir`, for `hosts` (names or addresses).
-    /// The certificates of other members are not verified.
+    /// Replaces the configured files with a self-signed certificate for `hosts` (names or IP addresses), stored in
+    /// `dir`. Other members' certificates are then not verified.
     ///
-    /// A usable certificate in `dir` is kept. Otherwise a new one is generated, valid for `years`.
+    /// A usable certificate in `dir` is reused. Otherwise a new one is generated, valid for `years`.
     pub fn with_self_signed(
         self,
         dir: &Path,
@@ -44,7 +44,7 @@ impl TlsSettings {
             .filter(|years| *years <= YEARS_MAX)
             .ok_or(TlsError::ValidityTooLong { max: YEARS_MAX })?;
         let mut builder = DirBuilder::new();
-        // On Windows, the new files and directories inherit their permissions.
+        // Permissions are set only on Unix. Elsewhere, new files and directories inherit them.
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
         builder

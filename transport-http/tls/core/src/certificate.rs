@@ -1,6 +1,6 @@
-//! Reads names and serial numbers from certificates. The TLS library does not offer them.
+//! Extracts names and serial numbers from certificates, which rustls does not expose.
 //!
-//! Invariant: input that cannot be read is an error, never an empty result.
+//! Invariant: malformed input produces an error, never an empty result.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,7 @@ pub(super) struct CertificateNames {
 }
 
 impl CertificateNames {
-    /// Reads a certificate in DER.
+    /// Parses a DER certificate.
     pub(super) fn read(certificate: &[u8]) -> Result<CertificateNames, ParseError> {
         let fields = Fields::read(certificate)?;
         Ok(CertificateNames {
@@ -28,8 +28,8 @@ impl CertificateNames {
         })
     }
 
-    /// Whether the certificate is valid for a host name or an address, as by Go's `VerifyHostname`. If `host` has a
-    /// wildcard, the certificate must contain the same text.
+    /// Whether the certificate is valid for a host name or IP address, following Go's `VerifyHostname`. A wildcard in
+    /// `host` matches only the identical text.
     pub(super) fn are_for(&self, host: &str) -> bool {
         let bracketed = host
             .strip_prefix('[')
@@ -58,18 +58,19 @@ fn is_host_name(name: &str) -> bool {
     name.split('.').all(is_label)
 }
 
-/// The public key in a certificate, both in DER.
+/// Extracts the DER public key from a DER certificate.
 pub(super) fn public_key(certificate: &[u8]) -> der::Result<Vec<u8>> {
     field(certificate, 5)?.to_der()
 }
 
-/// The serial number of a certificate in DER, without leading zeros.
+/// Returns the serial number of a DER certificate, without leading zeros.
 pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, ParseError> {
     let serial = field(certificate, 0).map_err(ParseError::Der)?;
     Ok(without_leading_zeros(serial.value()).to_vec())
 }
 
-/// A field by its place after the version. `x509_cert` cannot read all certificates whole, such as those from before 1970.
+/// Returns a field by its position after the version. `x509_cert` cannot fully parse some certificates, such as those
+/// dated before 1970.
 fn field(certificate: &[u8], place: usize) -> der::Result<Any> {
     let missing = || der::Tag::Sequence.value_error();
     let parts = Vec::<Any>::from_der(certificate)?;

@@ -1,7 +1,6 @@
-//! X.509 path validation: the rules for the certificates of a chain, for each by itself, for each issuer, and for all
-//! together.
+//! X.509 path validation: checks on individual certificates, on each issuer, and on the chain as a whole.
 //!
-//! Invariant: they are those of Go's `crypto/x509`.
+//! Invariant: the rules match Go's `crypto/x509`.
 
 use std::iter::once;
 
@@ -24,7 +23,7 @@ const CLIENT_USAGE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 /// Why a certificate is not trusted.
 #[derive(Debug, PartialEq)]
 pub(super) enum ChainError {
-    /// One of the certificates that the other side has sent cannot be read.
+    /// A certificate sent by the other side cannot be parsed.
     Unreadable(ParseError),
     Expired {
         time: UnixTime,
@@ -39,22 +38,22 @@ pub(super) enum ChainError {
     OtherUsage,
     UnknownIssuer,
     TooManyIssuers,
-    /// The issuer is no authority.
+    /// The issuer is not a CA, or its key usage does not allow signing certificates.
     MayNotSign,
     UnknownAlgorithm,
     UnknownKindOfKey,
-    /// An RSA key has a public exponent that Go refuses.
+    /// An RSA key has a public exponent that Go rejects.
     LargeExponent,
     /// The other side has sent a certificate with an RSA key of more than 8192 bits.
     OversizedKey,
-    /// This kind of key or signature needs the feature `rare-keys`.
+    /// This key or signature type requires the `rare-keys` feature.
     Unsupported(&'static str),
-    /// The issuer has the right name and another key.
+    /// The issuer's name matches, but its key does not verify the signature.
     OtherKey,
     PathLength,
-    /// A name is outside the constraints of an authority.
+    /// A name violates a CA's name constraints.
     Names,
-    /// An authority requires a policy that the chain does not have.
+    /// A CA requires a policy that the chain does not satisfy.
     Policies,
 }
 
@@ -98,7 +97,7 @@ pub(super) fn check_purpose(fields: &Fields<'_>, purpose: Purpose) -> Result<(),
     serves.then_some(()).ok_or(ChainError::OtherUsage)
 }
 
-/// Go's limit for the exponent of an RSA key is 31 bits. That of ring and RustCrypto is 33.
+/// Go limits RSA public exponents to 31 bits, whereas ring and RustCrypto allow 33.
 fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
     let exponent = || {
         let mut numbers = Elements(key.bytes).read(SEQUENCE)?;
@@ -109,7 +108,7 @@ fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
     *key.algorithm == *alg_id::RSA_ENCRYPTION && exponent().is_some_and(|bytes| bytes.len() > 4)
 }
 
-/// Checks that `issuer` has signed the last of the certificates `below` it, and may do so.
+/// Checks that `issuer` signed the last certificate in `below`, and is allowed to sign certificates.
 pub(super) fn check_issuer(
     issuer: &Fields<'_>,
     is_trusted: bool,
@@ -120,13 +119,13 @@ pub(super) fn check_issuer(
         .split_last()
         .filter(|_| !is_repeated)
         .ok_or(ChainError::UnknownIssuer)?;
-    // Before version 3 there is no place for the mark of an authority.
+    // Certificates before version 3 have no basic constraints extension to mark a CA.
     let is_authority = issuer.is_authority || (is_trusted && issuer.version < 3);
     if !is_authority || issuer.is_for_other_use {
         return Err(ChainError::MayNotSign);
     }
     check_signature(last, issuer)?;
-    // Unlike the standard, Go also counts the intermediates that an authority has issued to itself.
+    // Unlike RFC 5280, Go also counts self-issued intermediates.
     if issuer.path_length.is_some_and(|most| rest.len() > most) {
         return Err(ChainError::PathLength);
     }
@@ -148,7 +147,7 @@ fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), Chain
         .map_err(|_| ChainError::OtherKey)
 }
 
-/// Checks the limits that authorities set for all certificates below them. The `intermediates` begin with the issuer of
+/// Checks the constraints that each CA imposes on the certificates below it. `intermediates` starts with the issuer of
 /// `own`.
 pub(super) fn check_whole(
     own: &Fields<'_>,

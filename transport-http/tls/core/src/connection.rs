@@ -1,4 +1,4 @@
-//! TLS handshakes, as a client and as a server.
+//! Client and server TLS handshakes.
 //!
 //! Invariant: a connection is returned only if it has passed all checks.
 
@@ -44,10 +44,11 @@ impl TlsConnector {
         TlsConnector { inner, tls }
     }
 
-    /// Makes a handshake with `url`, and returns when the certificate of that side ends. The caller sets the deadline.
+    /// Performs a handshake with `url` and returns the expiry time of its certificate. The caller is responsible for
+    /// the timeout.
     ///
     /// # Errors
-    /// Those of [`Connector::connect`].
+    /// Fails for the same reasons as [`Connector::connect`].
     pub async fn certificate_end(
         &self,
         url: &PeerUrl,
@@ -67,15 +68,15 @@ impl TlsConnector {
         Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(end.as_secs()))
     }
 
-    /// The lifetime of the certificate that `url` shows, also if the handshake fails after that. It may be untrusted. The
-    /// caller sets the deadline.
+    /// Returns the validity period of the certificate that `url` presents, even if the handshake then fails. The
+    /// certificate may be untrusted. The caller is responsible for the timeout.
     #[doc(hidden)]
     pub async fn lifetime_at(&self, url: &PeerUrl, user_timeout: Duration) -> Option<Lifetime> {
         let io = self.inner.connect(&url.to_plain(), user_timeout).await;
         shown_in(self.tls.handshake(io.ok()?, url)).await
     }
 
-    /// Its own certificates.
+    /// Returns the connector's own TLS configuration.
     #[doc(hidden)]
     pub fn tls(&self) -> &Tls {
         &self.tls
@@ -179,7 +180,7 @@ impl Tls {
         explained(handshake, hint).await
     }
 
-    /// Does the handshake of an accepted connection. The caller sets the deadline.
+    /// Performs the server handshake on an accepted connection. The caller is responsible for the timeout.
     pub async fn accept(
         &self,
         io: BoxIo,

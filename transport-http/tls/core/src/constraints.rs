@@ -1,7 +1,8 @@
 //! The subject alternative names (SANs) of a certificate, and a CA's name constraints (RFC 5280, section 4.2.1.10).
 //!
-//! Invariant: the rules are Go's. So a domain includes its subdomains, for URIs and mailboxes too. A constraint of another
-//! kind, such as a directory name, is unknown: it has no effect, and must not be critical.
+//! Invariant: the rules match Go's. A domain constraint therefore includes its subdomains, even for URIs and email
+//! addresses. Other constraint types, such as directory names, are treated as unknown: they have no effect and must not
+//! be critical.
 
 use std::net::IpAddr;
 
@@ -10,13 +11,13 @@ use super::{
     syntax::{self, Mailbox},
 };
 
-// The tags of the kinds of names that Go knows.
+// Tags of the name types that Go recognises.
 const EMAIL: u8 = FIELD + 1;
 const DNS: u8 = FIELD + 2;
 pub(super) const URI: u8 = FIELD + 6;
 const IP: u8 = FIELD + 7;
 
-/// Most pairs of a name and a constraint for one authority. Beyond it, the chain is refused.
+/// Maximum number of name and constraint comparisons for one CA. If it is exceeded, the chain is rejected.
 const COMPARISONS_MAX: usize = 250_000;
 
 /// The alternative names of a certificate.
@@ -26,12 +27,12 @@ pub(super) struct Names<'a> {
     pub(super) ips: Vec<IpAddr>,
     uri_hosts: Vec<&'a str>,
     mailboxes: Vec<Mailbox<'a>>,
-    /// Whether one of them cannot be compared with constraints.
+    /// Whether any name cannot be checked against constraints.
     has_incomparable: bool,
 }
 
 impl<'a> Names<'a> {
-    /// Reads the extension. Returns whether one of the names is of a known kind.
+    /// Parses the extension. Returns whether any name is of a known type.
     pub(super) fn add(&mut self, mut value: Elements<'a>) -> Option<bool> {
         let mut is_known = false;
         value.read(SEQUENCE)?.each(|names| {
@@ -71,7 +72,7 @@ impl<'a> Names<'a> {
     }
 }
 
-/// The name constraints of an authority.
+/// A CA's name constraints.
 #[derive(Debug)]
 pub(super) struct Constraints<'a> {
     permitted: Subtrees<'a>,
@@ -109,7 +110,7 @@ impl<'a> Constraints<'a> {
         })
     }
 
-    /// Whether all are of a known kind.
+    /// Whether all constraints are of a known type.
     pub(super) fn are_known(&self) -> bool {
         !self.permitted.has_unknown && !self.excluded.has_unknown
     }
@@ -151,7 +152,7 @@ impl<'a> Constraints<'a> {
     }
 }
 
-/// Whether the constraints of an authority, if it has any, allow the names of all certificates `below` it.
+/// Whether a CA's name constraints, if any, allow the names in all certificates `below` it.
 pub(super) fn allow(constraints: Option<&Constraints<'_>>, below: &[&Names<'_>]) -> bool {
     constraints.is_none_or(|constraints| {
         let names: usize = below.iter().map(|names| names.count()).sum();
@@ -189,12 +190,12 @@ impl<'a> Subtrees<'a> {
     }
 }
 
-/// Without a permitted subtree of its kind, every name is permitted.
+/// A name is permitted by default if there are no permitted subtrees of its type.
 fn is_permitted<T>(subtrees: &[T], contains: impl FnMut(&T) -> bool) -> bool {
     subtrees.is_empty() || subtrees.iter().any(contains)
 }
 
-/// Whether a name is the domain or below it. With a dot before the domain, it must be below.
+/// Whether `name` is `domain` or one of its subdomains. A leading dot in `domain` matches only subdomains.
 fn is_within(name: &str, domain: &str) -> bool {
     let Some(at) = name.len().checked_sub(domain.len()) else {
         return false;
@@ -204,15 +205,16 @@ fn is_within(name: &str, domain: &str) -> bool {
     domain.is_empty() || (is_whole && end.eq_ignore_ascii_case(domain.as_bytes()))
 }
 
-/// As [`is_within`], and also true if a wildcard in the name may stand for the domain.
+/// Like [`is_within`], but also true if a wildcard in `name` could match `domain`.
 fn may_be_within(name: &str, domain: &str) -> bool {
     let parents = name.split_once('.').zip(domain.split_once('.'));
     let are_siblings = parents.is_some_and(|((_, a), (_, b))| a.eq_ignore_ascii_case(b));
     is_within(name, domain) || (name.starts_with('*') && are_siblings)
 }
 
-/// Whether Go finds an address in sorted networks, of which none covers the next. It tries only the last one that begins
-/// at or before the address, or else the first. So it misses some if an address of a network has bits beyond its mask.
+/// Replicates Go's lookup of an address in a sorted list of networks, none of which covers the next. Go checks only the
+/// last network that starts at or before the address, or else the first one. It can therefore miss a match if a network
+/// address has bits set outside its mask.
 fn is_found(ip: IpAddr, networks: &[&[u8]]) -> bool {
     let own = octets(ip);
     let mut family = networks.iter().filter(|one| one.len() == 2 * own.len());
@@ -221,7 +223,7 @@ fn is_found(ip: IpAddr, networks: &[&[u8]]) -> bool {
     tried.is_some_and(|network| is_in_network_of_go(ip, network))
 }
 
-/// Whether a network has the first and the last address of another.
+/// Whether `network` contains both the first and the last address of `other`.
 fn covers(network: &[u8], other: &[u8]) -> bool {
     let (base, mask) = other.split_at(other.len() / 2);
     let last = Vec::from_iter(base.iter().zip(mask).map(|(base, mask)| base | !mask));
@@ -229,7 +231,7 @@ fn covers(network: &[u8], other: &[u8]) -> bool {
     has(base) && has(&last)
 }
 
-/// For Go, an address like `::ffff:10.0.0.1` is only in networks whose address has that form, and no other is.
+/// In Go, IPv4-mapped addresses such as `::ffff:10.0.0.1` match only IPv4-mapped networks, and vice versa.
 fn is_in_network_of_go(ip: IpAddr, network: &[u8]) -> bool {
     let is_mapped = |ip: IpAddr| ip.to_canonical() != ip;
     let base = address(&network[..network.len() / 2]);
@@ -249,7 +251,7 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Whether the bytes are an address and a mask whose ones come first.
+/// Whether the bytes are an address followed by a contiguous netmask.
 fn is_network(bytes: &[u8]) -> bool {
     let mask = bytes[bytes.len() / 2..].iter();
     let bits = mask.flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1));

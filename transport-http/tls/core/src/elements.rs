@@ -1,7 +1,7 @@
-//! Walks through the elements of a value in DER.
+//! A minimal DER reader.
 //!
-//! The types of `x509_cert` do not fit the rules of Go: they refuse long object identifiers, which the policies of
-//! company authorities have, and they sort the parts of a name.
+//! The `x509_cert` types are incompatible with Go's rules: they reject the long object identifiers used in enterprise
+//! CA policies, and they reorder the components of a name.
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ pub(super) const UTC_TIME: u8 = 0x17;
 pub(super) const GENERALIZED_TIME: u8 = 0x18;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
-/// Added to the number of a field that holds a plain value.
+/// Tag base for a primitive context-specific field. Add the field number.
 pub(super) const FIELD: u8 = 0x80;
-/// Added to the number of a field that holds elements.
+/// Tag base for a constructed context-specific field. Add the field number.
 pub(super) const NESTED_FIELD: u8 = 0xa0;
 
-/// The elements that have not been read. A method returns `None` if they are malformed.
+/// A cursor over the unread elements. Methods return `None` on malformed input.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Elements<'a>(pub(super) &'a [u8]);
 
@@ -54,7 +54,8 @@ impl<'a> Elements<'a> {
         Some(&before[..before.len() - self.0.len()])
     }
 
-    /// Reads a date as the time since 1970. An earlier one, such as the year 1 of Go's unset times, counts as 1970.
+    /// Reads a date as the time since the Unix epoch. Earlier dates, such as Go's zero time in year 1, are clamped to
+    /// the epoch.
     ///
     /// RFC 5280 requires seconds and UTC. Like Go, this also accepts a time zone offset, and a `UTCTime` without seconds.
     pub(super) fn time(&mut self) -> Option<Duration> {
@@ -81,7 +82,7 @@ impl<'a> Elements<'a> {
         Some(Duration::from_secs(seconds.try_into().unwrap_or(0)))
     }
 
-    /// Reads a string of bits that fill whole bytes.
+    /// Reads a `BIT STRING` that has no unused bits.
     pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
         self.read(BIT_STRING)?.0.strip_prefix(&[0])
     }
@@ -92,7 +93,7 @@ impl<'a> Elements<'a> {
         (found == tag).then_some(Elements(content))
     }
 
-    /// Reads the next element if it has this tag. Otherwise the content is empty.
+    /// Reads the next element if it has this tag, and returns empty content otherwise.
     pub(super) fn optional(&mut self, tag: u8) -> Option<Elements<'a>> {
         match self.is_at(tag) {
             true => self.read(tag),
@@ -112,7 +113,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// Reads an integer of any length. It must have its shortest form.
+    /// Reads an integer of any length, which must be minimally encoded.
     pub(super) fn big_integer(&mut self, tag: u8) -> Option<&'a [u8]> {
         match self.read(tag)?.0 {
             [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..] => None,
@@ -127,7 +128,7 @@ impl<'a> Elements<'a> {
         Some(bytes.iter().fold(sign, append))
     }
 
-    /// Reads an object identifier whose numbers have at most 31 bits, and returns its bytes.
+    /// Reads an object identifier whose arcs fit in 31 bits, and returns its bytes.
     pub(super) fn identifier(&mut self) -> Option<&'a [u8]> {
         let bytes = self.long_identifier()?;
         let fits = |arc: &[u8]| arc.len() < 5 || (arc.len() == 5 && arc[0] <= 0x87);
@@ -135,7 +136,7 @@ impl<'a> Elements<'a> {
         arcs.all(fits).then_some(bytes)
     }
 
-    /// Reads an object identifier with numbers of any size. Go accepts those only for policies.
+    /// Reads an object identifier with arcs of any size. Go accepts these only for policies.
     pub(super) fn long_identifier(&mut self) -> Option<&'a [u8]> {
         let bytes = self.read(OBJECT_IDENTIFIER)?.0;
         let mut arcs = bytes.split_inclusive(|byte| *byte < 0x80);
@@ -166,7 +167,7 @@ pub(super) fn without_leading_zeros(number: &[u8]) -> &[u8] {
     &number[number.iter().take_while(|byte| **byte == 0).count()..]
 }
 
-/// Parses text as decimal numbers of two digits each.
+/// Parses text as a sequence of two-digit decimal numbers.
 fn digit_pairs(text: &[u8]) -> Option<Vec<i8>> {
     let number = |pair: &[u8]| match *pair {
         [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => {

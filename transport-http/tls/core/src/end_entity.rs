@@ -1,18 +1,18 @@
-//! Presents a certificate to rustls, which checks the signature of the handshake.
+//! Prepares a certificate for rustls, which verifies the handshake signature.
 //!
-//! Its parser refuses forms that Go accepts, such as version 1 and critical policies. So it gets a copy with the same key
-//! and no extension. The chain is always verified with the original.
+//! The parser in rustls rejects certificates that Go accepts, such as version 1 or those with critical policies. It is
+//! therefore given a copy with the same key and no extensions. The chain is always verified using the original.
 
 use rustls::{CertificateError, Error, pki_types::CertificateDer};
 
 use super::elements::{Elements, NESTED_FIELD, SEQUENCE, element};
 
-/// The field with the version, which version 1 lacks.
+/// The version field, which version 1 certificates omit.
 const VERSION_3: &[u8] = &[NESTED_FIELD, 3, 2, 1, 2];
 /// The number of fields from the serial number to the key.
 const BASIC_FIELDS: usize = 6;
 
-/// The copy of a certificate that rustls reads.
+/// Builds the simplified copy that is passed to rustls.
 pub(super) fn plain(certificate: &[u8]) -> Result<CertificateDer<'static>, Error> {
     let copy = copied(certificate).ok_or(CertificateError::BadEncoding)?;
     Ok(copy.into())

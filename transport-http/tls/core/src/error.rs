@@ -1,8 +1,9 @@
-//! The errors of TLS settings and files. Texts that etcd has too are the same.
+//! Errors in TLS settings and files. Where etcd has an equivalent error, the message is identical.
 
 use std::io;
 
-/// Ends the message for a certificate that this build cannot use. It names the features of the crates that users depend on.
+/// Suffix of the error message for a certificate that this build does not support. It uses the feature names of the
+/// user-facing crates.
 pub(super) const NEEDS_FEATURE: &str = "needs the Cargo feature `tls` in place of `tls-light`";
 
 const KEY_KINDS: &str = match cfg!(feature = "rare-keys") {
@@ -13,7 +14,7 @@ const KEY_KINDS: &str = match cfg!(feature = "rare-keys") {
     }
 };
 
-/// Why a certificate or a revocation list cannot be read.
+/// An error from parsing a certificate or a revocation list.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum ParseError {
     /// Names the invalid part.
@@ -31,11 +32,11 @@ pub(super) enum ParseError {
     NoCrl,
 }
 
-/// Why the TLS settings or files cannot be used.
+/// An error in the TLS settings or files.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// A certificate without its key, or the reverse.
+    /// A certificate is configured without its key, or a key without its certificate.
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
     KeyAndCert {
         /// The key's file, if given.
@@ -43,7 +44,7 @@ pub enum TlsError {
         /// The certificate's file, if given.
         cert: String,
     },
-    /// The same for the client certificate. The bracket without a partner is etcd's.
+    /// Only one of the client certificate and key is configured. The unmatched bracket is copied from etcd's message.
     #[error(
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
     )]
@@ -53,7 +54,7 @@ pub enum TlsError {
         /// The certificate's file, if given.
         cert: String,
     },
-    /// Both kinds of allowed names are set.
+    /// Allowed common names and allowed host names are both set.
     #[error(
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns}, hostnames={hostnames})"
     )]
@@ -63,24 +64,24 @@ pub enum TlsError {
         /// Host names.
         hostnames: String,
     },
-    /// The text is not a TLS version.
+    /// The string is not a known TLS version.
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     Version(String),
-    /// The lowest version is higher than the highest one.
+    /// The minimum version is higher than the maximum version.
     #[error("min version ({min}) is greater than max version ({max})")]
     VersionRange {
-        /// Lowest.
+        /// The minimum version.
         min: &'static str,
-        /// Highest.
+        /// The maximum version.
         max: &'static str,
     },
-    /// Cipher suites are set, and only TLS 1.3 is allowed, whose suites are fixed.
+    /// Cipher suites are configured, but only TLS 1.3 is enabled, and its suites are not configurable.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     SuitesWithTls13,
-    /// The text is not a cipher suite.
+    /// The string is not a known cipher suite.
     #[error("unexpected TLS cipher suite {0:?}")]
     Suite(String),
-    /// A cipher suite that only Go supports.
+    /// The cipher suite is supported by etcd but not by rustls.
     #[error("TLS cipher suite {name:?} is not supported; choose among {supported}")]
     SuiteUnsupported {
         /// The suite.
@@ -88,7 +89,7 @@ pub enum TlsError {
         /// The supported suites.
         supported: String,
     },
-    /// No allowed cipher suite belongs to an allowed version.
+    /// None of the allowed cipher suites works with an enabled TLS version.
     #[error("none of the cipher suites belongs to a TLS version that is allowed")]
     NoSuite,
     /// A file cannot be read.
@@ -96,10 +97,10 @@ pub enum TlsError {
     Read {
         /// The file.
         path: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A file is too long.
+    /// A file exceeds the size limit.
     #[error("{path} is larger than {limit} bytes")]
     TooLarge {
         /// The file.
@@ -135,7 +136,7 @@ pub enum TlsError {
         /// The file.
         path: String,
     },
-    /// The kind of key is not supported.
+    /// The key type is not supported.
     #[error("the private key in {path} cannot be used; {KEY_KINDS}")]
     KeyKind {
         /// The file.
@@ -149,7 +150,8 @@ pub enum TlsError {
         /// The key's file.
         key: String,
     },
-    /// The certificate for servers has a common name, and [`Tls::load_nameless`](super::Tls::load_nameless) allows none.
+    /// The certificate presented to servers has a common name, which [`Tls::load_nameless`](super::Tls::load_nameless)
+    /// does not allow.
     #[error("cert has non empty Common Name ({name}): {path}")]
     CommonName {
         /// The name.
@@ -165,18 +167,18 @@ pub enum TlsError {
         /// The reason.
         reason: String,
     },
-    /// Clients must have a certificate, and no authority is trusted to sign one.
+    /// Client certificates are required, but there is no trusted CA to verify them.
     #[error(
         "client certificates are required, but neither a trusted CA file nor the system has a trusted authority"
     )]
     NoAuthority,
-    /// The TLS library refuses the settings.
+    /// The TLS library rejects the settings.
     #[error("cannot set up TLS: {0}")]
     Setup(#[from] rustls::Error),
-    /// The validity of a self-signed certificate is 0.
+    /// The validity period for a self-signed certificate is zero.
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     Validity,
-    /// The validity of a self-signed certificate is too long.
+    /// The validity period for a self-signed certificate is too long.
     #[error("a self-signed certificate can be valid for {max} years at most")]
     ValidityTooLong {
         /// The limit, in years.
@@ -191,7 +193,7 @@ pub enum TlsError {
     Write {
         /// The file or directory.
         path: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

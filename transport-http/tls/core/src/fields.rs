@@ -1,6 +1,6 @@
-//! Reads the fields of a certificate.
+//! Parses the fields of an X.509 certificate.
 //!
-//! Invariant: names and extensions that Go's `x509.ParseCertificate` refuses are an error here. Dates, keys and
+//! Invariant: names and extensions that Go's `x509.ParseCertificate` rejects are an error here. Dates, keys and
 //! signatures are checked when they are used.
 
 use std::collections::BTreeSet;
@@ -34,10 +34,10 @@ const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 29, 37];
 const INHIBIT_ANY_POLICY: &[u8] = &[0x55, 29, 54];
 const AUTHORITY_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
-/// The bit keyCertSign in the first byte of a key usage.
+/// The `keyCertSign` bit in the first byte of the key usage extension.
 const SIGNS_CERTIFICATES: u8 = 0x04;
 
-/// What a certificate says about its owner and its limits.
+/// A parsed certificate: its identity and its constraints.
 #[derive(Debug, Default)]
 pub(super) struct Fields<'a> {
     /// The last common name, as in Go, or empty.
@@ -48,24 +48,24 @@ pub(super) struct Fields<'a> {
     pub(super) version: i64,
     /// The name of the issuer in DER.
     pub(super) issuer: &'a [u8],
-    /// The identifiers of its own key and of the issuer's, or empty.
+    /// The subject key identifier and the authority key identifier. Empty if absent.
     pub(super) key_id: &'a [u8],
     pub(super) issuer_key_id: &'a [u8],
     /// The bytes that the issuer has signed.
     pub(super) signed: &'a [u8],
     pub(super) signature: AlgorithmBytes<'a>,
     dates: Elements<'a>,
-    /// The extended key usages in DER. Without any, it serves all.
+    /// The extended key usages in DER. An empty list allows every usage.
     pub(super) usages: Vec<&'a [u8]>,
     /// Whether a critical extension, or a part of one, is unknown.
     pub(super) has_unknown_limit: bool,
     pub(super) constraints: Option<Constraints<'a>>,
     pub(super) policies: Policies<'a>,
-    /// Whether it is marked as an authority.
+    /// Whether the basic constraints mark it as a CA.
     pub(super) is_authority: bool,
-    /// Most intermediates that may follow it.
+    /// Maximum number of intermediates below this certificate.
     pub(super) path_length: Option<usize>,
-    /// Whether it has a key usage that lacks keyCertSign.
+    /// Whether it has a key usage extension without `keyCertSign`.
     pub(super) is_for_other_use: bool,
 }
 
@@ -79,10 +79,10 @@ pub(super) struct Owner<'a> {
 }
 
 impl Owner<'_> {
-    /// Whether a chain has this owner already: the same subject, key and names.
+    /// Whether the chain already contains a certificate with the same subject, key and alternative names.
     ///
-    /// A twin has the same subject and key. As in Go, the search ends at a twin if only one of the two has alternative
-    /// names. So such twins can repeat in a chain.
+    /// A twin is a certificate with the same subject and key. As in Go, the search stops at a twin if only one of the
+    /// two has alternative names, so such twins can repeat in a chain.
     pub(super) fn is_among(&self, chain: &[&Fields<'_>]) -> bool {
         let owners = chain.iter().map(|fields| &fields.owner);
         owners
@@ -95,7 +95,7 @@ impl Owner<'_> {
 /// A key or a signature.
 #[derive(Debug, Default)]
 pub(super) struct AlgorithmBytes<'a> {
-    /// The identifier of its algorithm with the parameters, in DER.
+    /// The algorithm identifier with its parameters, in DER.
     pub(super) algorithm: &'a [u8],
     pub(super) bytes: &'a [u8],
 }
@@ -116,13 +116,13 @@ impl<'a> AlgorithmBytes<'a> {
     }
 }
 
-/// The extensions about policies. A policy is an object identifier in DER.
+/// The policy extensions. Each policy is a DER object identifier.
 #[derive(Debug, Default)]
 pub(super) struct Policies<'a> {
     pub(super) asserted: BTreeSet<&'a [u8]>,
-    /// Pairs of a policy of the issuer, and one of the subject that counts as the same.
+    /// Pairs of an issuer policy and the equivalent subject policy.
     pub(super) mappings: Vec<(&'a [u8], &'a [u8])>,
-    /// Number of further certificates after which the chain needs a policy.
+    /// Number of further certificates after which an explicit policy is required.
     pub(super) require_explicit: Option<usize>,
     /// Number of further certificates that may map policies.
     pub(super) inhibit_mapping: Option<usize>,
@@ -186,13 +186,13 @@ impl<'a> Fields<'a> {
         self.issuer == self.owner.subject
     }
 
-    /// The first and the last moment at which it is valid.
+    /// Returns the start and end of the validity period.
     pub(super) fn validity(&self) -> Option<[UnixTime; 2]> {
         let mut dates = self.dates;
         Some([dates.time()?, dates.time()?].map(UnixTime::since_unix_epoch))
     }
 
-    /// Reads an extension. Returns whether all of it is known, or its name if it is invalid.
+    /// Parses an extension. Returns whether it was fully recognised, or its name as the error if it is invalid.
     fn add(
         &mut self,
         id: &[u8],
@@ -248,7 +248,7 @@ impl<'a> Fields<'a> {
         if *unused > 7 || last.trailing_zeros() < u32::from(*unused) {
             return None;
         }
-        // There are nine usages. As in Go, a key without any is not limited.
+        // Nine usage bits are defined. As in Go, a key with none of them set is unrestricted.
         let byte = |at| bits.get(at).copied().unwrap_or(0);
         let is_limited = byte(0) != 0 || byte(1) >= 0x80;
         self.is_for_other_use = is_limited && byte(0) & SIGNS_CERTIFICATES == 0;
@@ -308,7 +308,8 @@ fn version(signed: &mut Elements<'_>) -> Option<i64> {
     (0..3).contains(&stored).then(|| stored + 1)
 }
 
-/// The last common name in a name, or empty. `None` if any text in the name is invalid.
+/// Returns the last common name in a distinguished name, or an empty string. Returns `None` if any attribute has an
+/// invalid string.
 fn common_name(name: Elements<'_>) -> Option<String> {
     let mut found = String::new();
     name.each(|sets| {
@@ -325,7 +326,7 @@ fn common_name(name: Elements<'_>) -> Option<String> {
     Some(found)
 }
 
-/// Go refuses compressed points, which RustCrypto accepts.
+/// Go rejects compressed points, which RustCrypto accepts.
 fn public_key(key: Elements<'_>) -> Option<AlgorithmBytes<'_>> {
     let key = AlgorithmBytes::read(key)?;
     let kind = Elements(key.algorithm).identifier()?;
@@ -334,7 +335,7 @@ fn public_key(key: Elements<'_>) -> Option<AlgorithmBytes<'_>> {
 
 /// The list of extensions, from the fields after the key.
 fn extensions(mut rest: Elements<'_>) -> Option<Elements<'_>> {
-    // The unique ids of issuer and subject.
+    // The unique IDs of issuer and subject.
     rest.optional(FIELD + 1)?;
     rest.optional(FIELD + 2)?;
     match rest.is_at(NESTED_FIELD + 3) {
@@ -343,7 +344,7 @@ fn extensions(mut rest: Elements<'_>) -> Option<Elements<'_>> {
     }
 }
 
-/// Reads the id of the next extension, whether it is critical, and its value.
+/// Reads the ID of the next extension, whether it is critical, and its value.
 fn extension<'a>(list: &mut Elements<'a>) -> Option<(&'a [u8], bool, Elements<'a>)> {
     let mut parts = list.read(SEQUENCE)?;
     Some((
@@ -357,7 +358,7 @@ fn check_crl_points(mut value: Elements<'_>) -> Option<()> {
     value.read(SEQUENCE)?.each(|points| {
         let mut point = points.read(SEQUENCE)?;
         if point.is_at(NESTED_FIELD) {
-            // Go knows only full names, not those relative to the issuer.
+            // Go supports only full names, not names relative to the issuer.
             let mut names = point.read(NESTED_FIELD)?.read(NESTED_FIELD)?;
             while names.is_at(URI) {
                 names.any()?;

@@ -49,7 +49,7 @@ impl FileContents {
         Ok(FileContents(files.collect::<Result<_, TlsError>>()?))
     }
 
-    /// Contents from memory, with the settings that name them.
+    /// Builds contents from in-memory PEM data, along with settings that refer to it.
     pub(super) fn of_pem(cert: &[u8], key: &[u8], ca: &[u8]) -> (FileContents, TlsSettings) {
         let mut contents = BTreeMap::new();
         let mut named = |name: &str, bytes: &[u8]| {
@@ -65,7 +65,7 @@ impl FileContents {
         (FileContents(contents), settings)
     }
 
-    /// Fails if the certificate that servers get has a common name, or cannot be read.
+    /// Fails if the certificate presented to servers has a common name or cannot be parsed.
     pub(super) fn check_nameless(&self, settings: &TlsSettings) -> Result<(), TlsError> {
         let shown = self.file(&settings.client_cert_file);
         let Some((path, bytes)) = shown.or_else(|| self.file(&settings.cert_file)) else {
@@ -106,7 +106,7 @@ impl FileContents {
         }
     }
 
-    /// The lifetime of each file with certificates, by etcd's flag for it.
+    /// Returns the validity period of each certificate file, keyed by its etcd flag.
     pub(super) fn lifetimes(&self, settings: &TlsSettings) -> Vec<(&'static str, Lifetime)> {
         let read = |path| {
             let (path, bytes) = self.file(path)?;
@@ -138,7 +138,7 @@ impl FileContents {
 
 /// The configurations for handshakes.
 ///
-/// Invariant: each certificate belongs to its key, and all files could be read.
+/// Invariant: every file was readable, and each certificate matches its key.
 pub(super) struct TlsConfigs {
     pub(super) client: Arc<ClientConfig>,
     /// `None` without a certificate.
@@ -302,8 +302,8 @@ fn is_encrypted(key_file: &[u8]) -> bool {
     String::from_utf8_lossy(key_file).contains("ENCRYPTED")
 }
 
-/// The authorities that may sign the certificates of others: those in the file, or by default those of the system.
-/// `None` if certificates are not verified.
+/// Loads the trusted CAs from the CA file, or from the system trust store by default. Returns `None` if certificates
+/// are not verified.
 fn authorities(
     settings: &TlsSettings,
     contents: &FileContents,
@@ -319,7 +319,7 @@ fn authorities(
         }
     } else {
         for certificate in rustls_native_certs::load_native_certs().certs {
-            // Systems have some that cannot be used.
+            // System trust stores can contain certificates that do not parse.
             let _ = authorities.add(certificate);
         }
     }

@@ -1,5 +1,5 @@
-//! Path validation without a handshake, for the fuzz targets and the comparison with Go, and the key parsers, for the
-//! server's JWT keys. It may change in any version.
+//! Internal API, which may change in any version. It exposes path validation without a handshake, for fuzzing and for
+//! differential tests against Go, and the key parsers, for the server's JWT keys.
 
 use std::time::Duration;
 
@@ -18,10 +18,11 @@ use super::{
     verify::{CertificateRules, Verifier},
 };
 
-/// Verifies a chain in DER as a handshake would: that of a server with this name, or else that of a client.
+/// Verifies a DER chain as a handshake would: as a server's chain if `server_name` is given, and as a client's
+/// otherwise.
 ///
 /// # Errors
-/// Why the chain is refused.
+/// Returns the reason if the chain is rejected.
 pub fn verify(
     trusted: &[Vec<u8>],
     chain: &[Vec<u8>],
@@ -30,7 +31,7 @@ pub fn verify(
 ) -> Result<(), String> {
     let mut authorities = Authorities::default();
     for certificate in trusted {
-        // As in a file, an unreadable one does not disturb the others.
+        // Skip unparsable certificates, so that they do not affect the others.
         let _ = authorities.add(certificate.clone().into());
     }
     let verifier = Verifier::new(Some(authorities), CertificateRules::default());
@@ -50,7 +51,7 @@ pub fn first_pem_block(file: &[u8]) -> Option<Vec<u8>> {
     Some(PemFile::read(file).blocks.into_iter().next()?.der)
 }
 
-/// The SubjectPublicKeyInfo of a certificate, both in DER.
+/// Extracts the DER SubjectPublicKeyInfo from a DER certificate.
 pub fn public_key_of(certificate: &[u8]) -> Option<Vec<u8>> {
     certificate::public_key(certificate).ok()
 }

@@ -1,15 +1,17 @@
-//! TLS by etcd's rules, for connections between members and for clients.
+//! etcd-compatible TLS for peer and client connections.
 //!
-//! [`TlsSettings`] name the files, and [`Tls`] holds their contents. [`TlsConnector`] and [`TlsAcceptor`] add TLS to
-//! the connections of TCP or of any other [`Connector`](transport_http_net::Connector) and
-//! [`Acceptor`](transport_http_net::Acceptor). A port that does not belong to a transport calls [`Tls::accept`].
+//! [`TlsSettings`] specifies the files, and [`Tls`] holds their loaded contents. [`TlsConnector`] and [`TlsAcceptor`]
+//! add TLS to TCP or to any other [`Connector`](transport_http_net::Connector) and
+//! [`Acceptor`](transport_http_net::Acceptor). A listener that is not part of a transport can call [`Tls::accept`]
+//! directly.
 //!
-//! Users of the transport find these items in `transport_http::tls`, and do not need this crate. Its feature `tls-light`
-//! turns on none of the features here, and `tls` turns on all:
+//! These items are re-exported in `transport_http::tls`, so applications do not need to depend on this crate. The `tls`
+//! feature of `transport-http` enables all of the following features, and `tls-light` enables none:
 //!
-//! - `rare-keys`: ECDSA on P-521 or with SHA-512, RSA of less than 2048 or more than 8192 bits, and an own RSA key with
-//!   more than 4096 bits or more than two primes.
-//! - `reverse-dns`: asks DNS for the names of a client's address. A certificate with only wildcard names needs that.
+//! - `rare-keys`: ECDSA on P-521 or with SHA-512, RSA keys shorter than 2048 or longer than 8192 bits, and RSA private
+//!   keys with more than 4096 bits or more than two primes.
+//! - `reverse-dns`: reverse DNS lookups of a client's address, which are needed to check a certificate that has only
+//!   wildcard names.
 //! - `self-signed`: `TlsSettings::with_self_signed`.
 //!
 //! etcd: client/pkg/transport/listener.go, listener_tls.go.
@@ -42,7 +44,7 @@ mod private_key;
 mod read;
 mod refusal;
 mod reload;
-// For the server only: its result is a type of a dependency.
+// For the server only, because it exposes a dependency's type.
 #[cfg(feature = "reverse-dns")]
 #[doc(hidden)]
 pub mod resolv_conf;

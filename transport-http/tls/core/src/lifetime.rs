@@ -1,4 +1,4 @@
-//! When certificates begin and expire, for monitoring. No handshake is decided here.
+//! Certificate validity periods, for monitoring. Nothing here affects whether a handshake succeeds.
 
 use std::cell::Cell;
 
@@ -10,16 +10,17 @@ use super::fields::Fields;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lifetime {
-    /// Its `notBefore`.
+    /// Start of the validity period (`notBefore`).
     pub begin: u64,
-    /// Its `notAfter`.
+    /// End of the validity period (`notAfter`).
     pub end: u64,
-    /// Whether it names itself as its issuer.
+    /// Whether the issuer and the subject are the same.
     pub is_self_issued: bool,
 }
 
 tokio::task_local! {
-    /// What the server has shown in the current handshake. rustls keeps nothing of a handshake that fails.
+    /// The validity period of the certificate presented in the current handshake. rustls retains nothing from a failed
+    /// handshake.
     static SHOWN: Cell<Option<Lifetime>>;
 }
 
@@ -33,7 +34,7 @@ impl Lifetime {
         })
     }
 
-    /// Of a certificate and its issuers in `others`, the one that expires first.
+    /// Returns the validity period that expires first among a certificate and its issuers in `others`.
     pub(super) fn of_chain(own: &[u8], others: &[CertificateDer<'_>]) -> Option<Lifetime> {
         let mut last = Fields::read(own).ok()?;
         let mut first = Lifetime::of(&last)?;
@@ -48,8 +49,8 @@ impl Lifetime {
         Some(first)
     }
 
-    /// Of the authorities that have signed `chain`, or else of all, the one that expires last. During a rotation, a
-    /// bundle has an old one that nobody needs.
+    /// Returns the validity period that expires last among the CAs that signed `chain`, or among all CAs if none did.
+    /// During a rotation, a bundle still contains an old CA that is no longer needed.
     pub(super) fn of_authorities(
         bundle: &[CertificateDer<'_>],
         chain: &[CertificateDer<'_>],
@@ -65,7 +66,8 @@ impl Lifetime {
     }
 }
 
-/// Runs a handshake as a client, and returns what the server has shown, whether or not either side accepts the other.
+/// Runs a client handshake and returns the validity period of the server's certificate, whether or not the handshake
+/// succeeds.
 pub(super) async fn shown_in(handshake: impl Future) -> Option<Lifetime> {
     let noted = async {
         handshake.await;
@@ -74,7 +76,7 @@ pub(super) async fn shown_in(handshake: impl Future) -> Option<Lifetime> {
     SHOWN.scope(Cell::new(None), noted).await
 }
 
-/// Notes a server's chain for [`shown_in`]. Elsewhere it does nothing.
+/// Records a server's chain for [`shown_in`]. Does nothing outside that function.
 pub(super) fn note(own: &[u8], others: &[CertificateDer<'_>]) {
     let _ = SHOWN.try_with(|shown| shown.set(Lifetime::of_chain(own, others)));
 }

@@ -1,4 +1,4 @@
-//! Checks that an incoming connection comes from an address that its certificate names (SAN check).
+//! Checks that an incoming connection's source address matches the subject alternative names (SANs) in its certificate.
 //!
 //! etcd: client/pkg/transport/listener_tls.go, `checkCertSAN`.
 
@@ -10,7 +10,7 @@ use transport_http_net::{BoxFuture, HandshakeCause, HandshakeError, internal::Re
 
 use super::{certificate::CertificateNames, error::NEEDS_FEATURE};
 
-/// Most lookups for a certificate at once. Beyond it, the others wait.
+/// Maximum number of concurrent DNS lookups for one certificate. Further lookups wait.
 const LOOKUPS_MAX: usize = 8;
 
 /// Looks up the names of an address.
@@ -43,9 +43,9 @@ impl OriginChecker {
         }
     }
 
-    /// Fails if the certificate has names or addresses and none of them belongs to `remote`.
+    /// Fails if the certificate has SANs and none of them matches `remote`.
     ///
-    /// A name belongs to `remote` if the address resolves to the name, or the name to the address.
+    /// A DNS name matches if a reverse lookup of `remote` returns it, or if it resolves to `remote`.
     pub(super) async fn check(
         &self,
         names: &CertificateNames,
@@ -70,8 +70,8 @@ impl OriginChecker {
         }
     }
 
-    /// Looks up the address and the names at the same time, so that a slow name server for one of them does not use up
-    /// the time of the handshake.
+    /// Runs the reverse and forward lookups concurrently, so that one slow lookup does not use up the handshake
+    /// timeout.
     async fn resolves(&self, remote: IpAddr, names: &[String]) -> io::Result<bool> {
         let reverse: BoxFuture<'_, io::Result<bool>> = Box::pin(async move {
             let found = (self.reverse)(remote).await?;
@@ -100,7 +100,7 @@ impl OriginChecker {
     }
 }
 
-/// All names of an address in the text of a hosts file.
+/// Returns all names for an address from the contents of a hosts file.
 fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
     let lines = hosts
         .lines()

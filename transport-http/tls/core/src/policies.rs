@@ -1,7 +1,7 @@
 //! Checks the certificate policies of a chain (RFC 5280, section 6.1).
 //!
-//! etcd asks for no particular policy. So a chain fails only if an authority requires a policy and none holds from the
-//! top to the end. For that, the lowest level of the standard's tree of policies is enough.
+//! etcd requires no particular policy, so a chain fails only if a CA requires an explicit policy and none is valid
+//! along the entire path. Tracking the deepest level of the RFC's policy tree is enough to decide that.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,12 @@ use super::fields::Fields;
 /// The object identifier anyPolicy.
 const ANY: &[u8] = &[0x55, 29, 32, 0];
 
-/// Whether the policies of a chain are valid. The `intermediates` begin with the issuer of `own`. As in Go, the policies
-/// of the trusted authority do not count.
+/// Whether a chain's policies are valid. `intermediates` starts with the issuer of `own`. As in Go, the policies of the
+/// trusted root are ignored.
 pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool {
     let mut valid = BTreeSet::from([ANY]);
     let mut all_assert = true;
-    // Certificates that may follow until a policy is required, mappings end, and anyPolicy ends.
+    // The RFC's countdown variables: `explicit_policy`, `policy_mapping` and `inhibit_anyPolicy`.
     let mut left = [usize::MAX; 3];
     for authority in intermediates.iter().rev() {
         let (policies, [_, mappings_left, any_left]) = (&authority.policies, left);
@@ -50,7 +50,7 @@ pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool
     !is_required || !narrowed(valid, &own.policies.asserted, any_left > 0).is_empty()
 }
 
-/// The policies that still hold after a certificate that has `asserted` these.
+/// Returns the policies that remain valid after a certificate with the `asserted` policies.
 fn narrowed<'a>(
     mut valid: BTreeSet<&'a [u8]>,
     asserted: &BTreeSet<&'a [u8]>,

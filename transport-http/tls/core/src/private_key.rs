@@ -1,8 +1,8 @@
 //! Parses private keys in PKCS #1, PKCS #8 and SEC 1, as Go's `crypto/tls` does.
 //!
-//! The encoding is detected from the content, and only the secret is taken from it. ring is stricter: for example, it
-//! requires the public key that RFC 5915 makes optional and that Java's `keytool` omits. So ring always gets a key that
-//! was encoded again here.
+//! The encoding is detected from the content, and only the secret is extracted. ring is stricter: for example, it
+//! requires the public key, which RFC 5915 makes optional and Java's `keytool` omits. Keys are therefore re-encoded
+//! here before they are passed to ring.
 
 use std::sync::Arc;
 

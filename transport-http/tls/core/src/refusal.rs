@@ -1,4 +1,4 @@
-//! Why a handshake failed, in the words of Go's TLS. Guides for operators quote them.
+//! Handshake error messages, worded like those of Go's `crypto/tls` because troubleshooting guides quote them.
 
 use std::{cell::RefCell, io};
 
@@ -21,7 +21,7 @@ pub(super) fn unreadable(reason: ParseError) -> HandshakeError {
     )
 }
 
-/// The error of a certificate that is not trusted. It determines the alert that the other side receives.
+/// Converts a chain error to a rustls error, which determines the alert that the other side receives.
 pub(super) fn of_certificate(error: ChainError) -> Error {
     let (cause, message) = match error {
         ChainError::Unreadable(reason) => return of_rules(unreadable(reason)),
@@ -95,19 +95,19 @@ pub(super) fn of_certificate(error: ChainError) -> Error {
 }
 
 tokio::task_local! {
-    /// Why this member refuses the certificate in the current handshake. No error of rustls carries a text and also sends
-    /// the alert `bad certificate`, as Go does.
+    /// The reason why the certificate in the current handshake was rejected. It is stored here because no rustls error
+    /// both carries a message and sends the `bad certificate` alert, as Go does.
     static REFUSAL: RefCell<Option<HandshakeError>>;
 }
 
-/// The error of a certificate that a rule of etcd refuses. [`explained`] returns its text.
+/// Builds the rustls error for a certificate that fails one of etcd's checks. [`explained`] recovers the message.
 pub(super) fn of_rules(error: HandshakeError) -> Error {
     // Fails only outside of `explained`.
     let _ = REFUSAL.try_with(|refusal| refusal.replace(Some(error)));
     CertificateError::NotValidForName.into()
 }
 
-/// Runs a verification without a handshake, and returns why it refuses.
+/// Runs a verification outside a handshake, and returns the reason if it fails.
 pub(super) fn with_reason(verify: impl FnOnce() -> Result<(), Error>) -> Result<(), String> {
     REFUSAL.sync_scope(RefCell::new(None), || {
         verify().map_err(|error| match REFUSAL.with(RefCell::take) {
@@ -154,7 +154,7 @@ fn of_handshake(error: io::Error, hint: &str) -> HandshakeError {
             PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls12NotOfferedOrEnabled
             | PeerIncompatible::SupportedVersionsExtensionRequired
-            // Versions before 1.2 do not have it.
+            // TLS versions before 1.2 do not send this extension.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
         ) => "tls: client offered only unsupported versions".into(),
         // Go ignores the name. rustls 0.23 has no setting for that; 0.24 adds `ServerConfig::invalid_sni_policy`.

@@ -1,4 +1,4 @@
-//! Certificate rotation: the TLS files of a member are read again when they change.
+//! Certificate rotation: reloads a member's TLS files when they change.
 
 use std::{
     fmt,
@@ -19,13 +19,13 @@ use super::{
     settings::TlsSettings,
 };
 
-/// Least time between two checks of the files, so that many connections do not cause many reads.
+/// Minimum interval between checks of the files, so that a burst of connections does not cause a burst of reads.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The certificates, keys and authorities of a member. Clones share them.
+/// A member's certificates, keys and trusted CAs. Clones share the same state.
 ///
-/// A handshake first reads the files again, if the last check was more than a second ago. etcd does this for
-/// certificates; here authorities and the revocation list are reloaded too. Open connections are kept.
+/// Before each handshake, the files are reloaded if the last check was more than a second ago. etcd does this for
+/// certificates; this type also reloads the CAs and the revocation list. Existing connections stay open.
 ///
 /// Invariant: if a new certificate, key or CA file is unusable, the last good ones stay in use. While the revocation list
 /// is unusable or larger than 256 MiB, every handshake that needs it fails. Both errors are logged.
@@ -69,19 +69,19 @@ struct LoadedFiles {
     configs: Arc<TlsConfigs>,
     /// The last error, so that each one is logged once.
     rejected: Option<String>,
-    /// When the last check of the files began.
+    /// When the last check of the files started.
     checked: Instant,
     is_checking: bool,
 }
 
 impl Tls {
-    /// Checks the settings and reads the files. `recorder` counts the failed handshakes of dialled connections.
+    /// Validates the settings and loads the files. Failed handshakes on outgoing connections are counted on `recorder`.
     pub fn load(settings: TlsSettings, recorder: &SharedRecorder) -> Result<Tls, TlsError> {
         Tls::load_with(settings, recorder, Some(RELOAD_INTERVAL))
     }
 
-    /// Like [`load`](Tls::load), with another least time between two checks of the files. With `None` the files are
-    /// never read again. Then no handshake waits for a disk, which keeps tests with a simulated network deterministic.
+    /// Like [`load`](Tls::load), with a custom minimum interval between checks of the files. `None` disables reloading,
+    /// so handshakes never wait for the disk, which keeps tests with a simulated network deterministic.
     pub fn load_with(
         settings: TlsSettings,
         recorder: &SharedRecorder,
@@ -90,8 +90,8 @@ impl Tls {
         Tls::new(settings, recorder, reload_interval, Mode::Standard)
     }
 
-    /// Like [`load`](Tls::load), for a proxy: the certificate for servers must have no common name, also after a reload.
-    /// A server would take all clients of the proxy for the user with that name.
+    /// Like [`load`](Tls::load), for a proxy. The certificate presented to servers must have no common name, even after
+    /// a reload. Otherwise a server would authenticate all of the proxy's clients as that user.
     pub fn load_nameless(
         settings: TlsSettings,
         recorder: &SharedRecorder,
@@ -109,8 +109,8 @@ impl Tls {
         Tls::new(settings, recorder, Some(RELOAD_INTERVAL), Mode::Server)
     }
 
-    /// Takes a certificate chain, its key and the trusted authorities from memory, each in PEM form. The other side of
-    /// each connection needs a certificate from these authorities.
+    /// Loads a certificate chain, its key and the trusted CAs from in-memory PEM data. The other side of every
+    /// connection must present a certificate issued by one of these CAs.
     pub fn from_pem(
         cert: &[u8],
         key: &[u8],
@@ -168,8 +168,8 @@ impl Tls {
         &self.0.settings
     }
 
-    /// The lifetimes of the certificates in use, by etcd's flags for their files. It has none for self-signed ones, which
-    /// nobody verifies.
+    /// Returns the validity periods of the certificates in use, keyed by etcd flag. Returns nothing for self-signed
+    /// certificates, which are never verified.
     #[doc(hidden)]
     pub async fn lifetimes(&self) -> Vec<(&'static str, Lifetime)> {
         if self.settings().self_signed {
@@ -194,7 +194,7 @@ impl Tls {
         }
         if self.0.begin_check() {
             let state = Arc::clone(&self.0);
-            // Fails only when the runtime ends, and the handshake with it.
+            // Fails only when the runtime shuts down, which also cancels the handshake.
             let _ = tokio::task::spawn_blocking(move || state.reload()).await;
         }
         Arc::clone(&self.0.loaded.lock().configs)

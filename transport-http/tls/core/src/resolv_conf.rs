@@ -1,4 +1,4 @@
-//! Kept because the first release exported it. The crates themselves use `transport_http_net`'s DNS client.
+//! Kept for compatibility with the first release. The workspace itself uses `transport_http_net`'s DNS client.
 
 use domain::resolv::StubResolver;
 use transport_http_net::internal::system_settings;

@@ -1,6 +1,7 @@
-//! The signatures that are accepted without the feature `rare-keys`: those that ring verifies.
+//! The signature algorithms accepted without the `rare-keys` feature, which are those that ring can verify.
 //!
-//! Invariant: a certificate that only the feature can verify is refused with the cause, before its signature is checked.
+//! Invariant: a certificate that requires the feature is rejected with an error that says so, before its signature is
+//! checked.
 
 use rustls::{
     SignatureScheme,
@@ -14,8 +15,8 @@ use super::{
     fields::AlgorithmBytes,
 };
 
-/// All algorithms of certificates, and those of each signature scheme of TLS. In TLS 1.3 only the first one of a scheme
-/// applies.
+/// The algorithms accepted in certificates, and their mapping to TLS signature schemes. TLS 1.3 uses only the first
+/// algorithm listed for a scheme.
 pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
     all: &[
         ECDSA_P256_SHA256,
@@ -68,8 +69,8 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
     ],
 };
 
-/// Refuses every signature. The scheme is offered so that the other side sends its certificate, which shows the cause.
-/// Otherwise that side would end the handshake with a bare "handshake failure".
+/// Rejects every signature. The scheme is advertised only so that the other side sends its certificate, which lets us
+/// report the real cause. Otherwise it would abort with a bare "handshake failure".
 #[derive(Debug)]
 struct RefusedP521;
 
@@ -87,14 +88,14 @@ impl SignatureVerificationAlgorithm for RefusedP521 {
     }
 }
 
-/// Describes a key, or a signature that it has made, if only the feature can verify it.
+/// Describes the key or its signature if verifying it requires the `rare-keys` feature.
 pub(super) fn unsupported(
     key: &AlgorithmBytes<'_>,
     signature: Option<AlgorithmIdentifier>,
 ) -> Option<&'static str> {
     let is_short = || {
         let modulus = Elements(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
-        // DER puts a zero before a modulus of 2048 bits.
+        // DER prepends a zero byte to a 2048-bit modulus.
         Some(modulus.0.len() <= 2048 / 8)
     };
     if *key.algorithm == *alg_id::ECDSA_P521 {

@@ -1,4 +1,4 @@
-//! The TLS settings and etcd's rules for them.
+//! TLS settings, validated as etcd validates them.
 //!
 //! etcd: client/pkg/transport/listener.go, `TLSInfo`; client/pkg/tlsutil.
 
@@ -22,7 +22,7 @@ pub enum TlsVersion {
 }
 
 impl TlsVersion {
-    /// Parses `TLS1.2` or `TLS1.3`. An empty text is `None`.
+    /// Parses `TLS1.2` or `TLS1.3`. Returns `None` for an empty string.
     pub fn parse(text: &str) -> Result<Option<TlsVersion>, TlsError> {
         match text {
             "" => Ok(None),
@@ -51,37 +51,38 @@ pub struct TlsSettings {
     pub client_cert_file: Option<PathBuf>,
     /// Key of `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
-    /// Authorities that sign the certificates of others. By default, those that the system trusts.
+    /// CAs that are trusted to sign peer and client certificates. Defaults to the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Revocation list in DER or PEM form, of at most 256 MiB.
+    /// Certificate revocation list in DER or PEM format, up to 256 MiB.
     pub crl_file: Option<PathBuf>,
-    /// Whether clients must have a certificate. With `trusted_ca_file` they must in any case.
+    /// Whether clients must present a certificate. Setting `trusted_ca_file` also makes certificates mandatory.
     pub client_cert_auth: bool,
-    /// Allowed common names in the certificates of others. Empty allows any.
+    /// Common names allowed in the other side's certificate. An empty list allows any name.
     pub allowed_cns: Vec<String>,
-    /// The certificates of others must be valid for one of these host names or addresses. Empty allows any.
+    /// The other side's certificate must be valid for one of these host names or IP addresses. An empty list allows
+    /// any.
     pub allowed_hostnames: Vec<String>,
-    /// Skips the check that a client connects from an address that its certificate names.
+    /// Skips checking a client's source address against the subject alternative names in its certificate.
     pub skip_client_san_verification: bool,
-    /// Lowest version. By default 1.2.
+    /// Minimum TLS version. Defaults to 1.2.
     pub min_version: Option<TlsVersion>,
-    /// Highest version. By default 1.3.
+    /// Maximum TLS version. Defaults to 1.3.
     pub max_version: Option<TlsVersion>,
-    /// Allowed cipher suites of TLS 1.2, by their IANA names. Empty allows all. The suites of 1.3 cannot be restricted.
+    /// Allowed TLS 1.2 cipher suites, by IANA name. An empty list allows all. TLS 1.3 suites cannot be restricted.
     pub cipher_suites: Vec<String>,
-    /// Protocols to negotiate by ALPN, the preferred one first. Members use none between each other.
+    /// ALPN protocols in order of preference. Peer connections do not use ALPN.
     pub protocols: Vec<String>,
-    /// Whether the certificate is self-signed. Then traffic is encrypted, and no certificates are verified.
+    /// Whether the certificate is self-signed. If so, traffic is encrypted but no certificates are verified.
     pub self_signed: bool,
 }
 
 impl TlsSettings {
-    /// Whether neither certificate nor key is set. Then the member cannot accept TLS connections.
+    /// Whether neither a certificate nor a key is set, in which case the member cannot accept TLS connections.
     pub fn is_empty(&self) -> bool {
         self.cert_file.is_none() && self.key_file.is_none()
     }
 
-    /// Checks etcd's rules, without reading the files. The error texts are etcd's.
+    /// Validates the settings without reading the files, using etcd's rules and error messages.
     pub fn check(&self) -> Result<(), TlsError> {
         self.check_protocol()?;
         if self.is_empty() {
@@ -216,7 +217,7 @@ fn shown(path: &Option<PathBuf>) -> String {
         .map_or_else(String::new, |path| path.to_string())
 }
 
-/// A list as Go's `%q` prints it.
+/// Formats a list like Go's `%q`.
 fn quoted(words: &[String]) -> String {
     let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
     format!("[{}]", words.join(" "))

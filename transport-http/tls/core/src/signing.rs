@@ -79,7 +79,7 @@ enum Key {
 }
 
 impl Key {
-    /// The kinds of signatures that the key can make, the preferred one first.
+    /// The signature schemes that this key supports, in order of preference.
     fn schemes(&self) -> &'static [SignatureScheme] {
         const RSA: &[SignatureScheme] = &[
             SignatureScheme::RSA_PSS_SHA512,

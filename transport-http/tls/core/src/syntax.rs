@@ -1,6 +1,6 @@
-//! The syntax of the texts in a certificate: string types, domains, URIs and e-mail addresses.
+//! Syntax checks for the strings in a certificate: ASN.1 string types, domains, URIs and email addresses.
 //!
-//! Invariant: a text that Go's `crypto/x509` refuses is refused here.
+//! Invariant: any string that Go's `crypto/x509` rejects is also rejected here.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -17,7 +17,7 @@ pub(super) fn text(tag: u8, bytes: &[u8]) -> Option<String> {
         UTF8_STRING => true,
         IA5_STRING => bytes.is_ascii(),
         NUMERIC_STRING => bytes.iter().all(|byte| b" 0123456789".contains(byte)),
-        // The standard lacks `*` and `&`, but real certificates have them.
+        // The standard does not allow `*` and `&`, but real certificates contain them.
         PRINTABLE_STRING => consists_of(bytes, b" '()+,-./:=?*&"),
         // Go reads it as Latin-1.
         T61_STRING => return Some(bytes.iter().copied().map(char::from).collect()),
@@ -31,7 +31,7 @@ pub(super) fn text(tag: u8, bytes: &[u8]) -> Option<String> {
 fn ucs2(bytes: &[u8]) -> Option<String> {
     let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
     let letter = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
-        // Unicode reserves these. `from_u32` refuses the surrogates.
+        // Unicode reserves these. `from_u32` rejects the surrogates.
         0xfdd0..=0xfdef | 0xfffe.. => None,
         unit => char::from_u32(unit.into()),
     };
@@ -44,13 +44,13 @@ fn consists_of(bytes: &[u8], others: &[u8]) -> bool {
     bytes.iter().all(is_allowed)
 }
 
-/// Whether a name is empty, or all its labels are visible ASCII and not empty.
+/// Whether a name is empty, or consists of non-empty labels of visible ASCII characters.
 pub(super) fn is_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)
 }
 
-/// Like [`is_domain`], but a dot may come first.
+/// Like [`is_domain`], but allows a leading dot.
 pub(super) fn is_domain_constraint(name: &str) -> bool {
     name != "." && is_domain(name.strip_prefix('.').unwrap_or(name))
 }
@@ -64,7 +64,7 @@ pub(super) fn is_address(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok()
 }
 
-/// The host of a URI without the port; empty if it has none. `None` if the URI is invalid.
+/// Returns a URI's host without the port, which is empty if there is no host. Returns `None` if the URI is invalid.
 pub(super) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {
@@ -76,7 +76,7 @@ pub(super) fn uri_host(uri: &str) -> Option<&str> {
             let is_scheme = scheme.starts_with(|first: char| first.is_ascii_alphabetic())
                 && consists_of(scheme.as_bytes(), b"+-.");
             if !is_scheme || !rest.starts_with('/') {
-                // As in `urn:a:b`, where the rest has no syntax.
+                // An opaque URI such as `urn:a:b`, whose remainder is not parsed.
                 return is_scheme.then_some("");
             }
             rest
@@ -131,7 +131,7 @@ impl PartialEq for Mailbox<'_> {
     }
 }
 
-/// Reads an e-mail address of RFC 2821.
+/// Parses an RFC 2821 email address.
 pub(super) fn mailbox(address: &str) -> Option<Mailbox<'_>> {
     let is_quoted = address.starts_with('"');
     let end = if is_quoted { '"' } else { '@' };

@@ -1,4 +1,5 @@
-//! Verifies the other side's certificates, also for mutual TLS (mTLS): the chain, then names and revocation as in etcd.
+//! Verifies client and server certificates, including for mutual TLS (mTLS). As in etcd, the chain is checked first,
+//! followed by names and revocation.
 //!
 //! The allowed names and the revocation list apply to both directions. etcd uses its revocation list for incoming
 //! connections only.
@@ -25,7 +26,7 @@ use super::{
     revocation::RevocationFile,
 };
 
-/// The rules for a certificate whose chain is valid.
+/// Additional checks for a certificate whose chain is valid.
 #[derive(Debug, Default)]
 pub(super) struct CertificateRules {
     pub(super) common_names: Vec<String>,
@@ -34,7 +35,7 @@ pub(super) struct CertificateRules {
 }
 
 impl CertificateRules {
-    /// Checks the certificate of the other side and the `others` of its chain.
+    /// Checks the other side's certificate and the rest of its chain (`others`).
     pub(super) fn check(
         &self,
         own: &CertificateDer<'_>,
@@ -78,7 +79,7 @@ impl CertificateRules {
     }
 }
 
-/// Not with rustls, which refuses wildcards such as `*.svc`.
+/// Implemented here because rustls rejects wildcards such as `*.svc`.
 fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Error> {
     let names = CertificateNames::read(certificate).map_err(|_| CertificateError::BadEncoding)?;
     if names.are_for(&name.to_str()) {
@@ -129,10 +130,10 @@ macro_rules! delegate_signatures {
 /// Verifies the certificates of clients and servers.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// `None` accepts any server, for members with self-signed certificates. The signature of the handshake is not checked
-    /// either. It would prove only that the server has the key of an untrusted certificate.
+    /// `None` accepts any server, for members with self-signed certificates. The handshake signature is then not
+    /// checked either, since it would only prove possession of an untrusted certificate's key.
     authorities: Option<Authorities>,
-    /// The names of the authorities. Clients choose a certificate by them.
+    /// The CAs' distinguished names, which clients use to choose a certificate.
     names: Vec<DistinguishedName>,
     rules: CertificateRules,
 }
