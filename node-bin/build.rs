@@ -1,12 +1,13 @@
-//! Finds the commit of the sources, and gives it to the crate as `NODE_BIN_COMMIT`. Without one, that is empty.
+//! Determines the source commit and passes it to the crate as `NODE_BIN_COMMIT`, which is empty if the commit is
+//! unknown.
 //!
-//! Only this crate reads it, so a new commit rebuilds no other.
+//! Only this crate reads the variable, so a new commit does not rebuild any other crate.
 
 use std::{env, fs, path::Path, process::Command};
 
-/// A build without git may name the commit in this variable.
+/// Builds without git can set the commit in this environment variable.
 const VARIABLE: &str = "NODE_BIN_COMMIT";
-/// Number of hexadecimal digits that name a commit.
+/// Length of the abbreviated commit hash.
 const DIGITS: usize = 10;
 
 fn main() {
@@ -33,14 +34,14 @@ fn of_package() -> Option<String> {
 }
 
 fn of_clone() -> Option<String> {
-    // Otherwise git would name the commit of any repository in which a copy of the sources lies.
+    // Otherwise git would report the commit of an unrelated repository that contains a copy of the sources.
     if !Path::new("../.git").exists() {
         return None;
     }
     let commit = rev_parse(&["HEAD"])?.get(..DIGITS)?.into();
     for name in ["HEAD", "refs/heads", "reftable"] {
         let path = rev_parse(&["--git-path", name])?;
-        // For a missing file, cargo would build again each time.
+        // Cargo would rerun this script on every build if the path did not exist.
         if Path::new(&path).exists() {
             println!("cargo::rerun-if-changed={path}");
         }

@@ -1,4 +1,4 @@
-// musl compares memory byte by byte. For keys of usual length, that takes five times as long as with glibc.
+// Replaces musl's byte-by-byte memcmp, which is five times slower than glibc's for typical key lengths.
 #include <stddef.h>
 #include <stdint.h>
 
@@ -15,7 +15,7 @@ int memcmp(const void *left, const void *right, size_t length) {
         l += 32, r += 32, length -= 32;
     }
     for (; length >= 8; l += 8, r += 8, length -= 8) {
-        // The first byte counts most.
+        // Byte-swap, so that the first byte is the most significant.
         uint64_t a = __builtin_bswap64(word(l)), b = __builtin_bswap64(word(r));
         if (a != b) return a < b ? -1 : 1;
     }

@@ -1,6 +1,6 @@
-// The profiler's signal handler asks for the function of each address on a stack, only to group equal stacks. libunwind
-// takes a lock for an address without unwind tables, and then reads the tables of all functions. That takes milliseconds,
-// and musl has no tables. The address itself groups stacks well enough.
+// The profiler's signal handler looks up the enclosing function of each stack address, only to group identical stacks.
+// For an address without unwind tables, libunwind takes a lock and scans the tables of all functions, which takes
+// milliseconds. musl's functions have no such tables. Returning the address itself groups stacks well enough.
 void *__wrap__Unwind_FindEnclosingFunction(void *address) {
     return address;
 }

@@ -1,6 +1,6 @@
-//! Three members of one cluster in this process: `cargo run -p node-bin --example embedded`.
+//! Runs a three-member cluster in one process: `cargo run -p node-bin --example embedded`.
 //!
-//! They talk to each other over loopback ports. None has a port for clients: the program calls them directly.
+//! The members communicate over loopback ports. None has a client port, because the program uses in-process clients.
 
 use std::error::Error;
 
@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .await?;
         members.push(member);
     }
-    // Only now: a member is not ready before a majority runs.
+    // Wait only after starting all members, because none is ready until a majority is running.
     for member in &members {
         member.ready().await?;
     }
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let response = watch.next().await.ok_or("the watch has ended")??;
     println!("the second member reports {:?}", response.events);
 
-    // Reads are linearizable, so every member knows the put once it has returned.
+    // Reads are linearizable, so a completed put is visible through every member.
     let range = RangeRequest {
         key: "greeting".into(),
         ..Default::default()

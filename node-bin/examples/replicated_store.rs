@@ -1,5 +1,5 @@
-//! A durable, replicated key-value store from `transport-core`, `transport-http`, `raft-node` and `kvstore`, with an HTTP
-//! API and metrics of its own. `raft-node-replica` adds only the adapter and raft's thread.
+//! A durable, replicated key-value store built from `transport-core`, `transport-http`, `raft-node` and `kvstore`, with
+//! its own HTTP API and metrics. `raft-node-replica` contributes only the transport adapter and the Raft thread.
 //!
 //! ```sh
 //! for id in 1 2 3; do
@@ -94,7 +94,7 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvN
         log.bootstrap(&first_members)?;
     }
     let (mut config, reader) = (NodeConfig::new(id, cluster_id), store.reader());
-    // So few that you can watch a snapshot.
+    // Deliberately low, so that you can see snapshots happen.
     (config.snapshot_count, config.catch_up_entries) = (100, 10);
     let node = transport.start_node(config, log, Machine { store, snap })?;
     Ok((node, reader))
@@ -109,7 +109,7 @@ async fn write(node: KvNode, Path(key): Path<String>, value: Bytes) -> Outcome<B
     Ok(Bytes::new())
 }
 
-/// A linearizable read. A missing key is empty.
+/// Performs a linearizable read. A missing key returns an empty value.
 async fn read(node: KvNode, reader: Reader, Path(key): Path<String>) -> Outcome<Bytes> {
     node.read_index().await?;
     let range = RangeRequest {
@@ -125,7 +125,8 @@ async fn answer(call: impl Future<Output = Outcome<Bytes>>) -> Result<Bytes, (St
     outcome.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
 }
 
-/// The store as raft's state machine. A panic here ends the node: a committed entry must not be skipped.
+/// Adapts the store to Raft's state machine trait. A panic here stops the node, because a committed entry must not be
+/// skipped.
 struct Machine {
     store: Store,
     snap: PathBuf,
@@ -174,7 +175,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// The database of a snapshot, and the bytes that were read of it.
+/// A snapshot's database and the current read offset.
 struct Database(Image, u64);
 
 impl SnapshotSource for Database {

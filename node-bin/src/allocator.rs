@@ -1,25 +1,25 @@
-//! The allocator of the process, mimalloc, and what keeps a small member small.
+//! The global allocator (mimalloc), and the tuning that keeps a small member's memory use low.
 
 use std::time::Duration;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Time between two returns of freed memory. Memory that is needed again costs a page fault for each page.
+/// Interval at which freed memory is returned to the OS. Reusing returned memory costs a page fault per page.
 const RETURN_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Huge pages double the memory of a small member. mimalloc asks for none, but some systems give them unasked. If the
-/// system refuses this, the member is only larger.
+/// Disables transparent huge pages, which double a small member's memory use. mimalloc does not request them, but some
+/// systems enable them by default. If this fails, the member just uses more memory.
 pub(crate) fn refuse_huge_pages() {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Returns freed memory to the system, until it is dropped. mimalloc has no thread for that, and does it only during
-/// later work.
+/// Periodically returns freed memory to the OS, until the future is dropped. mimalloc has no background thread, and
+/// otherwise does this only during later allocator calls.
 ///
-/// A call returns the free memory that all threads share, and what its own thread has kept. Each other thread keeps a few
-/// MB for its next allocations.
+/// Each collection releases the free memory shared by all threads and that cached by the calling thread. Every other
+/// thread keeps a few MB for its next allocations.
 pub(crate) async fn return_freed_memory() {
     loop {
         tokio::time::sleep(RETURN_INTERVAL).await;

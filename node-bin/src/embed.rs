@@ -1,7 +1,9 @@
-//! A member inside another program (etcd: server/embed).
+//! Embeds a member in another program (etcd: server/embed).
 //!
-//! Use [`Member::builder`] to start one and [`Member::client`] to call it. A program can run several members. Invariant: a
-//! member listens only on the URLs that it is given, and ignores `ETCD_*` variables.
+//! Use [`Member::builder`] to start a member and [`Member::client`] to send it requests. A program can run several
+//! members.
+//!
+//! Invariant: an embedded member listens only on the URLs it is given, and ignores `ETCD_*` environment variables.
 
 use std::{fmt::Display, path::Path};
 
@@ -13,7 +15,8 @@ pub use node_host::listen::PeerNetwork;
 use node_member::upkeep::tasks::Ended;
 use node_telemetry::{log, metrics::Metrics};
 
-/// The settings of an embedded member. Those without a method of their own are etcd's flags; see [`flag`](Self::flag).
+/// Configures an embedded member. Settings without a dedicated method are passed as etcd flags; see
+/// [`flag`](Self::flag).
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct MemberBuilder {
@@ -25,36 +28,36 @@ pub struct MemberBuilder {
 }
 
 impl MemberBuilder {
-    /// The name of this member. Names must differ within a cluster.
+    /// Sets the member's name, which must be unique within the cluster.
     pub fn name(self, name: impl Display) -> Self {
         self.set("name", name)
     }
 
-    /// The directory for log and database. Without it, the member uses `NAME.etcd` in the working directory.
+    /// Sets the directory for the WAL and the database. Defaults to `NAME.etcd` in the working directory.
     pub fn data_dir(self, path: impl AsRef<Path>) -> Self {
         self.set("data-dir", path.as_ref().display())
     }
 
-    /// The URLs to listen on for other members. A cluster of one member needs none.
+    /// Sets the URLs to listen on for peer traffic. A single-member cluster needs none.
     pub fn listen_peer_urls(mut self, urls: impl IntoIterator<Item = impl Display>) -> Self {
         self.listen_peer_urls = comma_separated(urls);
         self
     }
 
-    /// The URLs at which the other members reach this one. By default, those that it listens on; these do not work if it
-    /// listens on `0.0.0.0`.
+    /// Sets the peer URLs that are advertised to other members. Defaults to the listen URLs, which does not work when
+    /// listening on `0.0.0.0`.
     pub fn advertise_peer_urls(self, urls: impl IntoIterator<Item = impl Display>) -> Self {
         self.set("initial-advertise-peer-urls", comma_separated(urls))
     }
 
-    /// The URLs to listen on for clients. Without any, only [`Member::client`] can call this member. Clients are told the
-    /// same URLs, unless there is a flag `--advertise-client-urls`.
+    /// Sets the URLs to listen on for client traffic. If there are none, the member is reachable only through
+    /// [`Member::client`]. The same URLs are advertised unless `--advertise-client-urls` is set.
     pub fn listen_client_urls(mut self, urls: impl IntoIterator<Item = impl Display>) -> Self {
         self.listen_client_urls = comma_separated(urls);
         self
     }
 
-    /// Name and peer URL of every member, this one included. Without it, this member is the only one of its cluster.
+    /// Sets the name and peer URL of every member, including this one. Defaults to a single-member cluster.
     pub fn initial_cluster(
         self,
         members: impl IntoIterator<Item = (impl Display, impl Display)>,
@@ -64,8 +67,8 @@ impl MemberBuilder {
         self.set("initial-cluster", comma_separated(members))
     }
 
-    /// Whether this member helps to create a new cluster or joins an existing one. Has no effect if the data directory
-    /// has a log already.
+    /// Sets whether this member bootstraps a new cluster or joins an existing one. Has no effect if the data directory
+    /// already contains a WAL.
     pub fn initial_cluster_state(self, state: ClusterState) -> Self {
         let state = match state {
             ClusterState::New => "new",
@@ -74,9 +77,9 @@ impl MemberBuilder {
         self.set("initial-cluster-state", state)
     }
 
-    /// Any flag of etcd with its value, such as `--snapshot-count=1000`. Flags about log output have no effect: the member
-    /// logs with `tracing`, from all its threads. A subscriber that blocks can therefore cost an election;
-    /// [`log::init_queued`] sets up one that does not.
+    /// Adds any etcd flag with its value, such as `--snapshot-count=1000`. Log output flags have no effect, because the
+    /// member logs through `tracing`. It does so from all its threads, so a subscriber that blocks can trigger a leader
+    /// election. [`log::init_queued`] installs a non-blocking one.
     pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.flags.push(flag.into());
         self
@@ -88,12 +91,12 @@ impl MemberBuilder {
 
     /// Starts the member. Call this inside a tokio runtime.
     ///
-    /// The member may not have found the rest of its cluster yet; [`Member::ready`] waits for that.
+    /// The member may not have joined its cluster yet when this returns. Use [`Member::ready`] to wait for that.
     pub async fn start(self) -> Result<Member, EmbedError> {
         self.start_on(PeerNetwork::default()).await
     }
 
-    /// Like [`start`](Self::start), with other members on a network of this program.
+    /// Like [`start`](Self::start), but uses a custom network for peer traffic.
     pub async fn start_on(self, network: PeerNetwork) -> Result<Member, EmbedError> {
         let flags = self.into_flags();
         let mut notes = Vec::new();
@@ -113,7 +116,7 @@ impl MemberBuilder {
         let clients = ["listen-client-urls", "advertise-client-urls"];
         let mut flags = url_flags(peers, &self.listen_peer_urls);
         flags.extend(url_flags(clients, &self.listen_client_urls));
-        // The last of several equal flags counts, so these can advertise other URLs.
+        // The last occurrence of a flag wins, so these can override the advertised URLs.
         flags.extend(self.flags);
         flags
     }
@@ -130,7 +133,7 @@ fn comma_separated(items: impl IntoIterator<Item = impl Display>) -> String {
     items.join(",")
 }
 
-/// A running member. End it with [`stop`](Self::stop): a member that is only dropped keeps running.
+/// A running member. Shut it down with [`stop`](Self::stop); dropping it leaves it running.
 ///
 /// ```
 /// use node_bin::Member;
@@ -147,12 +150,12 @@ pub struct Member {
 }
 
 impl Member {
-    /// The settings of a new member.
+    /// Returns a builder for a new member.
     pub fn builder() -> MemberBuilder {
         MemberBuilder::default()
     }
 
-    /// A client that calls this member without a socket.
+    /// Returns an in-process client, which does not use a socket.
     pub fn client(&self) -> LocalClient {
         self.running.client()
     }
@@ -162,21 +165,21 @@ impl Member {
         self.running.metrics()
     }
 
-    /// Waits until the member has found its cluster and can serve clients. Needs a majority of the members.
+    /// Waits until the member has joined its cluster and can serve clients. This requires a quorum.
     ///
     /// # Errors
-    /// The reason, if the member ends first.
+    /// Returns the reason if the member terminates first.
     pub async fn ready(&self) -> Result<(), Ended> {
         self.running.ready().await
     }
 
-    /// Waits until the member ends by itself, and returns the reason. Call [`stop`](Self::stop) afterwards.
+    /// Waits until the member terminates on its own, and returns the reason. Call [`stop`](Self::stop) afterwards.
     pub async fn ended(&self) -> Ended {
         self.running.ended().await
     }
 
-    /// Stops the member and everything that it has started. Calls in progress may finish first. Afterwards, a new member
-    /// can start on the data directory.
+    /// Stops the member and all its tasks, allowing in-flight requests to finish first. Afterwards, a new member can be
+    /// started on the same data directory.
     ///
     /// # Errors
     /// [`EmbedError::Failed`] if the member failed before or during the stop.

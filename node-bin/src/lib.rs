@@ -1,11 +1,12 @@
 #![doc = include_str!("../README.md")]
 //!
-//! # The modules
+//! # Modules
 //!
-//! This crate composes the crates in its folder. [`config`] reads flags, environment and file; [`start`] starts a
-//! member from them; [`embed`] is for programs that run a member themselves; [`tools`] are the other programs.
+//! This crate composes the crates in its subdirectories. [`config`] reads flags, environment variables and the
+//! configuration file, and [`start`] starts a member from the result. [`embed`] runs a member inside another program,
+//! and [`tools`] dispatches to the command-line tools and proxies.
 //!
-//! Architecture invariant: replicated state changes only through the log. [`Member::stop`] stops and joins
+//! Architecture invariant: replicated state changes only through the Raft log. [`Member::stop`] stops and joins
 //! everything that [`start::start`] started.
 
 #![forbid(unsafe_code)]

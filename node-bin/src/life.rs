@@ -1,7 +1,9 @@
-//! The life of a server process: it starts a member, and stops it on a signal. With `--self-heal` it starts again, as a new
-//! member, whenever one of its files is missing or damaged.
+//! The server process lifecycle: starts a member and stops it on a signal. With `--self-heal`, the process restarts as
+//! a new member whenever one of its files is missing or corrupt.
 //!
-//! `main` and the simulator share it. Invariant: at most one member of the process runs at a time.
+//! Both `main` and the simulator use this module.
+//!
+//! Invariant: the process runs at most one member at a time.
 
 mod findings;
 
@@ -25,36 +27,36 @@ use tokio_util::sync::CancellationToken;
 
 use crate::start::{self, EmbedError, LaunchError, Running, STOP_MAX, StartError, failure_log};
 
-/// Why a process ends without an error.
+/// The reason for a clean exit.
 #[derive(Clone, Copy, Debug)]
 pub enum End {
-    /// It got a signal.
+    /// The process received a signal.
     Stopped,
-    /// The cluster has removed its member.
+    /// The member was removed from the cluster.
     Removed,
 }
 
-/// Why a process fails.
+/// The reason why the process failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// No member has started.
+    /// The member failed to start.
     #[error(transparent)]
     Start(#[from] EmbedError),
-    /// A healing must not or cannot go on, before the start of a member.
+    /// Self-healing could not continue, or was unsafe to continue, before a member was started.
     #[error(transparent)]
     Healing(#[from] HealError),
-    /// A member has failed while it ran.
+    /// The member failed while running.
     #[error("{reason}")]
     Running {
         /// The cause.
         reason: String,
-        /// Whether its data is damaged or lost.
+        /// Whether the member's data is corrupt or lost.
         is_damage: bool,
     },
-    /// A member has failed while it stopped. Its log may lack committed entries.
+    /// The member failed during shutdown. Its WAL may be missing committed entries.
     #[error("{0}")]
     Stopping(String),
-    /// A member has not stopped within [`STOP_MAX`].
+    /// The member did not stop within [`STOP_MAX`].
     #[error("stopping took too long")]
     StopTimedOut,
 }
@@ -66,7 +68,7 @@ impl From<StartError> for Failure {
 }
 
 impl Failure {
-    /// What an operator can do, if the member's data is damaged or lost.
+    /// Returns recovery advice for the operator if the member's data is corrupt or lost.
     pub fn help(&self) -> Option<&'static str> {
         let is_damage = match self {
             Failure::Start(EmbedError::Start(error)) => findings::at_start(error).is_some(),
@@ -81,9 +83,11 @@ impl Failure {
     }
 }
 
-/// Runs the members of a process until `signal` resolves to its name, or a member ends for good.
+/// Runs the member, restarting it as needed, until `signal` resolves with a signal name or the member terminates
+/// permanently.
 ///
-/// `network` is called whenever the peer port opens. `beside` runs beside each member, from its start.
+/// `network` is called each time the peer port is opened. `beside` runs concurrently with each member from the moment
+/// it starts.
 pub async fn live(
     config: Config,
     network: impl Fn() -> PeerNetwork,
@@ -122,7 +126,7 @@ pub async fn live(
         };
         let stopped = timeout(STOP_MAX, running.stop()).await;
         finding = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
-            // An error of the stop is the failure that is about to be healed.
+            // Ignore a shutdown error here: it is the failure that is about to be healed.
             (Outcome::Restarts(finding), _) => finding,
             (Outcome::Ends(end), Ok(())) => return Ok(end),
             (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
@@ -131,10 +135,10 @@ pub async fn live(
     }
 }
 
-/// What follows the stop of a member.
+/// What to do after a member has stopped.
 enum Outcome {
     Ends(End),
-    /// Without a finding, the next start judges the files.
+    /// Restart. If there is no finding, the next startup checks the files.
     Restarts(Option<Finding>),
 }
 
@@ -145,7 +149,7 @@ struct Starts<N> {
 }
 
 impl<N: Fn() -> PeerNetwork> Starts<N> {
-    /// Returns a running member, after any number of attempts. `finding` is why the last one has ended.
+    /// Starts a member, retrying as often as necessary. `finding` is the reason why the previous one terminated.
     async fn next(&self, mut finding: Option<Finding>) -> Result<Running, Failure> {
         let mut is_empty = false;
         loop {
@@ -159,7 +163,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 true => self.prepare(healer, finding, &metrics).await?,
                 false => healer.restart().await?,
             };
-            // A start that writes before it fails must not be repeated for ever.
+            // A startup that writes files and then fails must not be retried forever.
             healer.note_files(!has_failed).await?;
             (is_empty, finding) = match start::launch(config, metrics, (self.network)()).await {
                 Ok(running) => return Ok(running),
@@ -177,14 +181,15 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         }
     }
 
-    /// Logs etcd's lines for a failed start. Only a final failure gets them, because some have the level `fatal`.
+    /// Logs etcd's messages for a failed startup. This is done only for a final failure, because some have level
+    /// `fatal`.
     fn log_failure(&self, failure: &Failure) {
         if let Failure::Start(EmbedError::Start(error)) = failure {
             failure_log::exiting(&self.config, error);
         }
     }
 
-    /// Runs the healer with the member's sockets, and closes them.
+    /// Binds the member's sockets, runs the healer on them, and closes them again.
     async fn prepare(
         &self,
         healer: &Arc<Healer>,
@@ -206,7 +211,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         Ok(tokio::join!(preparing, probes).0?)
     }
 
-    /// Waits until the member ends by itself, or its healing fails.
+    /// Waits until the member terminates on its own, or self-healing fails.
     async fn watch(&self, running: &Running) -> Result<Outcome, Failure> {
         let healing = async {
             match &self.healer {
@@ -222,7 +227,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         };
         let (reason, damage) = tokio::select! {
             ended = running.ended() => match ended {
-                // A healing on another volume of this machine may have removed it.
+                // Self-healing on another volume of this machine may have removed this member.
                 Ended::Removed if self.healer.is_some() && !running.was_ready() => {
                     return Err(HealError::Superseded(running.member.id()).into());
                 }
@@ -235,7 +240,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         let members = running.member.reader.members();
         let is_alone = matches!(&members[..], [sole] if sole.id == running.member.id());
         match finding_of(damage, &reason).zip(self.healer.as_ref().filter(|_| !is_alone)) {
-            // Whole files may have taken the place of those that are gone.
+            // The missing files may have been replaced by intact ones in the meantime.
             Some(_) if damage == Some(Damage::Missing) => {
                 tracing::error!(reason, "the member failed; starting it again");
                 Ok(Outcome::Restarts(None))
@@ -252,7 +257,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
     }
 }
 
-/// Only the member's own files can prove that they are to be put aside.
+/// Files are moved aside only if the member's own files prove the damage.
 fn finding_of(damage: Option<Damage>, reason: &dyn Display) -> Option<Finding> {
     let (cause, reason) = (Cause::Damaged, reason.to_string());
     (damage?.is_proved_locally()).then_some(Finding { cause, reason })

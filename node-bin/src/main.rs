@@ -72,7 +72,7 @@ fn run_program() -> ExitCode {
     match clients_runtime() {
         Ok(runtime) => {
             let code = runtime.block_on(run(config));
-            // Threads that still block have exceeded their deadline.
+            // Any threads that are still blocked have exceeded their deadline, so do not wait for them.
             runtime.shutdown_background();
             code
         }
@@ -80,7 +80,7 @@ fn run_program() -> ExitCode {
     }
 }
 
-/// The runtime that serves clients. It leaves one core to raft, the log and the apply thread.
+/// Builds the runtime that serves clients. It leaves one core for the Raft, WAL and apply threads.
 fn clients_runtime() -> io::Result<Runtime> {
     let wanted = env::var("TOKIO_WORKER_THREADS").ok();
     let wanted = wanted.and_then(|threads| threads.parse().ok());
@@ -121,7 +121,7 @@ async fn run(config: Config) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Resolves to the name of the first signal that asks the process to end.
+/// Returns a future that resolves to the name of the first termination signal.
 fn end_signal() -> io::Result<impl Future<Output = &'static str>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -1,6 +1,7 @@
-//! Tells systemd that this member serves clients, for units with `Type=notify`, and until then what it waits for.
+//! Reports readiness to systemd for units with `Type=notify`. Until the member is ready, reports what it is waiting
+//! for.
 //!
-//! `systemctl status` shows the text. etcd: server/etcdmain/etcd.go, `notifySystemd`.
+//! `systemctl status` displays that status. etcd: server/etcdmain/etcd.go, `notifySystemd`.
 
 use std::{env, time::Duration};
 
@@ -9,10 +10,10 @@ use node_host::systemd;
 use node_member::{healing::awaits_promotion, server::RunningMember};
 use tokio::time::timeout;
 
-/// Interval at which the status is brought up to date.
+/// Interval between status updates.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until the member serves clients, and reports it to systemd, if that has started the process.
+/// Waits until the member serves clients, and notifies systemd. Does nothing if systemd did not start the process.
 pub(crate) async fn ready(running: &Running) {
     if env::var_os("NOTIFY_SOCKET").is_none() {
         return;
@@ -26,7 +27,7 @@ pub(crate) async fn ready(running: &Running) {
         }
         let status = missing(&running.member);
         if status != shown {
-            // Only readiness matters; its failure is logged.
+            // Status updates are best effort. Only a failure to report readiness is logged.
             let _ = systemd::notify(&format!("STATUS={status}"));
             shown = status;
         }
@@ -38,7 +39,7 @@ pub(crate) async fn ready(running: &Running) {
     }
 }
 
-/// What a starting member waits for.
+/// Describes what a starting member is waiting for.
 fn missing(member: &RunningMember) -> String {
     let voters = member.voters();
     let silent = voters.iter().filter(|voter| voter.connected.is_none());

@@ -1,4 +1,4 @@
-//! Paths of earlier releases, for modules that are now in the nested crates. Callers use them, so they stay.
+//! Re-exports that keep the module paths of earlier releases working, now that the modules live in nested crates.
 
 pub use node_api::{client_port, grpc, http, local_client};
 pub use node_config::version;

@@ -1,8 +1,9 @@
 //! Starts a member from its configuration, and stops it.
 //!
-//! The order is etcd's (etcd: server/embed/etcd.go, etcdserver/server.go `NewServer`): sockets, log, store, transport,
-//! node, and clients once the member has published itself. Invariant: everything that was started is stopped and joined
-//! in the opposite order.
+//! The startup order matches etcd's (etcd: server/embed/etcd.go, etcdserver/server.go `NewServer`): sockets, WAL,
+//! store, transport and Raft node. Clients are served once the member has published its attributes.
+//!
+//! Invariant: everything that was started is stopped and joined in reverse order.
 
 mod backup;
 mod certificates;
@@ -67,9 +68,10 @@ pub use self::{
     running::Running,
 };
 
-/// Idle HTTP connections kept to other members; followers forward every lease renewal to the leader.
+/// Maximum number of idle HTTP connections to other members. Followers use them to forward every lease renewal to the
+/// leader.
 const KEPT_CONNECTIONS_MAX: usize = 16;
-/// Time for a whole stop; after it the process exits anyway.
+/// Timeout for a graceful shutdown, after which the process exits anyway.
 pub const STOP_MAX: Duration = Duration::from_secs(15);
 
 /// Sockets for members and clients, with their TLS and connection limits.
@@ -81,12 +83,12 @@ struct Ports {
     client_tls: Option<Tls>,
 }
 
-/// Starts a member. Returns once the raft node runs; the member may not have found its cluster yet.
+/// Starts a member. Returns once the Raft node is running, which may be before the member has joined its cluster.
 pub async fn start(config: Config, metrics: Metrics) -> Result<Running, StartError> {
     start_on(config, metrics, PeerNetwork::default()).await
 }
 
-/// Like [`start`], with other members on a network of the caller.
+/// Like [`start`], but uses a custom network for peer traffic.
 pub async fn start_on(
     config: Config,
     metrics: Metrics,
@@ -96,13 +98,13 @@ pub async fn start_on(
     launched.map_err(LaunchError::into_released)
 }
 
-/// As [`start_on`], with the true type of each cause.
+/// Like [`start_on`], but returns the more precise internal error type.
 pub(crate) async fn launch(
     config: Config,
     metrics: Metrics,
     network: PeerNetwork,
 ) -> Result<Running, LaunchError> {
-    // An embedded member has not passed `main`.
+    // `main` does not run for an embedded member.
     node_config::version::set_commit(env!("NODE_BIN_COMMIT"));
     let config = Arc::new(config);
     let recorder = metrics.recorder();
@@ -169,7 +171,7 @@ pub(crate) async fn launch(
         security,
         client_tls,
     };
-    // Before raft: a start that fails must leave no node running.
+    // Do this before starting Raft, so that a failed startup leaves no node running.
     let offload = Offload::start().map_err(StartError::Threads)?;
     let sender = destination.map(|to| backup::sender(&config, ids, &store, to, &recorder));
     let store = (store, sender.as_ref().map(backup::observer));
@@ -248,16 +250,16 @@ pub(crate) async fn launch(
     Ok(running)
 }
 
-/// The raft node with its transport.
+/// The Raft node with its transport.
 struct Raft {
     node: Arc<Node<ProposalResult>>,
     transport: PeerTransport,
     leases: Arc<LeaseTimers>,
-    /// What the member does after it has applied entries.
+    /// Follow-up work that the member performs after applying entries.
     followups: mpsc::Receiver<Followup>,
 }
 
-/// Starts the transport and the raft node.
+/// Starts the transport and the Raft node.
 fn start_raft(
     config: &Config,
     metrics: &Metrics,
@@ -274,7 +276,7 @@ fn start_raft(
     let recorded = recorded.map(|metadata| metadata.index);
     databases.tidy(recorded.filter(|index| *index > store.applied().0));
 
-    // The transport starts before the node, and passes it messages once it is set.
+    // The transport starts before the node, and delivers messages to it once this is set.
     let later = Arc::new(OnceLock::new());
     let inbound = Inbound {
         reader: reader.clone(),

@@ -1,4 +1,4 @@
-//! This program also runs as `etcdctl`, as `etcdutl` and as the two proxies. This module selects them.
+//! Dispatches to the other programs in this binary: `etcdctl`, `etcdutl` and the two proxies.
 
 use std::{ffi::OsString, process::ExitCode};
 

@@ -1,4 +1,4 @@
-//! Reads the histories in a bucket. All calls block.
+//! Reads backup histories from a bucket. All operations block.
 
 mod compare;
 mod download;
@@ -39,37 +39,38 @@ use crate::{
 };
 
 const INFO_BYTES_MAX: usize = 1 << 20;
-/// How often a command starts again because objects are gone.
+/// Maximum number of times that a command restarts because listed objects have disappeared.
 const RESTARTS_MAX: usize = 30;
 
-/// News of long work.
+/// A progress report from a long-running operation.
 pub enum Progress<'a> {
-    /// A step with this name begins. It has about this many bytes.
+    /// A step is starting. Holds its name and its approximate size in bytes.
     Step(&'a str, u64),
-    /// This many more bytes are done.
+    /// This many additional bytes have been processed.
     Done(u64),
-    /// Something is wrong, and the work goes on.
+    /// A problem that does not stop the operation.
     Warning(&'a str),
 }
 
-/// A bucket with histories.
+/// A bucket that contains backup histories.
 pub struct Archive {
     bucket: Arc<dyn Bucket>,
     url: String,
-    /// The kinds of requests that have succeeded, which shows that the settings and rights are right for them.
+    /// The request types that have succeeded at least once, which shows that their settings and permissions are
+    /// correct.
     succeeded: RefCell<BTreeSet<&'static str>>,
-    /// The keys for encrypted objects.
+    /// The keys for decrypting objects.
     pub identities: Identities,
-    /// The directory for a copy of the database.
+    /// The directory for a temporary copy of the database.
     pub scratch: PathBuf,
-    /// How long a request that fails is repeated. The pauses are fractions of it.
+    /// How long a failing request is retried. The backoff delays are derived from this value.
     pub retry_deadline: Duration,
-    /// Receives the news.
+    /// Callback for progress reports.
     pub progress: Box<dyn Fn(Progress<'_>)>,
 }
 
 impl Archive {
-    /// Checks the settings, and opens no connection.
+    /// Validates the settings without opening a connection.
     pub fn open(
         url: &str,
         environment: Environment<'_>,
@@ -86,21 +87,21 @@ impl Archive {
         })
     }
 
-    /// All histories, as the names of their objects describe them. The one that begins first comes first.
+    /// Lists all histories, ordered by start time, using only the object names.
     pub fn histories(&self) -> Result<Vec<History>, BackupError> {
         let mut histories = self.list(None)?;
         histories.sort_by_key(History::first_time_ms);
         Ok(histories)
     }
 
-    /// As [`histories`](Self::histories), but fails without any. S3 lists a mistyped path as empty, and a daily job would
-    /// never notice.
+    /// Like [`histories`](Self::histories), but fails if there are none. S3 lists a mistyped path as empty, which a
+    /// daily job would otherwise never notice.
     pub fn some_histories(&self) -> Result<Vec<History>, BackupError> {
         let histories = Some(self.histories()?).filter(|all| !all.is_empty());
         histories.ok_or_else(|| BackupError::Empty(self.url.clone()))
     }
 
-    /// One history.
+    /// Lists a single history.
     pub fn history(&self, id: HistoryId) -> Result<History, BackupError> {
         let found = self.list(Some(id))?.pop();
         found.ok_or_else(|| BackupError::NoHistory(id.to_string()))
@@ -123,7 +124,7 @@ impl Archive {
         Ok(histories.into_values().map(History::sorted).collect())
     }
 
-    /// The description of a history.
+    /// Reads a history's metadata from its `info` object.
     pub fn info(&self, history: &History) -> Result<Info, BackupError> {
         let name = Name::Info(history.id);
         let bytes = history.info_bytes;
@@ -137,7 +138,8 @@ impl Archive {
         Info::parse(name, &downloads.content(name, bytes, INFO_BYTES_MAX)?)
     }
 
-    /// Runs `work`, and again if an object that was listed is gone. Its argument says whether it must list anew.
+    /// Runs `work`, and retries if a listed object has disappeared. The argument tells `work` whether its listing is
+    /// stale.
     fn beside_prune<T>(
         &self,
         mut work: impl FnMut(bool) -> Result<T, BackupError>,
@@ -156,7 +158,7 @@ impl Archive {
         outcome
     }
 
-    /// Runs `work` on a history [beside a `prune`](Self::beside_prune).
+    /// Runs `work` on a history, [tolerating a concurrent `prune`](Self::beside_prune).
     fn on_current<T>(
         &self,
         history: &History,

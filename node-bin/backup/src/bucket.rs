@@ -1,4 +1,4 @@
-//! Where objects are kept: a folder, or S3. All calls block.
+//! Object storage backends: a local directory or S3. All operations block.
 
 mod credentials;
 mod failure;
@@ -27,44 +27,47 @@ use crate::{
     name::{HistoryId, Name},
 };
 
-/// A listing of this many objects takes 400 MB of memory. One sender needs more than a year for them.
+/// Maximum number of objects in a listing, which then uses 400 MB of memory. One sender takes more than a year to
+/// create this many.
 pub(crate) const OBJECTS_MAX: usize = 10_000_000;
 
-/// Looks up a variable of the environment.
+/// Looks up an environment variable.
 pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// Writes the bytes of an object.
 pub(crate) type Content<'a> = &'a mut dyn FnMut(&mut dyn Write) -> io::Result<()>;
-/// Receives the name and the length of an object. Returns whether the listing goes on.
+/// Receives an object's name and size. Returns whether to continue listing.
 pub(crate) type Visitor<'a> = &'a mut dyn FnMut(Name, u64) -> bool;
 
-/// All that the sender can do with a bucket.
+/// The write-only bucket interface that the sender uses.
 pub(crate) trait Sink: Send + Sync {
-    /// Stores an object durably, whole or not at all. Returns whether it is new. If it exists, an earlier attempt has
-    /// stored it, because names are unique. A service without conditional writes replaces it, and calls it new.
+    /// Stores an object atomically and durably, and returns whether it is new. Names are unique, so an existing object
+    /// can only come from an earlier attempt. A service without conditional writes overwrites it and reports it as new.
     ///
     /// `content` may be called again, and must then write the whole object again.
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool>;
 }
 
-/// What the commands can do with a bucket.
+/// The full bucket interface that the `backup` commands use.
 pub(crate) trait Bucket: Sink {
-    /// Visits the objects of one history or of all, in any order. Skips objects that are not ours.
+    /// Visits the objects of one history, or of all histories, in any order. Skips objects that are not part of a
+    /// backup.
     fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()>;
 
     fn read(&self, name: Name, range: Range<u64>) -> io::Result<Bytes>;
 
-    /// An object that is gone already is no error.
+    /// Deletes an object. It is not an error if the object does not exist.
     fn delete(&self, name: Name) -> io::Result<()>;
 }
 
-/// Opens no connection and no file, because those can come and go. Requests to S3 fail after `abort`.
+/// Creates a bucket client without opening any connection or file, since those may be temporarily unavailable. S3
+/// requests fail once `abort` is cancelled.
 pub(crate) fn open(
     url: &str,
     environment: Environment<'_>,
     network: Arc<dyn Connector>,
     abort: CancellationToken,
 ) -> Result<Arc<dyn Bucket>, BackupError> {
-    // Scripts and manifests leave variables empty.
+    // Treat empty variables as unset, since scripts and manifests often leave them empty.
     let environment = |name: &str| {
         let value = environment(name).map(|value| value.trim().to_owned());
         value.filter(|value| !value.is_empty())

@@ -1,7 +1,8 @@
-//! What surrounds the content of an object: gzip, and then age.
+//! The object envelope: content is compressed with gzip and then encrypted with age.
 //!
-//! The gzip header holds the object's name, and its trailer a checksum. So an object that was cut, changed or moved does
-//! not open. Anybody who has the public key can make one that does: age does not authenticate the sender.
+//! The gzip header holds the object's name and the trailer holds a checksum, so a truncated, modified or renamed object
+//! fails to open. However, age does not authenticate the sender, so anyone with the public key can create a valid
+//! object.
 
 use std::{
     fs::File,
@@ -15,11 +16,11 @@ use flate2::{Compression, GzBuilder, bufread::GzDecoder};
 use crate::{error::BackupError, name::Name};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// Longest file with keys.
+/// Maximum size of a key file.
 const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The public keys that an object is encrypted for. Without any, it is plain text.
+/// The public keys that objects are encrypted to. If there are none, objects are not encrypted.
 #[derive(Default)]
 pub(crate) struct Recipients(Vec<Box<dyn Recipient + Send + Sync>>);
 
@@ -61,7 +62,7 @@ impl Recipients {
         to: &mut dyn Write,
     ) -> io::Result<()> {
         let mut compress = |to: &mut dyn Write| {
-            // The fastest level, because the member serves clients meanwhile.
+            // Use the fastest level, because the member is also serving clients.
             let header = GzBuilder::new().filename(name.to_string());
             let mut gzip = header.write(to, Compression::fast());
             io::copy(
@@ -80,12 +81,12 @@ impl Recipients {
     }
 }
 
-/// Private keys of age.
+/// A set of age private keys.
 #[derive(Default)]
 pub struct Identities(Vec<Box<dyn Identity>>);
 
 impl Identities {
-    /// Reads a file of `age-keygen`. It may have several keys.
+    /// Reads a key file written by `age-keygen`, which may contain several keys.
     pub fn read(path: &Path) -> Result<Identities, BackupError> {
         read_keys(path, |text| {
             let lines = text.lines().map(str::trim);
@@ -110,7 +111,7 @@ fn identity(key: &str) -> Option<Box<dyn Identity>> {
     }
 }
 
-/// Reads a file with secrets. The error of `parse` must not quote them.
+/// Reads a file that contains secrets. Errors from `parse` must not quote them.
 pub(crate) fn read_keys<T>(
     path: &Path,
     parse: impl FnOnce(&str) -> Result<T, String>,
@@ -119,7 +120,7 @@ pub(crate) fn read_keys<T>(
         let text = io::read_to_string(File::open(path)?.take(KEY_FILE_BYTES_MAX))?;
         parse(&text).map_err(io::Error::other)
     };
-    // People give the key in place of its file.
+    // Users sometimes pass the key itself instead of a path, and it must not appear in the error.
     let is_key = path.to_string_lossy().contains("AGE-SECRET-KEY-");
     read().map_err(|source| BackupError::KeyFile {
         path: if is_key {
@@ -131,7 +132,7 @@ pub(crate) fn read_keys<T>(
     })
 }
 
-/// Passes the content of the object `name` to `take`, in pieces. They are checked only when this function succeeds.
+/// Streams the content of the object `name` to `take`. The content is verified only once this function returns `Ok`.
 pub fn unseal(
     name: Name,
     mut object: impl BufRead,
@@ -142,7 +143,7 @@ pub fn unseal(
     if object.fill_buf().map_err(damaged)?.starts_with(&GZIP_MAGIC) {
         return decompress(name, &mut object, take);
     }
-    // The texts of age's errors would link its translations into the program.
+    // Formatting age's errors would link its translations into the binary.
     let refused = |error| match error {
         DecryptError::NoMatchingKeys if identities.0.is_empty() => {
             BackupError::NoIdentity(name.to_string())
@@ -150,7 +151,7 @@ pub fn unseal(
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity(name.to_string()),
         _ => BackupError::damaged(name, "it begins with no valid header of gzip or age"),
     };
-    // The limit keeps a header without an end out of memory.
+    // The limit prevents an unterminated header from exhausting memory.
     let mut limited = object.take(KEY_FILE_BYTES_MAX);
     let mut header = Vec::new();
     limited.read_to_end(&mut header).map_err(damaged)?;

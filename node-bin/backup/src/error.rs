@@ -1,10 +1,10 @@
-//! Why a backup cannot be sent or read.
+//! Backup errors.
 
 use std::{io, path::PathBuf};
 
 use kvstore::{FatalError, offline::OfflineError};
 
-/// Why a backup cannot be sent or read.
+/// An error from writing or reading a backup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages say it")]
@@ -28,7 +28,7 @@ pub enum BackupError {
     KeyFile { path: PathBuf, source: io::Error },
     #[error("cannot set up the client for S3: {0}")]
     Client(io::Error),
-    /// The text is not shown, because it may be a private key.
+    /// The value is omitted from the message, because it may be a private key.
     #[error(
         "recipient number {0} is no public key of age; age-keygen prints one that begins with age1"
     )]
@@ -120,7 +120,8 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// Whether the objects are at fault. Otherwise, the same command may succeed later, or with other settings.
+    /// Whether the backup's objects are corrupt or missing. If not, the same command may succeed later or with
+    /// different settings.
     pub(crate) fn is_damage(&self) -> bool {
         use BackupError::{Damaged, Differs, Diverged, Gap};
         matches!(
@@ -129,12 +130,12 @@ impl BackupError {
         )
     }
 
-    /// Whether an object was listed, and is gone.
+    /// Whether an object disappeared after it was listed.
     pub fn is_gone(&self) -> bool {
         matches!(self, BackupError::Bucket { doing: "read", source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Whether a command can go on with another history.
+    /// Whether the error affects only one history, so that a command can continue with the others.
     pub fn concerns_one_history(&self) -> bool {
         !matches!(
             self,

@@ -1,6 +1,7 @@
-//! The first object of a history: who has sent it, and what an exact replay needs.
+//! The `info` object, which starts each history. It identifies the sender and holds the settings needed for an exact
+//! replay.
 //!
-//! It has no secret and is never encrypted, so a listing needs no key.
+//! It contains no secrets and is never encrypted, so listing backups requires no key.
 
 use kvstore::{salvage::ApplyRules, version::Version};
 use serde::{Deserialize, Serialize};
@@ -8,27 +9,27 @@ use transport_core::{ClusterId, MemberId};
 
 use crate::{error::BackupError, name::Name};
 
-/// The version of the format. Raise it when an older program could misread a history.
+/// The format version. Increment it whenever an older release could misread a history.
 const FORMAT: u32 = 1;
 const PROGRAM: &str = env!("CARGO_PKG_VERSION");
 
-/// The description of a history.
+/// A history's metadata.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Info {
     #[serde(flatten)]
     writer: Writer,
-    /// The id of the cluster.
+    /// The cluster ID.
     pub cluster_id: u64,
-    /// The id of the sender.
+    /// The sending member's ID.
     pub member_id: u64,
-    /// The name of the sender.
+    /// The sending member's name.
     pub member_name: String,
-    /// When the history began, in Unix time.
+    /// When the history started, in Unix milliseconds.
     pub began_ms: u64,
     pub(crate) rules: ApplyRules,
 }
 
-/// The fields that every format has.
+/// The fields that are present in every format version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Writer {
     format: u32,
@@ -36,7 +37,7 @@ struct Writer {
 }
 
 impl Info {
-    /// Describes the histories of this member. The sender sets the time.
+    /// Creates the metadata for this member's histories. The sender fills in the start time.
     pub fn new(cluster: ClusterId, member: MemberId, name: &str, rules: ApplyRules) -> Info {
         Info {
             writer: Writer {
@@ -51,7 +52,7 @@ impl Info {
         }
     }
 
-    /// Refuses a history of a newer program, which may apply entries differently.
+    /// Parses an `info` object. Rejects a history written by a newer release, which may apply entries differently.
     pub fn parse(name: Name, json: &[u8]) -> Result<Info, BackupError> {
         let damaged = |error| BackupError::damaged(name, error);
         let Writer { format, program } = serde_json::from_slice(json).map_err(damaged)?;

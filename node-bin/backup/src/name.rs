@@ -1,4 +1,4 @@
-//! The names of objects. A listing alone shows what a history contains.
+//! Object names. They are descriptive enough that a listing alone shows what a history contains.
 //!
 //! ```text
 //! HISTORY/info
@@ -6,11 +6,11 @@
 //! HISTORY/log/FIRST-LAST-REVISION-TIME
 //! ```
 //!
-//! Invariant: an object has one spelling. Numbers are padded, so names sort by index.
+//! Invariant: each object has exactly one valid name. Numbers are zero-padded, so names sort by index.
 
 use std::{fmt, str::FromStr, time::SystemTime};
 
-/// The random name of a history.
+/// The randomly generated ID of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryId(pub u64);
 
@@ -30,31 +30,31 @@ impl FromStr for HistoryId {
     }
 }
 
-/// The state in a base.
+/// Identifies the state stored in a base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseName {
-    /// Index of its last entry.
+    /// Index of the last applied entry.
     pub index: u64,
-    /// Its revision.
+    /// The store revision.
     pub revision: i64,
-    /// When it was copied, in Unix time.
+    /// When the database was copied, in Unix milliseconds.
     pub time_ms: u64,
 }
 
-/// The entries in a segment.
+/// Identifies the entries stored in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// Index of the first one.
+    /// Index of the first entry.
     pub first: u64,
-    /// Index of the last one.
+    /// Index of the last entry.
     pub last: u64,
-    /// The revision after the last one.
+    /// The revision after the last entry.
     pub revision: i64,
-    /// When the last one was applied, in Unix time.
+    /// When the last entry was applied, in Unix milliseconds.
     pub time_ms: u64,
 }
 
-/// The name of an object below the URL of the backup.
+/// An object's name, relative to the backup URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Name {
@@ -64,7 +64,7 @@ pub enum Name {
 }
 
 impl Name {
-    /// `None` for an object that is not ours.
+    /// Parses an object name. Returns `None` if the object is not part of a backup.
     pub fn parse(text: &str) -> Option<Name> {
         let (history, rest) = text.split_once('/')?;
         let history = history.parse().ok()?;
@@ -127,7 +127,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// Milliseconds since 1970; 0 before that.
+/// Converts to milliseconds since the Unix epoch. Earlier times become 0.
 pub fn unix_ms(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)

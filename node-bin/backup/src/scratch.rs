@@ -1,4 +1,4 @@
-//! A local copy of a database. It has no name, so no crash leaves it behind.
+//! A temporary local copy of a database. The file is anonymous, so a crash cannot leave it behind.
 
 use std::{
     fs::File,
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 /// The SHA-256 at the end of a snapshot file.
 pub(crate) type Checksum = [u8; SHA256_OUTPUT_LEN];
 
-/// A temporary file. Reads and writes fail after `abort`, which ends long work on it.
+/// A temporary file. Reads and writes fail once `abort` is cancelled, which interrupts long operations on it.
 #[derive(Clone)]
 pub(crate) struct Scratch {
     file: Arc<File>,
@@ -40,7 +40,7 @@ impl Scratch {
         self.file()?.sync_data()
     }
 
-    /// Reads the file from its start. The read at its end fails unless the content has this checksum.
+    /// Returns a reader from the start of the file. The final read fails unless the content matches `expected`.
     pub(crate) fn checked(&self, expected: Checksum) -> impl Read + '_ {
         CheckedReader {
             scratch: self,

@@ -1,4 +1,4 @@
-//! The content of a segment: protobuf records, each after its length.
+//! The segment format: a sequence of length-prefixed protobuf records.
 
 use bytes::Bytes;
 use kvstore::{pb::etcdserverpb::InternalRaftRequest, salvage::EntryOutcome};
@@ -10,16 +10,17 @@ use crate::{
     name::{HistoryId, Name, SegmentName},
 };
 
-/// Largest content of a segment, and of the sender's queue.
+/// Maximum size of a segment's content, and of the sender's queue.
 pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 /// An applied entry.
 #[derive(Clone, PartialEq, Message)]
 pub struct Record {
-    /// The entry, as raft has it.
+    /// The Raft log entry.
     #[prost(message, required, tag = "1")]
     pub entry: Entry,
-    /// When the sender applied it, in Unix time. Only shown: a member that lags stamps late.
+    /// When the sender applied the entry, in Unix milliseconds. This is informational: a lagging member records a later
+    /// time.
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
     #[prost(int64, tag = "3")]
@@ -32,9 +33,11 @@ pub struct Record {
     branches: Vec<bool>,
 }
 
-/// The data of an entry. A login has the secret of its token, which would let a reader of the backup into the cluster.
+/// Returns an entry's data with any authentication token removed, since the token would give readers of the backup
+/// access to the cluster.
 fn without_token(entry: &Entry) -> Bytes {
-    // Fields ascend, and those of keys and leases (2 to 11) come before the header. So these need no decoding.
+    // Fields are encoded in ascending order, and key-value and lease requests (fields 2 to 11) precede the header, so
+    // they are recognised without decoding.
     let is_plain = entry
         .data
         .first()
@@ -65,7 +68,7 @@ impl Record {
         }
     }
 
-    /// What the entry has done at the sender.
+    /// Returns the outcome of applying the entry on the sender.
     pub fn outcome(&self) -> EntryOutcome {
         EntryOutcome {
             revision: self.revision,
@@ -76,7 +79,7 @@ impl Record {
     }
 }
 
-/// The records of a segment. They are those that its name promises, or an error follows.
+/// Decodes a segment's records. Yields an error if they do not match the segment's name.
 pub fn records(
     history: HistoryId,
     name: SegmentName,

@@ -1,20 +1,23 @@
-//! Log shipping: the sender in a member.
+//! The backup sender, which ships a member's log to the bucket.
 //!
-//! Four loops run side by side. One asks for a ReadIndex, one uploads segments, one makes bases, and one confirms that the
-//! bucket still has the history. `coverage` joins their results. Compression, disk and network run on blocking threads.
+//! Four loops run concurrently. They request a ReadIndex, upload segments, create bases, and confirm that the bucket
+//! still holds the history. `coverage` combines their results. Compression, disk I/O and network I/O run on blocking
+//! threads.
 //!
-//! Invariant: if the bucket loses a history, the next confirmation sees that, or it fails and a base becomes due.
+//! Invariant: if the bucket loses a history, the next confirmation either detects the loss, or fails and makes a new
+//! base due.
 //!
-//! When objects are sent:
+//! The upload schedule is as follows:
 //!
-//! - Each start begins a history. So do a snapshot from the leader, an overflow, and a lost history. An outage only
-//!   delays one.
-//! - A segment goes every 5 s, at 4 MiB, and at a clean stop. A kill loses the last seconds, and a stop during an
-//!   outage the queue; `log` and `verify` warn of that.
-//! - A member with data copies a base at its start, also while the bucket is down. So what it has missed meanwhile can
-//!   be exported.
-//! - Further bases go when a history begins, after 6 hours, after an outage, and when the segments outgrow the
-//!   database; at most one in 10 minutes. After a snapshot or an overflow, the states until then cannot be exported.
+//! - A new history starts at every startup, and after a snapshot from the leader, a queue overflow or the loss of a
+//!   history. A bucket outage only delays the current history.
+//! - A segment is uploaded every 5 s, when it reaches 4 MiB, and on graceful shutdown. Killing the member loses the
+//!   last few seconds, and stopping it during an outage loses the queue. `log` and `verify` warn about such gaps.
+//! - A member with existing data copies a base at startup, even if the bucket is down. This makes the entries that it
+//!   missed while stopped exportable.
+//! - Further bases are uploaded when a history starts, after 6 hours, after an outage, and when the segments outgrow
+//!   the database, but at most once every 10 minutes. After a snapshot or an overflow, states before the next base
+//!   cannot be exported.
 
 mod bases;
 mod coverage;
@@ -59,33 +62,36 @@ use crate::{
     name::{HistoryId, Name, unix_ms},
 };
 
-/// Time between two segments, and between two attempts to upload one.
+/// Interval between segments, and between attempts to upload one.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two checks that the bucket still has the history.
+/// Interval between checks that the bucket still holds the history.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
-/// Time between two attempts while the member stops.
+/// Retry interval during shutdown.
 const LAST_TRIES: Duration = Duration::from_millis(500);
-/// An upload of a segment that takes this long counts as a failure. It goes on, because a call to a folder cannot be ended.
+/// A segment upload that takes this long is counted as a failure. It keeps running, because file system calls cannot be
+/// cancelled.
 const STALLED: Duration = Duration::from_secs(30);
 const READ_INDEX_DEADLINE: Duration = Duration::from_secs(5);
-/// Time for the last uploads when the member stops, and then for the threads to end.
+/// Timeouts at shutdown: first for the final uploads, and then for the threads to exit.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(4);
 const JOIN_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A bucket, and the keys for which its objects are encrypted.
+/// A bucket, and the public keys that its objects are encrypted to.
 pub struct Destination {
     url: String,
     sink: Arc<dyn Sink>,
     recipients: Recipients,
     abort: CancellationToken,
-    /// Whether the bucket takes an existing object for a new one. Some services of S3 ignore `If-None-Match`.
+    /// Whether the bucket overwrites an existing object and reports it as new. Some S3-compatible services ignore
+    /// `If-None-Match`.
     overwrites: AtomicBool,
-    /// Failed [confirmations](Self::confirm). Each may have created `info` again, and so hidden a loss.
+    /// Number of failed [confirmations](Self::confirm). Each may have recreated `info` and thereby masked a loss.
     doubts: AtomicU64,
 }
 
 impl Destination {
-    /// Checks the settings, and opens no connection and no file. Without `recipients`, objects are plain text.
+    /// Validates the settings without opening any connection or file. If `recipients` is empty, objects are not
+    /// encrypted.
     pub fn open(
         url: &str,
         recipients: &[String],
@@ -103,14 +109,15 @@ impl Destination {
         })
     }
 
-    /// Returns whether the object is new. It is not encrypted, so that `list` needs no key.
+    /// Stores `info` and returns whether it is new. It is not encrypted, so that `list` needs no key.
     fn create_info(&self, history: HistoryId, info: &Info) -> io::Result<bool> {
         let (name, json) = (Name::Info(history), serde_json::to_vec(info)?);
         let plain = Recipients::default();
         (self.sink).create(name, &mut |to| plain.seal(name, &mut &json[..], to))
     }
 
-    /// Stores the first object of a history. Doing that twice shows whether the bucket can [confirm](Self::confirm) it.
+    /// Stores a history's `info` object. Storing it twice reveals whether the bucket supports
+    /// [confirmation](Self::confirm).
     fn begin(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         self.create_info(history, info)?;
         self.overwrites
@@ -118,8 +125,9 @@ impl Destination {
         Ok(())
     }
 
-    /// Fails with [`Lost`] if the bucket no longer has the history. The sender cannot read, so it creates `info` again. No
-    /// error proves a loss: a proxy may answer 404 while the bucket restarts.
+    /// Fails with [`Lost`] if the bucket no longer holds the history. The sender has no read access, so it checks by
+    /// trying to create `info` again. An error never proves a loss, because a proxy may return 404 while the bucket
+    /// restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         let is_new = self.create_info(history, info);
         self.doubts.fetch_add(is_new.is_err().into(), Relaxed);
@@ -140,11 +148,11 @@ fn is_lost(error: &io::Error) -> bool {
 
 /// The settings of a [`Sender`].
 pub struct SenderOptions {
-    /// Describes each history.
+    /// The metadata stored with each history.
     pub info: Info,
-    /// The directory for a copy of the database.
+    /// The directory for a temporary copy of the database.
     pub scratch: PathBuf,
-    /// Divides the intervals; 1 except in tests.
+    /// A factor by which all intervals are shortened. Always 1 except in tests.
     pub speed: u32,
     /// The wall clock.
     pub clock: fn() -> SystemTime,
@@ -158,9 +166,9 @@ pub struct Sender {
     options: SenderOptions,
     reader: Reader,
     queue: Arc<Queue>,
-    /// The run that has begun with the sender, and the state before its first entry.
+    /// The initial run of entries, and the state before its first entry.
     start: (Run, Option<Image>),
-    /// The history of that run. `None` if the run has ended before the bucket took it.
+    /// The history for the initial run. `None` if the run ended before the bucket accepted it.
     first_history: SetOnce<Option<Sent>>,
     coverage: Mutex<Coverage>,
     failures: Arc<Failures>,
@@ -169,7 +177,8 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// From now on, the [`queue`](Self::queue) must get every entry that `store` applies.
+    /// Creates a sender. From this point on, every entry that `store` applies must be pushed to the
+    /// [`queue`](Self::queue).
     pub fn new(destination: Destination, store: &Store, options: SenderOptions) -> Sender {
         let recorder = &options.recorder;
         let failures = Arc::new(Failures::new(recorder));
@@ -194,8 +203,8 @@ impl Sender {
         self.queue.clone()
     }
 
-    /// Sends until `stop`, and then the rest of the queue. `read_index` returns an index that covers all acknowledged
-    /// writes, once it is applied here.
+    /// Uploads until `stop` is cancelled, and then drains the queue. `read_index` must return an index that covers all
+    /// acknowledged writes, once that index has been applied locally.
     pub async fn run<F, E>(mut self, read_index: impl Fn() -> F, stop: CancellationToken)
     where
         F: Future<Output = Result<u64, E>>,
@@ -232,7 +241,7 @@ impl Sender {
         }
     }
 
-    /// Learns which index all writes up to now have, and makes the entries up to it due.
+    /// Periodically obtains a read index that covers all writes so far, and marks the queued entries as due for upload.
     async fn ask<F, E>(&self, read_index: impl Fn() -> F)
     where
         F: Future<Output = Result<u64, E>>,
@@ -255,7 +264,7 @@ impl Sender {
         }
     }
 
-    /// Never returns.
+    /// Periodically confirms that the bucket still holds the current history. Never returns.
     async fn confirm_histories(&self) {
         loop {
             sleep(self.scaled(CONFIRM_INTERVAL)).await;
@@ -271,7 +280,7 @@ impl Sender {
         }
     }
 
-    /// Returns when the queue is closed and empty.
+    /// Uploads one history after another, until the queue is closed and empty.
     async fn send_histories(&self) {
         let mut sent = self.begin_history(self.start.0).await;
         // Set only here, so it cannot fail.
@@ -286,7 +295,7 @@ impl Sender {
         }
     }
 
-    /// Returns `None` if the run ends first.
+    /// Starts a new history in the bucket. Returns `None` if the run ends first.
     async fn begin_history(&self, run: Run) -> Option<Sent> {
         let (history, began_ms) = (HistoryId(rand::random()), self.now_ms());
         let info = self.info(began_ms);
@@ -296,7 +305,7 @@ impl Sender {
         Some((self.coverage.lock()).began(history, began_ms, run, self.now_ms()))
     }
 
-    /// Returns `None` when the run of entries has ended, and `Some` when the queue is closed and empty.
+    /// Uploads a run's segments. Returns `None` when the run ends, and `Some` when the queue is closed and empty.
     async fn send_segments(&self, Sent { history, run, .. }: Sent) -> Option<()> {
         loop {
             match self.queue.next(run).await {
@@ -323,7 +332,7 @@ impl Sender {
         }
     }
 
-    /// Repeats `create` until it succeeds. Returns `None` if the run ends first.
+    /// Retries `create` until it succeeds. Returns `None` if the run ends first.
     async fn store(
         &self,
         run: Run,
@@ -367,7 +376,8 @@ impl Sender {
         // The bucket may come back empty.
         self.coverage.lock().await_confirmation();
         if is_lost(&error) {
-            // The report below is not logged so soon after an outage.
+            // Log this separately, because the report below is rate-limited and would be suppressed just after an
+            // outage.
             tracing::warn!(history = %name.history(), "the bucket has lost a backup history");
             self.coverage.lock().lost(name.history());
             self.queue.end(run);

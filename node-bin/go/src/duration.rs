@@ -1,10 +1,10 @@
-//! Durations in Go's syntax, for flags, variables and log fields: `1h30m`, `300ms`, `0`.
+//! Go duration syntax, such as `1h30m`, `300ms` or `0`, for flags, environment variables and log fields.
 //!
-//! Invariant: [`parse`] restores exactly what [`format()`] writes.
+//! Invariant: [`parse`] exactly reverses [`format()`].
 
 use std::time::Duration;
 
-/// Nanoseconds of each unit.
+/// Units, in nanoseconds.
 const MICROSECOND: u128 = 1_000;
 const MILLISECOND: u128 = 1_000_000;
 const SECOND: u128 = 1_000_000_000;
@@ -12,14 +12,14 @@ const SECOND: u128 = 1_000_000_000;
 /// Longest duration that Go can represent: 2^63 - 1 ns, about 292 years.
 const MAX_NS: u128 = i64::MAX as u128;
 
-/// [`parse`] for the value of a flag.
+/// Parses a flag value with [`parse`].
 pub fn flag(text: &str) -> Result<Duration, &'static str> {
     parse(text).ok_or("invalid duration")
 }
 
 /// Parses a sequence of decimal numbers with the units `h`, `m`, `s`, `ms`, `us`/`µs` or `ns`, or a plain `0`.
 ///
-/// Returns `None` for everything that Go's `time.ParseDuration` refuses, and for negative durations.
+/// Returns `None` for everything that Go's `time.ParseDuration` rejects, and for negative durations.
 pub fn parse(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {
@@ -37,7 +37,8 @@ pub fn parse(text: &str) -> Option<Duration> {
     (total <= MAX_NS).then(|| Duration::from_nanos(total as u64))
 }
 
-/// Parses the value of a setting. A negative duration is 0: etcd accepts it, and it has no other meaning.
+/// Parses a setting's value. Negative durations are treated as 0, because etcd accepts them and gives them no other
+/// meaning.
 pub fn parse_setting(text: &str) -> Option<Duration> {
     match text.strip_prefix('-').filter(|rest| !rest.starts_with('+')) {
         Some(rest) => parse(rest).map(|_| Duration::ZERO),

@@ -1,4 +1,4 @@
-//! HTTP responses in the form of Go's servers, for clients and for other members.
+//! HTTP responses formatted like those of Go's `net/http`, for clients and peers.
 
 use std::io::{self, Write};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 
-/// The error of a body.
+/// A boxed HTTP body error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The content type of plain text.
@@ -28,7 +28,7 @@ pub fn build_response<B: From<Bytes>>(
     response
 }
 
-/// An error in the form of Go's servers: plain text with a final line break, and without content sniffing.
+/// Builds an error response as Go does: plain text with a trailing newline, and content sniffing disabled.
 pub fn error<B: From<Bytes>>(status: StatusCode, text: &str) -> Response<B> {
     let mut response = build_response(status, TEXT, format!("{text}\n"));
     response.headers_mut().insert(
@@ -43,7 +43,7 @@ pub fn not_found<B: From<Bytes>>() -> Response<B> {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// The response for a method that the path does not have.
+/// Builds the response for a method that the path does not support.
 pub fn method_not_allowed<B: From<Bytes>>(allowed: &'static str) -> Response<B> {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response
@@ -52,7 +52,7 @@ pub fn method_not_allowed<B: From<Bytes>>(allowed: &'static str) -> Response<B> 
     response
 }
 
-/// Whether the client accepts an answer in gzip.
+/// Whether the client accepts gzip-encoded responses.
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(header::ACCEPT_ENCODING).into_iter();
     let texts = accepted.filter_map(|value| value.to_str().ok());
@@ -63,12 +63,12 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-/// The `Origin` of a request that a page of another server has sent. Programs name none.
+/// Returns the `Origin` header of a cross-origin browser request. Non-browser clients do not send this header.
 pub fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
     let host = match request.headers().get(header::HOST) {
         Some(host) => host.to_str().ok(),
-        // HTTP/2.
+        // HTTP/2 carries the host in the URI authority.
         None => request
             .uri()
             .authority()
@@ -82,7 +82,7 @@ pub fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
     (!is_own).then_some(origin)
 }
 
-/// Compresses an answer, with little CPU time rather than to the smallest size.
+/// Compresses a response body, favouring speed over size.
 pub fn gzip(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(plain)?;

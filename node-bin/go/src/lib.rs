@@ -1,6 +1,6 @@
-//! A part of the server `node-bin`: Go's forms of durations, URLs and HTTP errors.
+//! Go-compatible durations, URLs and HTTP errors for the `node-bin` server.
 //!
-//! etcd's users, logs and members depend on these forms, so every crate of the server shares them.
+//! etcd's users, log parsers and peers depend on these formats, so all of the server's crates share them.
 //!
 //! ```
 //! use node_go::duration;

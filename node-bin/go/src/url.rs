@@ -1,20 +1,21 @@
-//! URLs of members and clients: `scheme://host:port`, or a path for Unix sockets.
+//! Peer and client URLs: `scheme://host:port`, or a path for Unix sockets.
 //!
-//! Invariant: the printed form equals Go's, because member ids are hashes of it (etcd: client/pkg/types/urls.go).
+//! Invariant: URLs are formatted exactly as in etcd, because member IDs are hashed from them (etcd:
+//! client/pkg/types/urls.go).
 
 use std::{fmt, str::FromStr};
 
-/// A URL in its printed form, which is also its order, as in etcd.
+/// A URL, stored and sorted as its string form, as in etcd.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url(String);
 
-/// Why a text is no valid URL. The texts are Go's.
+/// An invalid URL. The messages match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// The text is no URL.
+    /// The input is not a URL.
     #[error("parse {text:?}: {reason}")]
     Syntax {
-        /// The text.
+        /// The input.
         text: String,
         /// The reason.
         reason: &'static str,
@@ -94,7 +95,7 @@ impl FromStr for Url {
             if text.starts_with(':') {
                 return Err(syntax("missing protocol scheme"));
             }
-            // Go parses a text without scheme as a path, whose first segment must not contain a colon.
+            // Go parses a URL without a scheme as a path, whose first segment must not contain a colon.
             let segment = text.split('/').next().unwrap_or_default();
             if segment.contains(':') {
                 return Err(syntax("first path segment in URL cannot contain colon"));
@@ -126,7 +127,7 @@ impl FromStr for Url {
     }
 }
 
-/// Splits a text after its scheme, by the rules of RFC 3986.
+/// Splits off the scheme according to RFC 3986.
 fn scheme_of(text: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = text.split_once(':')?;
     let mut bytes = scheme.bytes();

@@ -66,7 +66,7 @@ impl Volume {
             return Ok(space);
         }
         self.committed_at = Some(written);
-        // If this fails, the numbers stay as old as they were. The member's own syncs report a broken disk.
+        // On failure the numbers just stay stale. The member's own fsyncs will report a broken disk.
         let _ = File::open(&self.dir).and_then(commit);
         self.reported()
     }
@@ -85,7 +85,7 @@ impl Volume {
     }
 }
 
-/// The text of a file in `/proc`, or nothing.
+/// Reads a file in `/proc`. Returns an empty string on failure.
 fn read(path: &str) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }

@@ -1,7 +1,7 @@
-//! A part of the server `node-bin`: what it takes from its host, such as sockets, memory, open files, certificates and
+//! Operating system integration for the `node-bin` server: sockets, memory and open file limits, certificates and
 //! systemd.
 //!
-//! A member and the proxies share these. Nothing here knows raft or etcd's API.
+//! Members and the proxies share this crate. It is independent of Raft and of the etcd API.
 
 #![forbid(unsafe_code)]
 

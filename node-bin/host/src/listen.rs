@@ -1,8 +1,8 @@
-//! Listening sockets for the URLs of a configuration.
+//! Binds the listening sockets for the configured URLs.
 //!
-//! Invariant: an address in use is reported by name, before anything else of the member has started.
+//! Invariant: if an address is in use, the error names it and is reported before any other part of the member starts.
 //!
-//! As in Go, `0.0.0.0` and `[::]` both mean all addresses of the machine, IPv4 and IPv6.
+//! As in Go, both `0.0.0.0` and `[::]` listen on all IPv4 and IPv6 addresses.
 
 mod socket;
 
@@ -20,10 +20,10 @@ use transport_http::net::{Accepted, Connector, TcpConnector, UnixSocket};
 pub use self::socket::{ListeningSocket, PeerListener};
 use node_config::{Config, Url};
 
-/// Length of the queue of connections that are not accepted yet.
+/// Size of the listen backlog.
 const BACKLOG: i32 = 4096;
 
-/// Why listening on a URL failed, in Go's words.
+/// An error from listening on a URL, worded like Go's.
 #[derive(Debug, thiserror::Error)]
 #[error("listen {network} {address}: {source}")]
 pub struct ListenError {
@@ -35,11 +35,11 @@ pub struct ListenError {
     pub source: io::Error,
 }
 
-/// How a member reaches the others and is reached by them. The default is TCP.
+/// The network that carries peer traffic. The default is TCP.
 pub struct PeerNetwork {
-    /// Opens connections to other members. TLS is added to them if the flags ask for it.
+    /// Opens connections to other members. TLS is layered on top if the flags enable it.
     pub connector: Arc<dyn Connector>,
-    /// Connections from other members, instead of listening on `--listen-peer-urls`.
+    /// If set, incoming peer connections are taken from this channel instead of listening on `--listen-peer-urls`.
     pub accepted: Option<mpsc::Receiver<Accepted>>,
 }
 
@@ -71,12 +71,12 @@ pub struct ClientListener {
     pub socket: ListeningSocket,
     /// Whether a URL without TLS uses this address.
     pub is_plain: bool,
-    /// Whether a URL with TLS uses this address; both may.
+    /// Whether a TLS URL uses this address. Plain and TLS URLs can share one address.
     pub is_secure: bool,
 }
 
 impl Listeners {
-    /// Binds all sockets, except the one for other members if the program accepts their connections. Call it inside a
+    /// Binds all sockets, except for the peer sockets if `accepted` supplies those connections. Must be called inside a
     /// tokio runtime.
     pub fn bind(
         config: &Config,
@@ -85,7 +85,7 @@ impl Listeners {
         Listeners::bind_with_peers_on(&Handle::current(), config, accepted)
     }
 
-    /// As [`bind`](Self::bind); `runtime` watches the sockets for other members.
+    /// Like [`bind`](Self::bind), but registers the peer sockets with `runtime`.
     pub fn bind_with_peers_on(
         runtime: &Handle,
         config: &Config,
@@ -118,12 +118,13 @@ impl Listeners {
     }
 }
 
-/// What the sockets of a member have in common.
+/// Options shared by all of a member's sockets.
 #[derive(Default)]
 struct BindRules {
     /// Whether other processes may listen on the same addresses.
     reuse_port: bool,
-    /// Ports with a URL for an IPv6 address. On these, `0.0.0.0` means IPv4 only: the two sockets would conflict.
+    /// Ports that also have an IPv6 URL. On these, `0.0.0.0` binds IPv4 only, because the two sockets would otherwise
+    /// conflict.
     ipv6_ports: BTreeSet<String>,
 }
 

@@ -1,6 +1,6 @@
-//! The memory limit of this process, from its control group: that of a container or of a systemd unit.
+//! Reads this process's memory limit from its cgroup, as set by a container or a systemd unit.
 //!
-//! Invariant: a limit that cannot be read counts as none.
+//! Invariant: an unreadable limit is treated as no limit.
 
 use std::{
     fs,
@@ -12,10 +12,10 @@ use node_config::Config;
 /// Default of `--max-in-flight-bytes` without a memory limit.
 pub const IN_FLIGHT_BYTES: u64 = 512 << 20;
 
-/// Control groups of version 1 show "no limit" as a number just below 2^63.
+/// cgroup v1 reports "no limit" as a number just below 2^63.
 const NO_LIMIT: u64 = 1 << 62;
 
-/// The lowest memory limit of this process's control group and the groups above it, in bytes.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, in bytes.
 pub fn limit() -> Option<u64> {
     limit_below(Path::new("/"))
 }
@@ -44,15 +44,15 @@ fn limit_below(root: &Path) -> Option<u64> {
     limits.filter(|limit| *limit < NO_LIMIT).min()
 }
 
-/// The files that may limit the group of a line of `/proc/self/cgroup`. A container often sees its own group at the top of
-/// the mount, under whatever name, so the top is always among them.
+/// Returns the limit files that may apply to one line of `/proc/self/cgroup`. The root of the mount is always included,
+/// because a container often sees its own cgroup there regardless of its name.
 fn limit_files(mounts: &Path, line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
         return Vec::new();
     };
     let (mount, files): (_, &[&str]) = if controllers.is_empty() {
-        // Above `memory.high`, the kernel throttles the process until it hardly runs.
+        // Above `memory.high`, the kernel throttles the process almost to a halt.
         (mounts.to_owned(), &["memory.max", "memory.high"])
     } else if controllers.split(',').any(|name| name == "memory") {
         (mounts.join("memory"), &["memory.limit_in_bytes"])

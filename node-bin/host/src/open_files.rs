@@ -1,27 +1,30 @@
-//! The limit of open files: raised at start, then divided between disk, members and clients.
+//! The open file limit, which is raised at startup and then divided among storage, peers and clients.
 //!
-//! Every connection is an open file. Without shares, a flood of connections could use up the files that the log needs,
-//! which would end the process. Invariant: the sum of the shares never exceeds the limit (etcd: server/embed/serve.go
-//! and etcd.go, `reservedInternalFDNum`; there each listener may use the whole limit).
+//! Every connection uses a file descriptor. Without separate shares, a flood of connections could exhaust the
+//! descriptors that the WAL needs, which would terminate the process.
+//!
+//! Invariant: the shares never add up to more than the limit (etcd: server/embed/serve.go and etcd.go,
+//! `reservedInternalFDNum`; in etcd, each listener may use the whole limit).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files for log, store and snapshots, and for connections from this member to eight others.
+/// Descriptors reserved for the WAL, the store, snapshots, and outgoing connections to eight peers.
 const OWN: u64 = 90;
-/// Minimum for connections from other members: eight members with two streams, probes and messages.
+/// Minimum share for incoming peer connections: enough for the streams, probes and posted messages of eight peers.
 const PEERS_MIN: u64 = 50;
-/// Maximum for connections from other members.
+/// Maximum share for incoming peer connections.
 const PEERS_MAX: u64 = 1024;
-/// Minimum for connections to `--listen-metrics-urls`, so that probes work when clients use up their share.
+/// Minimum share for `--listen-metrics-urls`, so that probes still work when clients have used up theirs.
 const MONITORING_MIN: u64 = 10;
-/// Maximum for these. Each node of a large cluster may have a scraper.
+/// Maximum share for `--listen-metrics-urls`. A large cluster may run a scraper on every node.
 const MONITORING_MAX: u64 = 1024;
-/// The other ports get more than their minimum only beyond so many clients. Below, clients have as many as in Go.
+/// Other ports get more than their minimum only once clients have this many descriptors. Up to that point, clients get
+/// as many as in etcd.
 const CLIENTS_FIRST: u64 = 8192;
-/// Client connections if the system has no limit.
+/// The client share if the system has no limit.
 const CLIENTS_MAX: u64 = 1 << 20;
 
-/// The limit leaves no files for clients. The text is etcd's.
+/// The limit leaves no file descriptors for clients. The message is etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "file descriptor limit of etcd process is too low; please set higher (it is {limit}, and {needed} are reserved)"
@@ -48,14 +51,14 @@ pub fn raise_limit() {
     }
 }
 
-/// Largest numbers of open connections.
+/// Maximum numbers of open connections, by port type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionShares {
-    /// On all peer URLs together.
+    /// Total across all peer URLs.
     pub peers: usize,
-    /// On all metrics URLs together.
+    /// Total across all metrics URLs.
     pub monitoring: usize,
-    /// On all client URLs together.
+    /// Total across all client URLs.
     pub clients: usize,
 }
 

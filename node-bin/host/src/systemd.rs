@@ -1,4 +1,5 @@
-//! Running under systemd: readiness messages for units with `Type=notify`, and advice when a unit's sandbox is in the way.
+//! systemd integration: readiness notifications for `Type=notify` units, and advice for errors caused by a unit's
+//! sandbox.
 
 use std::{
     env,
@@ -11,7 +12,7 @@ use std::{
 /// Sends a message to the socket in `NOTIFY_SOCKET`. Returns false if there is none.
 ///
 /// # Errors
-/// The message cannot be sent.
+/// Fails if the message cannot be sent.
 pub fn notify(message: &str) -> io::Result<bool> {
     let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return Ok(false);
@@ -34,8 +35,8 @@ fn address(socket: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(socket)
 }
 
-/// What to check if a service was denied access to a file. The unit's sandbox is invisible from a shell, where the same
-/// user can open the same path.
+/// Returns troubleshooting advice if a service was denied access to a file. The unit's sandbox is not apparent from a
+/// shell, where the same user can open the same path.
 #[doc(hidden)]
 pub fn sandbox_advice(error: &(dyn Error + 'static)) -> Option<&'static str> {
     let is_service = env::var_os("INVOCATION_ID").is_some();

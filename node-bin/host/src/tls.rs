@@ -10,7 +10,7 @@ use transport_http::{
     tls::{Tls, TlsError, TlsSettings, internal::first_pem_block},
 };
 
-/// Loads the certificates for one type of port; `None` if no flag asks for TLS.
+/// Loads the certificates for the peer or client ports. Returns `None` if no flag enables TLS.
 pub fn load(
     config: &Config,
     audience: Audience,

@@ -1,7 +1,8 @@
-//! Which [`Damage`] a failure of the server shows.
+//! Classifies server failures by the [`Damage`] they indicate.
 //!
-//! Invariants: only types and files decide, never the text of an error. What a late volume or a wrong flag can explain is
-//! not proved locally. The matches have no wildcard, so a new error must be sorted in.
+//! Invariants: classification depends only on error types and files, never on error messages. A failure that a
+//! late-mounted volume or a wrong flag could explain is not considered proven locally. The matches have no wildcard
+//! arm, so every new error must be classified.
 
 use std::{fs, path::Path};
 
@@ -14,7 +15,7 @@ use raft_node::Damage;
 
 use crate::start::StartError;
 
-/// The damage, if a member cannot start because of its data.
+/// Returns the damage if a startup failure was caused by the member's data.
 pub(super) fn at_start(error: &StartError) -> Option<Damage> {
     use StartError::*;
     match error {
@@ -30,7 +31,7 @@ pub(super) fn at_start(error: &StartError) -> Option<Damage> {
     }
 }
 
-/// The damage, if a running member has ended because of its data.
+/// Returns the damage if a running member terminated because of its data.
 pub(super) fn at_end(member: &RunningMember) -> Option<Damage> {
     if lost_data::is_noted(&member.config, member.id()) {
         return Some(Damage::Mismatch);
@@ -39,7 +40,7 @@ pub(super) fn at_end(member: &RunningMember) -> Option<Damage> {
     (member.node.damage()).or(is_corrupt.then_some(Damage::Corrupt))
 }
 
-/// Whether other files of the member show that the volume of the `database` is mounted.
+/// Whether the member's other files show that the volume holding `database` is mounted.
 fn is_volume_there(database: &Path) -> bool {
     let has_files = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut names| names.next().is_some());
     (database.parent())
@@ -50,7 +51,7 @@ fn of_boot(error: &BootError) -> Option<Damage> {
     use BootError::*;
     match error {
         Log(error) => error.damage(),
-        // The cluster knows this member, and there is no log.
+        // The cluster already knows this member, but there is no WAL.
         Bootstrapped(_) => Some(Damage::Missing),
         Cluster(_)
         | Join(_)

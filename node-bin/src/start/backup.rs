@@ -1,4 +1,4 @@
-//! Connects the sender of `--backup-url` to the member.
+//! Connects the backup sender for `--backup-url` to the member.
 
 use std::{env, future, sync::Arc, time::SystemTime};
 
@@ -12,9 +12,10 @@ use transport_http::net::TcpConnector;
 
 use super::{Running, store::rules};
 
-/// Checks the flags and the environment. `None` without `--backup-url`.
+/// Validates the backup flags and environment variables. Returns `None` if `--backup-url` is not set.
 ///
-/// The sender reports a missing folder or file. After a power cut, the cluster must not wait for a file server or an agent.
+/// A missing directory or file is reported later by the sender, so that after a power outage the cluster does not have
+/// to wait for a file server or a credentials agent.
 pub(super) fn destination(config: &Config) -> Result<Option<Destination>, BackupError> {
     let Some(backup) = &config.backup else {
         return Ok(None);
@@ -24,7 +25,7 @@ pub(super) fn destination(config: &Config) -> Result<Option<Destination>, Backup
     Destination::open(&backup.url, &backup.recipients, &variable, network).map(Some)
 }
 
-/// Call it before the store applies an entry.
+/// Creates the backup sender. Must be called before the store applies any entry.
 pub(super) fn sender(
     config: &Config,
     (id, cluster_id): (MemberId, ClusterId),
@@ -58,14 +59,14 @@ pub(super) fn observer(sender: &Sender) -> Box<dyn EntryObserver> {
     Box::new(BackupObserver(sender.queue()))
 }
 
-/// The sender stops after the raft node, so its last segment has the last entry.
+/// Spawns the sender. It stops after the Raft node, so its final segment includes the last entry.
 pub(super) fn spawn(sender: Sender, running: &Running) {
     let node = running.member.node.clone();
     let read_index = move || {
         let node = node.clone();
         async move {
             match node.read_index().await {
-                // No failure: the sender is about to stop, too.
+                // Not a failure, because the sender is about to stop too.
                 Err(ReadError::Stopped) => future::pending().await,
                 outcome => outcome,
             }

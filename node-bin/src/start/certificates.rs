@@ -1,4 +1,4 @@
-//! Shows in the metrics when the member's certificates expire.
+//! Exports the validity periods of the member's certificates as metrics.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use node_telemetry::metrics::{SharedRecorder, declared};
 use tokio::time::sleep;
 use transport_http::tls::Tls;
 
-/// A member without new connections would not notice renewed files.
+/// Polling interval. Without polling, a member with no new connections would not notice renewed certificates.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs until it is dropped. The flags of these files begin with `prefix`.
+/// Updates the metrics until the future is dropped. `prefix` is the common prefix of the files' flag names.
 pub(super) async fn show(tls: Tls, prefix: &str, recorder: SharedRecorder) {
     loop {
         for (file, lifetime) in tls.lifetimes().await {

@@ -1,4 +1,4 @@
-//! Why a member cannot start.
+//! Startup errors.
 
 use std::{io, path::PathBuf};
 
@@ -10,13 +10,13 @@ use node_host::{listen::ListenError, open_files::TooFewFiles};
 use node_member::{auth::TokenError, bootstrap::boot::BootError, upkeep::corruption::Inconsistent};
 use transport_http::tls::TlsError;
 
-/// Why a member cannot start.
+/// An error that prevents a member from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A socket cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The limit of open files is too low.
+    /// The open file limit is too low.
     #[error(transparent)]
     Files(#[from] TooFewFiles),
     /// Bootstrapping or joining the cluster failed, or the log cannot be opened.
@@ -28,7 +28,7 @@ pub enum StartError {
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] kvstore::OpenError),
-    /// The log begins with a snapshot, but the database that contains its state is missing.
+    /// The log starts from a snapshot, but the database that holds the snapshot's state is missing.
     #[error(
         "database file ({}) of the backend is missing; put it back, or remove this member from the cluster and add it \
          again", .0.display()
@@ -49,19 +49,19 @@ pub enum StartError {
     /// The transport cannot start.
     #[error(transparent)]
     Transport(#[from] transport_http::StartError),
-    /// The raft node cannot start.
+    /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] raft_node::StartError),
-    /// There is a database, but not the log that belongs to it.
+    /// The database exists, but its WAL is missing.
     #[error(
         "the database contains all entries up to index {index}, but there is no log in {}; if it is elsewhere, set \
          --wal-dir",
         wal_dir.display()
     )]
     LogLost {
-        /// The last entry in the database.
+        /// Index of the last entry applied to the database.
         index: u64,
-        /// Where the log should be.
+        /// The directory where the WAL was expected.
         wal_dir: PathBuf,
     },
     /// A thread cannot start.
@@ -70,10 +70,10 @@ pub enum StartError {
     /// `--auth-token` is invalid.
     #[error(transparent)]
     Tokens(#[from] TokenError),
-    /// A new member cannot find the others with this flag, for this reason.
+    /// Discovery of the other members failed. Holds the flag name and the reason.
     #[error("--{0}: {1}")]
     Discovery(&'static str, &'static str),
-    /// The address of the collector for traces is invalid.
+    /// The trace collector's address is invalid.
     #[error("--distributed-tracing-address: {0}")]
     Collector(transport_http::UrlError),
     /// Another member has an invalid URL.
@@ -81,7 +81,7 @@ pub enum StartError {
     Url(#[from] transport_http::UrlError),
 }
 
-/// Why an embedded member cannot start, or did not stop cleanly.
+/// An error from starting or stopping an embedded member.
 #[derive(Debug, thiserror::Error)]
 pub enum EmbedError {
     /// A setting is invalid.
@@ -93,15 +93,15 @@ pub enum EmbedError {
     /// The member cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The member failed. Its log may lack the last entries.
+    /// The member failed. Its WAL may be missing the most recent entries.
     #[error("the member failed: {0}")]
     Failed(String),
 }
 
-/// Why a member cannot start, with the causes that the exhaustive [`StartError`] lacks.
+/// A startup error, including causes that cannot be added to the exhaustive public [`StartError`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LaunchError {
-    /// A cause that [`StartError`] has.
+    /// A cause covered by [`StartError`].
     #[error(transparent)]
     Start(StartError),
     /// The settings of `--backup-url` cannot be used.
@@ -118,7 +118,7 @@ impl<E: Into<StartError>> From<E> for LaunchError {
 }
 
 impl LaunchError {
-    /// The error that the released functions return for this cause.
+    /// Converts to the error type of the public API.
     pub(crate) fn into_released(self) -> StartError {
         match self {
             LaunchError::Start(error) => error,

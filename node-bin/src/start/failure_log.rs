@@ -1,4 +1,4 @@
-//! The lines that etcd logs when it cannot start, for the programs and runbooks that match on them.
+//! Reproduces the messages that etcd logs when it cannot start, for tools and runbooks that match on them.
 //!
 //! etcd: server/etcdmain/etcd.go, embed/etcd.go and etcdserver/bootstrap.go.
 

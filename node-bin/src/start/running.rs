@@ -1,4 +1,4 @@
-//! A member that runs, with its tasks.
+//! A running member and its background tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,21 +28,21 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
 
-/// Longest wait for the disk before a member that has lost its data ends.
+/// How long a member that has lost data waits to record that on disk before it terminates.
 const RECORDING_MAX: Duration = Duration::from_secs(5);
 
-/// A running member. A member that is only dropped keeps running.
+/// A running member. Dropping it leaves the member running.
 pub struct Running {
     /// The member without its ports.
     pub member: Arc<RunningMember>,
     pub(super) clients: Arc<ClientUrls>,
     pub(super) stop_peers: CancellationToken,
-    /// Tasks that end after the raft node has stopped; those that serve clients end before.
+    /// Tasks that are stopped after the Raft node. Tasks that serve clients are stopped before it.
     pub(super) tasks: TaskTracker,
     pub(super) ended: Arc<watch::Sender<Option<Ended>>>,
 }
 
-/// Records why the member ends. Only the first reason is kept, because it causes the others.
+/// Records why the member is terminating. Only the first reason is kept, because later ones are its consequences.
 pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
     ended.send_if_modified(|first| {
         let is_first = first.is_none();
@@ -55,7 +55,7 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
     });
 }
 
-/// Waits until the raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
+/// Waits until the Raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
 async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ended {
     let loss = tokio::select! {
         failure = member.node.failure() => match failure {
@@ -76,7 +76,7 @@ async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ende
     noted(member, loss).await
 }
 
-/// Leaves the note of lost data.
+/// Records the data loss on disk.
 async fn noted(member: &RunningMember, loss: String) -> Ended {
     let (config, id, reason) = (member.config.clone(), member.id(), loss.clone());
     let recording = spawn_blocking(move || lost_data::record(&config, id, reason).to_string());
@@ -154,7 +154,7 @@ impl Running {
         self.tasks.spawn(stop().run_until_cancelled_owned(keeping));
     }
 
-    /// Runs a task that can end the member.
+    /// Spawns a task whose result can terminate the member.
     fn ends_with(&self, task: impl Future<Output = Option<Ended>> + Send + 'static) {
         let ended = self.ended.clone();
         self.tasks.spawn(async move {
@@ -164,7 +164,7 @@ impl Running {
         });
     }
 
-    /// A client that calls this member without a socket.
+    /// Returns an in-process client, which does not use a socket.
     pub fn client(&self) -> LocalClient {
         let ClientUrls {
             services,
@@ -175,7 +175,7 @@ impl Running {
         LocalClient::new(services, tasks.clone(), stop.clone())
     }
 
-    /// Serves the client API on connections that a program has accepted, as the simulator does for healing members.
+    /// Serves the client API on connections accepted by the caller. The simulator uses this for self-healing members.
     #[doc(hidden)]
     pub fn serve_connections(&self, accepted: mpsc::Receiver<Accepted>) {
         self.clients.serve_connections(accepted);
@@ -186,10 +186,10 @@ impl Running {
         &self.clients.metrics
     }
 
-    /// Waits until the member has found its cluster and can serve clients. Needs a majority of the members.
+    /// Waits until the member has joined its cluster and can serve clients. This requires a quorum.
     ///
     /// # Errors
-    /// The reason, if the member ends first.
+    /// Returns the reason if the member terminates first.
     pub async fn ready(&self) -> Result<(), Ended> {
         let mut ready = self.clients.ready.subscribe();
         tokio::select! {
@@ -203,7 +203,7 @@ impl Running {
         *self.clients.ready.borrow()
     }
 
-    /// Waits until the member ends by itself, and returns the reason. Call [`stop`](Self::stop) afterwards.
+    /// Waits until the member terminates on its own, and returns the reason. Call [`stop`](Self::stop) afterwards.
     pub async fn ended(&self) -> Ended {
         let mut ended = self.ended.subscribe();
         // Cannot fail: `self` holds a sender.

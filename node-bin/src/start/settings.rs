@@ -1,4 +1,4 @@
-//! The settings of the log, the transport, the raft node and the gRPC services, from the member's flags.
+//! Derives the WAL, transport, Raft node and gRPC service settings from the member's flags.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,15 +30,17 @@ use tokio_util::sync::CancellationToken;
 use transport_core::{ClusterId, MemberId};
 use transport_http::{SnapDir, TransportConfig, net::Connector};
 
-/// A sound disk may take this long for a write, however short the election timeout is.
+/// Lower bound for the disk stall threshold. A healthy disk may need this long for a write, however short the election
+/// timeout is.
 const DISK_STALL_MIN: Duration = Duration::from_secs(1);
-/// Each of raft's buffers takes at most this part of a container's memory, or `RAFT_SHARE_MIN` bytes.
+/// Each Raft buffer is limited to `1 / RAFT_SHARES` of the container's memory, but never to less than `RAFT_SHARE_MIN`
+/// bytes.
 const RAFT_SHARES: u64 = 16;
 const RAFT_SHARE_MIN: u64 = 16 << 20;
-/// The queues of watchers hold this part of the budget, beside it.
+/// Watcher queues may hold an additional `1 / WATCH_SHARES` of the in-flight budget.
 const WATCH_SHARES: usize = 8;
 
-/// The log's settings.
+/// Builds the WAL settings.
 pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableLogOptions {
     let disk: Arc<dyn Disk> = if config.unsafe_no_fsync {
         Arc::new(Unsynced(RealDisk))
@@ -55,7 +57,7 @@ pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableL
     options
 }
 
-/// The settings of the transport to the other members.
+/// Builds the peer transport settings.
 pub(super) fn transport_config(
     config: &Config,
     (id, cluster_id): (MemberId, ClusterId),
@@ -83,7 +85,7 @@ pub(super) fn transport_config(
     settings
 }
 
-/// The raft node's settings.
+/// The Raft node's settings.
 pub(super) fn node_config(
     config: &Config,
     (id, cluster_id): (MemberId, ClusterId),
@@ -96,7 +98,7 @@ pub(super) fn node_config(
     node.pre_vote = config.pre_vote;
     node.snapshot_count = config.snapshot_count;
     node.catch_up_entries = config.snapshot_catchup_entries;
-    // The member refuses other proposals earlier.
+    // This is the limit for urgent proposals. The member rejects other proposals at a smaller gap.
     node.commit_gap_max = limits::URGENT_APPLY_GAP_MAX;
     node.request_timeout = config.request_timeout();
     node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
@@ -116,7 +118,7 @@ pub(super) fn node_config(
     node
 }
 
-/// The gRPC services of a member. Streaming calls end when `stop` is cancelled.
+/// Builds a member's gRPC services. Streaming RPCs are closed when `stop` is cancelled.
 pub(super) fn services(
     member: &Arc<RunningMember>,
     recorder: &SharedRecorder,

@@ -10,12 +10,12 @@ use transport_core::MemberId;
 
 use super::{EmbedError, Running};
 
-/// Time for transferring leadership before a stop.
+/// Timeout for transferring leadership before shutdown.
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 
 impl Running {
-    /// Stops the member and everything that it has started. If it leads, it first transfers the leadership. Calls in
-    /// progress may finish. Afterwards, a new member can start on the data directory.
+    /// Stops the member and all its tasks. A leader first transfers its leadership, and in-flight requests are allowed
+    /// to finish. Afterwards, a new member can be started on the same data directory.
     ///
     /// # Errors
     /// [`EmbedError::Failed`] if the member failed before or during the stop.
@@ -40,7 +40,7 @@ impl Running {
         tokio::select! {
             biased;
             () = self.hand_over() => {}
-            // Peers refuse a removed member, so it would never hear of its successor.
+            // Peers reject a removed member, so it would never learn about the new leader.
             _ = self.member.transport.critical_error() => {}
         }
         self.clients.stop.cancel();
@@ -57,7 +57,7 @@ impl Running {
         if let Some(Ended::Fatal(reason)) = &*self.ended.borrow() {
             return Err(EmbedError::Failed(reason.clone()));
         }
-        // The task that watched the raft node has ended.
+        // The task that monitored the Raft node has exited, so check for a failure directly.
         match self.member.node.fatal().now_or_never() {
             Some(reason) => Err(EmbedError::Failed(reason.to_string())),
             None => Ok(()),
@@ -80,8 +80,8 @@ impl Running {
                 tracing::warn!(local_member_id = %member.id(), "no connected voter to transfer leadership to")
             }
             Ok(Some(to)) => {
-                // The new leader knows everything committed before only after it has committed an entry itself. In a
-                // cluster of two it needs this member for that. A linearizable read waits for it.
+                // A new leader only learns the full commit index once it has committed an entry in its own term. In a
+                // two-member cluster it needs this member for that, so wait for it with a linearizable read.
                 if !matches!(
                     timeout_at(deadline, member.linearizable()).await,
                     Ok(Ok(()))
@@ -93,12 +93,13 @@ impl Running {
         }
     }
 
-    /// Asks the voters in turn, the best one first. Returns the new leader, or `None` if no voter answers.
+    /// Tries to transfer leadership to each voter in turn, best candidate first. Returns the new leader, or `None` if
+    /// no voter is connected.
     async fn move_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
         let (member, mut declined) = (&self.member, Vec::new());
         while let Some(to) = member.node.successor(&declined).await {
             let mut moving = pin!(member.move_leader(to));
-            // raft gives a transfer up after this time, unless the election has begun.
+            // Raft abandons a transfer after one election timeout, unless the election has already started.
             match timeout(member.config.election_timeout(), &mut moving).await {
                 Err(_) if member.is_leader() => declined.push(to),
                 Err(_) => return moving.await.map(|()| Some(to)),

@@ -1,4 +1,4 @@
-//! Opens the store with the settings from the flags, once it is known to fit the log.
+//! Checks that the database is consistent with the WAL, and opens the store with the configured settings.
 
 use std::{
     io,
@@ -34,8 +34,7 @@ use super::{StartError, running::report_end};
 /// Below this quota, a full batch of 8 MiB is more than 3 % of it.
 const SMALL_QUOTA_BYTES: u64 = 256 << 20;
 
-/// Opens the store, and brings store and log in line with each other and with the flags. Reads every row once, so it
-/// blocks.
+/// Opens the store, and reconciles it with the WAL and the flags. Blocks, because it reads every row once.
 pub(super) fn open(
     config: &Config,
     log: &mut DurableLog,
@@ -47,7 +46,7 @@ pub(super) fn open(
     let mut settings = settings(config, recorder, ended);
     settings.member_id = log.metadata().node_id;
     log_quota(config.quota_backend_bytes);
-    // The last check: it reads the whole file before it writes.
+    // Opening is the final check: it reads the whole file before writing to it.
     let mut store = Store::open(settings)?;
     let id = log.metadata().node_id;
     store.defer_reads(move |request| RequestIds::is_of(id, request));
@@ -70,7 +69,7 @@ pub(super) fn open(
     Ok(store)
 }
 
-/// Checks the database against the log and the flags. Changes no file, except to convert the store of an earlier release.
+/// Checks the database against the WAL and the flags. Modifies no files, except to convert an earlier release's store.
 fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
     check_exists(config, log.snapshot())?;
     convert_store(&earlier_store(config), &config.database_path())
@@ -95,7 +94,8 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
     Ok(stored)
 }
 
-/// Fails if one meta page is invalid. The database may then open at an earlier commit, and only look old.
+/// Fails if one meta page is invalid. The database then opens at an earlier commit, so the corruption would look like
+/// stale data.
 fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
     let remains = DatabaseFile::open_to_read(&path).and_then(Remains::on);
     if remains.is_ok_and(|remains| remains.lists().len() == 1) {
@@ -106,7 +106,7 @@ fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Checks and returns the received database that must replace one which has `applied` this index.
+/// Validates and returns the received snapshot database, if one must replace a database whose last index is `applied`.
 fn to_install(
     config: &Config,
     log: &DurableLog,
@@ -152,8 +152,8 @@ fn force_new_cluster(
     Ok(detect_downgrade(config.highest_version(), cluster_version)?)
 }
 
-/// Checks that there is a database with the state of `snapshot`, from which the log starts: the member's own, or the one
-/// received with the snapshot. Opening the store would create an empty one.
+/// Checks that a database exists for the `snapshot` from which the log starts: either the member's own, or the one
+/// received with the snapshot. Otherwise, opening the store would create an empty database.
 fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), StartError> {
     let Some(metadata) = snapshot.and_then(|snapshot| snapshot.metadata.as_ref()) else {
         return Ok(());
@@ -174,8 +174,8 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
     Err(StartError::DatabaseMissing(path))
 }
 
-/// Checks that a database with entries has its log. Otherwise, the start would create a new one and fail after that.
-/// Nor may an empty cluster take the place of one whose files were deleted.
+/// Checks that a non-empty database has its WAL. Otherwise startup would create a new WAL and then fail. Also prevents
+/// an empty cluster from being bootstrapped in place of one whose files were deleted.
 pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<(), StartError> {
     if DurableLog::exists(options)? {
         return Ok(());
@@ -194,7 +194,7 @@ pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<
     }
 }
 
-/// The file of earlier releases.
+/// Returns the path of the store file that earlier releases used.
 fn earlier_store(config: &Config) -> PathBuf {
     config.member_dir().join("store.redb")
 }
@@ -216,7 +216,8 @@ fn settings(
     if let Some(interval) = config.backend_batch_interval {
         store.flush_interval = interval;
     } else if config.snapshot_count < 1000 || quota.is_some_and(|quota| quota < SMALL_QUOTA_BYTES) {
-        // Snapshots wait for a commit, and the quota counts only what is committed. So both need etcd's interval here.
+        // Snapshots wait for a commit, and the quota counts only committed data, so both need etcd's shorter interval
+        // in this case.
         store.flush_interval = Duration::from_millis(100);
     }
     if let Some(limit) = config.backend_batch_limit {
@@ -230,7 +231,7 @@ fn settings(
     store
 }
 
-/// The settings that decide what an entry does.
+/// Returns the settings that affect the outcome of applying an entry.
 pub(super) fn rules(config: &Config) -> ApplyRules {
     ApplyRules {
         max_learners: config.max_learners,
@@ -239,14 +240,14 @@ pub(super) fn rules(config: &Config) -> ApplyRules {
     }
 }
 
-/// The shortest TTL of a lease: 1.5 election timeouts in whole ticks, rounded up to seconds. It is replicated, so it must
-/// be Go's (etcd: etcdserver/server.go, `minTTL`).
+/// Returns the minimum lease TTL: 1.5 election timeouts in whole ticks, rounded up to seconds. It affects replicated
+/// state, so it must match etcd's (etcd: etcdserver/server.go, `minTTL`).
 fn min_lease_ttl_s(election_ticks: u64, heartbeat_ms: u64) -> i64 {
     let ms = 3 * election_ticks / 2 * heartbeat_ms;
     i64::try_from(ms.div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
-/// Logs `--quota-backend-bytes` in etcd's words (etcd: storage/quota.go).
+/// Logs `--quota-backend-bytes` with etcd's messages (etcd: storage/quota.go).
 fn log_quota(bytes: i64) {
     let limit = Quota::new(bytes).limit();
     let message = match bytes {
@@ -278,7 +279,7 @@ fn defragment(reader: &Reader, threshold: u64) {
         // Cannot fail: the receiver is below.
         let _ = ended.send(outcome);
     });
-    // A failure only leaves the database large.
+    // A failure is harmless: the database just stays large.
     if let Ok(Err(error)) = end.recv() {
         tracing::warn!(%error, "failed to defragment the database");
     }

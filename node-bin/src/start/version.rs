@@ -1,7 +1,7 @@
-//! Chooses the version that a member announces.
+//! Chooses the server version that a member advertises.
 //!
-//! Invariant: without the flag it never makes a cluster rise to the newest version, because the older servers would then
-//! refuse to start.
+//! Invariant: unless the version is set by flag, a member never raises the cluster to the newest version, because older
+//! servers would then refuse to start.
 
 use std::{future::ready, sync::Arc};
 
@@ -10,8 +10,8 @@ use node_config::{Config, version::Version};
 use node_member::{bootstrap::join, peers::peer_client::PeerClient};
 use transport_core::MemberId;
 
-/// The configuration with the version that fits the cluster. `stored` is the cluster version in the database. A member
-/// that joins has none, and asks the `remotes`.
+/// Returns the configuration with a server version that matches the cluster. `stored` is the cluster version in the
+/// database. A joining member has none, and asks the `remotes` instead.
 pub(super) async fn fitted(
     config: Arc<Config>,
     stored: Option<Version>,

@@ -1,6 +1,6 @@
-//! A part of the server `node-bin`: its log, metrics, traces and profiles, each in the form of etcd's.
+//! Logging, metrics, tracing and profiling for the `node-bin` server, in etcd-compatible formats.
 //!
-//! Invariant: nothing here changes what a member does.
+//! Invariant: nothing in this crate affects a member's behaviour.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,9 @@
-//! The log, in the format of etcd's zap logger, because test harnesses and log shippers parse it.
+//! Logging in the format of etcd's zap logger, which test harnesses and log shippers parse.
 //!
-//! Events come through `tracing`: the message becomes `msg`, and field names get dashes for underscores. A field `fatal
-//! = true` sets the level `fatal`. Invariant: each line is written in one write.
+//! Events are emitted through `tracing`. The message becomes `msg`, underscores in field names become dashes, and the
+//! field `fatal = true` sets the level to `fatal`.
+//!
+//! Invariant: each line is emitted in a single write.
 
 mod announce;
 mod layer;
@@ -30,7 +32,7 @@ use self::{layer::ZapLayer, output::Output, queue::Queue, writer::Writer};
 /// The queues of this process's log, if it has any.
 static QUEUES: OnceLock<Vec<Arc<Queue>>> = OnceLock::new();
 
-/// Why the log cannot be set up.
+/// An error from initialising logging.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     /// A log file cannot be opened.
@@ -41,25 +43,25 @@ pub enum InitError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// This process already has a log.
+    /// Logging is already initialised in this process.
     #[error("the log of this process is already set up")]
     Twice,
 }
 
-/// Sets up the log of a command. Each line is written before the logging call returns, so it keeps its place in the
-/// command's other output. A program that runs a member takes [`init_queued`].
+/// Initialises synchronous logging for a command-line tool. Each line is written before the logging call returns, so it
+/// stays in order with the tool's other output. Programs that run a member should use [`init_queued`].
 pub fn init(config: &LogConfig) -> Result<(), InitError> {
     install(config, Writer::direct(Output::open_all(config)?))
 }
 
-/// Sets up the log of a server. Call [`flush`] before the process ends.
+/// Initialises non-blocking logging for a server. Call [`flush`] before the process exits.
 ///
-/// Each output gets a thread, for which up to 8 MiB of lines wait. Further lines are dropped; a metric counts them, and a
-/// warning takes their place. Only a line of level `fatal` makes its caller wait, as [`flush`] does.
+/// Each output has its own thread and a queue of up to 8 MiB. When the queue is full, lines are dropped, counted in a
+/// metric, and replaced by a warning. Only a `fatal` line blocks the caller, in the same way as [`flush`].
 pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
     start_queued(config).map_err(|error| match error {
         QueuedError::Init(error) => error,
-        // `InitError` is exhaustive.
+        // `InitError` is exhaustive, so no variant can be added for this case.
         QueuedError::Thread(source) => InitError::Open {
             path: "the thread of the log".into(),
             source,
@@ -67,20 +69,20 @@ pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
     })
 }
 
-/// Why the log of a server cannot be set up.
+/// An error from initialising a server's logging.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueuedError {
-    /// A cause that any log may have.
+    /// An error that also applies to synchronous logging.
     #[error(transparent)]
     Init(#[from] InitError),
-    /// The thread of an output cannot start.
+    /// An output's writer thread could not be spawned.
     #[error("cannot start a thread for the log: {0}")]
     Thread(#[source] io::Error),
 }
 
-/// As [`init_queued`], with the true type of each cause.
+/// Like [`init_queued`], but returns a more precise error type.
 #[doc(hidden)]
 pub fn start_queued(config: &LogConfig) -> Result<(), QueuedError> {
     let outputs = Output::open_all(config)?.into_iter();
@@ -96,14 +98,14 @@ fn install(config: &LogConfig, writer: Writer) -> Result<(), InitError> {
     tracing::subscriber::set_global_default(subscriber).map_err(|_| InitError::Twice)
 }
 
-/// Waits until the lines of [`init_queued`] are written, for at most two seconds.
+/// Waits up to two seconds for the lines queued since [`init_queued`] to be written.
 pub fn flush() {
     if let Some(queues) = QUEUES.get() {
         writer::flush(queues);
     }
 }
 
-/// The bytes that wait for the outputs and the number of dropped lines, if the log has queues.
+/// Returns the number of queued bytes and of dropped lines, if logging is queued.
 pub(crate) fn backlog() -> Option<(usize, u64)> {
     let queues = QUEUES.get()?;
     let bytes = queues.iter().map(|queue| queue.bytes()).sum();

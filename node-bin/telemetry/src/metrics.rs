@@ -1,7 +1,8 @@
-//! The metrics of a member: the recorder that all crates register on, and the text of `/metrics`.
+//! A member's metrics: the recorder that all crates register with, and the rendering of `/metrics`.
 //!
-//! Names, types, labels and buckets are etcd's, because dashboards and alerts depend on them. Invariant: every
-//! histogram has buckets; without them the exporter would write a summary.
+//! Names, types, labels and buckets match etcd's, because dashboards and alerts depend on them.
+//!
+//! Invariant: every histogram has buckets. Without them, the exporter would render it as a summary.
 
 #[doc(hidden)]
 pub mod chores;
@@ -32,8 +33,8 @@ use self::{
     exporters::Exporters,
 };
 
-/// Interval of the exporter's upkeep. Until then it keeps every histogram sample: at 10^6 samples a second, one run
-/// frees about 40 MB.
+/// Interval of the exporter's upkeep. Histogram samples are buffered between runs, so at 10^6 samples per second each
+/// run frees about 40 MB.
 const UPKEEP: Duration = Duration::from_secs(2);
 
 /// The metrics of all layers of a member, with their buckets and help texts.
@@ -101,13 +102,13 @@ impl Metrics {
         let _ = self.ended.set(ended);
     }
 
-    /// The text of `/metrics`. Takes about 50 µs per KB, so the caller chooses the thread.
+    /// Renders `/metrics`. This takes about 50 µs per KB, so choose the calling thread accordingly.
     pub fn render(&self) -> String {
         self.render_with(&self.numerous)
     }
 
-    /// As [`render`](Self::render), at a third of the cost: it counts no messages of calls, and no finished calls but those
-    /// of `Snapshot`.
+    /// Like [`render`](Self::render), at a third of the cost. Omits the gRPC message counters, and the completed-RPC
+    /// counters except for `Snapshot`.
     pub fn render_brief(&self) -> String {
         self.render_with(&self.backups)
     }

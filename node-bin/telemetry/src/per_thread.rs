@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 /// Values per core. Additional threads share values.
 const VALUES_PER_CORE: usize = 2;
 
-/// The values. Their number is a power of two, so that a mask replaces a slow division.
+/// Per-thread values. The count is a power of two, so that indexing uses a mask instead of a division.
 pub struct PerThread<T>(Box<[Padded<T>]>);
 
-/// A value has cache lines of its own. Processors load them in pairs.
+/// Pads a value to two cache lines, because processors fetch them in pairs.
 #[derive(Default)]
 #[repr(align(128))]
 struct Padded<T>(T);

@@ -1,6 +1,6 @@
-//! Profiles below `/debug/pprof/`, which `go tool pprof` and scrapers read (etcd: pkg/debugutil/pprof.go).
+//! Serves profiles under `/debug/pprof/` for `go tool pprof` and profile scrapers (etcd: pkg/debugutil/pprof.go).
 //!
-//! Only the CPU profile has samples. The others are valid and empty, because scrapers ask for them too.
+//! Only the CPU profile contains samples. The others are valid but empty, and exist because scrapers request them too.
 
 mod format;
 mod recording;
@@ -26,10 +26,10 @@ use self::format::Recorded;
 
 /// The prefix of all paths.
 pub const PATH: &str = "/debug/pprof/";
-/// Length of a profile if the request has none, as in Go.
+/// Default profile duration, as in Go.
 const SECONDS: u64 = 30;
 const SECONDS_MAX: u64 = 600;
-/// Profiles of Go's runtime.
+/// Profiles that are specific to the Go runtime.
 const EMPTY: [&str; 6] = [
     "allocs",
     "block",
@@ -39,13 +39,13 @@ const EMPTY: [&str; 6] = [
     "threadcreate",
 ];
 
-/// The routes of the profiles. A CPU profile needs the system's folder for temporary files.
+/// Returns the profiling routes. CPU profiling requires the system's temporary directory.
 pub fn router() -> Router {
     routes(None)
 }
 
-/// Like [`router`], also for a system without temporary files, such as a container. The first CPU profile then replaces
-/// the folder `spare` with an empty one.
+/// Like [`router`], but also works without a temporary directory, as in some containers. In that case, the first CPU
+/// profile replaces `spare` with an empty directory and uses that.
 pub fn router_with_folder(spare: &Path) -> Router {
     routes(Some(spare.into()))
 }
@@ -81,12 +81,12 @@ async fn command_line() -> Response {
     )
 }
 
-/// Says that symbols exist. The profiles have the names of functions already.
+/// Reports that symbols are available. The profiles already contain function names.
 async fn symbol() -> Response {
     build_response(StatusCode::OK, TEXT, "num_symbols: 1\n")
 }
 
-/// Records where the process spends CPU time. It ends early if the client leaves.
+/// Records a CPU profile. Stops early if the client disconnects.
 async fn cpu(
     State(spare): State<Option<Arc<Path>>>,
     Query(query): Query<HashMap<String, String>>,

@@ -1,17 +1,17 @@
-//! Hides secrets in the command line and in variables, before the log or an endpoint shows them.
+//! Redacts secrets from command-line arguments and environment variables before they are logged or served.
 
 use std::env;
 
 const HIDDEN: &str = "(secret)";
 
-/// The words of this process's command line, without secrets.
+/// Returns this process's command-line arguments with secrets redacted.
 pub fn command_line() -> Vec<String> {
     let words = env::args_os().map(|word| word.to_string_lossy().into_owned());
     let words = Vec::from_iter(words);
     Vec::from_iter(arguments(&words).into_iter().map(String::from))
 }
 
-/// The arguments without secrets. A password may be the word after its flag.
+/// Redacts a list of arguments. A password may be in the argument that follows its flag.
 pub(crate) fn arguments(words: &[String]) -> Vec<&str> {
     let shown = |(at, one): (usize, _)| match words[..at].last() {
         Some(flag) if flag.starts_with('-') && !flag.contains('=') => value(flag, one),
@@ -20,7 +20,7 @@ pub(crate) fn arguments(words: &[String]) -> Vec<&str> {
     Vec::from_iter(words.iter().map(String::as_str).enumerate().map(shown))
 }
 
-/// The value of a flag or a variable, unless it is a secret.
+/// Returns the value of a flag or variable, redacted if it is a secret.
 pub(crate) fn value<'a>(name: &str, value: &'a str) -> &'a str {
     match has_password(name, value) {
         true => HIDDEN,
@@ -28,9 +28,10 @@ pub(crate) fn value<'a>(name: &str, value: &'a str) -> &'a str {
     }
 }
 
-/// Hides `NAME=PASSWORD`, and what people give to the flags of the backup by mistake: a private key, or keys in the URL.
+/// Redacts `NAME=PASSWORD`, as well as secrets that users pass to the backup flags by mistake: a private key, or
+/// credentials in the URL.
 pub(crate) fn word(word: &str) -> &str {
-    // An abstract Unix socket has an `@` too, but no user before it.
+    // An abstract Unix socket address also contains `@`, but has no user name before it.
     let user = word
         .split_once("://")
         .and_then(|(_, rest)| rest.split_once('@'));
@@ -41,10 +42,11 @@ pub(crate) fn word(word: &str) -> &str {
     if is_secret { HIDDEN } else { word }
 }
 
-/// Whether a flag or a variable has a password. Names that we do not know count too, such as `ETCD_ROOT_PASSWORD`.
+/// Whether a flag or variable holds a password. This includes unrecognised names such as `ETCD_ROOT_PASSWORD`.
 fn has_password(name: &str, value: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    // Go's help offers `USER:PASSWORD` for `--discovery-user`, although its server takes all of it as the name.
+    // etcd's help text suggests `USER:PASSWORD` for `--discovery-user`, although etcd treats the whole value as the
+    // user name.
     name.ends_with("password") || (name.ends_with("user") && value.contains(':'))
 }
 

@@ -1,8 +1,10 @@
-//! Traces: spans of recorded calls, sent to a collector by OTLP (etcd: embed/config_tracing.go).
+//! Distributed tracing: exports spans of sampled RPCs to an OTLP collector (etcd: embed/config_tracing.go).
 //!
-//! A call is recorded if its caller records it. Calls without a trace are recorded at random, at the rate of
-//! `--distributed-tracing-sampling-rate`. A recorded call has a [`CallSpan`], and a [`StepSpan`] for what the member does
-//! for it, as in etcd 3.7. Invariant: no call waits for the collector.
+//! An RPC is sampled if the client's trace context is sampled. RPCs without a trace context are sampled randomly, at
+//! `--distributed-tracing-sampling-rate`. As in etcd 3.7, a sampled RPC has a [`CallSpan`], and a child [`StepSpan`]
+//! for the member's handling of the request.
+//!
+//! Invariant: no RPC ever waits for the collector.
 
 mod context;
 mod exporter;
@@ -37,19 +39,19 @@ pub use self::{
     steps::{Step, Streamed},
 };
 
-/// Largest number of events in a span, as in the libraries of OpenTelemetry.
+/// Maximum number of events in a span, as in the OpenTelemetry SDKs.
 const EVENTS_MAX: usize = 128;
-/// The caller records the trace.
+/// Span flag: the trace is sampled.
 const SAMPLED: u32 = 1;
-/// It is known whether the parent is in another process.
+/// Span flag: it is known whether the parent is in another process.
 const HAS_IS_REMOTE: u32 = 0x100;
-/// The parent is in another process.
+/// Span flag: the parent is in another process.
 const IS_REMOTE: u32 = 0x200;
 
-/// Decides which calls are recorded.
+/// Decides which RPCs are sampled.
 pub struct Tracer {
     queue: Arc<SpanQueue>,
-    /// Trace IDs whose last 63 bits are below this are recorded.
+    /// A trace is sampled if the upper 63 bits of its ID's low half are below this threshold.
     recorded_below: u64,
 }
 
@@ -64,7 +66,7 @@ impl Tracer {
         }
     }
 
-    /// Starts the span of a call, if the call is recorded.
+    /// Starts the span for an RPC, if the RPC is sampled.
     pub fn call(
         &self,
         path: &'static str,
@@ -92,7 +94,7 @@ impl Tracer {
     }
 }
 
-/// The span of a recorded call.
+/// The span of a sampled RPC.
 pub struct CallSpan {
     queue: Arc<SpanQueue>,
     path: &'static str,
@@ -105,7 +107,7 @@ pub struct CallSpan {
 }
 
 impl CallSpan {
-    /// Records that something happened now.
+    /// Adds an event with the current time.
     pub fn event(&self, name: &str) {
         let mut events = self.events.lock();
         if events.len() < EVENTS_MAX {
@@ -117,7 +119,7 @@ impl CallSpan {
         }
     }
 
-    /// Starts a step. It ends when it is dropped.
+    /// Starts a child span, which ends when it is dropped.
     pub fn step(self: &Arc<Self>, request: &impl Step) -> StepSpan {
         let (name, attributes) = request.describe();
         StepSpan {
@@ -128,7 +130,7 @@ impl CallSpan {
         }
     }
 
-    /// Ends the span with the outcome of the call.
+    /// Ends the span with the RPC's status.
     pub fn end(&self, code: Code, error: Option<&impl ToString>) {
         let name = self.path.trim_start_matches('/');
         let (service, method) = name.split_once('/').unwrap_or((name, ""));
@@ -158,7 +160,7 @@ impl CallSpan {
         });
     }
 
-    /// A span that ends now, with the events since the last one.
+    /// Builds a span that ends now and contains the events recorded since the previous span.
     fn span(&self, name: &str, attributes: Vec<KeyValue>) -> Span {
         Span {
             trace_id: self.parent.trace_id.to_be_bytes().into(),
@@ -172,7 +174,7 @@ impl CallSpan {
     }
 }
 
-/// Whether the server is to blame for an error with this code.
+/// Whether this status code indicates a server-side error.
 fn is_fault(code: Code) -> bool {
     matches!(
         code,
@@ -185,7 +187,7 @@ fn is_fault(code: Code) -> bool {
     )
 }
 
-/// The span of a step within a call.
+/// The span of one step within an RPC.
 pub struct StepSpan {
     call: Arc<CallSpan>,
     name: &'static str,
@@ -207,7 +209,7 @@ impl Drop for StepSpan {
     }
 }
 
-/// The times of a call, in nanoseconds since 1970. They never go back, even if the system's clock does.
+/// Provides an RPC's timestamps in Unix nanoseconds. They are monotonic even if the system clock steps back.
 struct Clock {
     begun: u64,
     since: Instant,

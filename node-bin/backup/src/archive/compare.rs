@@ -47,7 +47,7 @@ pub enum Agreement {
     Unknown(String),
 }
 
-/// A history with its description.
+/// A history with its metadata.
 #[derive(Clone, Copy)]
 pub(super) struct Described<'a> {
     pub history: &'a History,
@@ -80,10 +80,10 @@ impl Pair<'_> {
         })
     }
 
-    /// Interprets the error of a replay. Fails if it is not the histories' fault.
+    /// Converts a replay error into a comparison result. Returns the error if the histories are not its cause.
     fn failed(self, error: BackupError) -> Result<Agreement, BackupError> {
         match error {
-            // Its advice is about exports.
+            // Unwrap this error, because its advice applies only to exports.
             BackupError::Stopped { source, .. } => self.failed(*source),
             BackupError::Diverged { index, difference } => {
                 Ok(self.mismatch(index, format!("the replay gives {difference}")))
@@ -95,8 +95,8 @@ impl Pair<'_> {
 }
 
 impl Archive {
-    /// Compares the histories of each cluster, or `only` one with its neighbours. Skips histories without a readable
-    /// `info`, which fail their own verification.
+    /// Compares the histories of each cluster, or just the history in `only` with its neighbours. Skips histories
+    /// without a readable `info`, which fail their own verification.
     pub fn compare_histories(
         &self,
         only: Option<HistoryId>,
@@ -131,13 +131,13 @@ impl Archive {
         });
         let mut comparisons = Vec::new();
         for cluster in all.chunk_by(|a, b| a.info.cluster_id == b.info.cluster_id) {
-            // The histories so far with their last index, the one that reaches furthest first.
+            // The histories seen so far with their last indexes, in descending order of last index.
             let mut partners: Vec<(Described<'_>, u64)> = Vec::new();
             for &later in cluster {
                 let Some(start) = later.history.first_base() else {
                     continue;
                 };
-                // If the best partner is unreadable, another overlapping history takes its place.
+                // If the best partner is unreadable, fall back to another overlapping history.
                 let overlapping = partners.partition_point(|(_, end)| *end >= start);
                 for &(earlier, _) in partners.iter().take(overlapping.max(1)) {
                     let ids = [earlier.history.id, later.history.id];
@@ -259,7 +259,8 @@ impl Archive {
     }
 }
 
-/// The histories whose segments lead from a base of `from` to entry `index`, or else the first entry that none has.
+/// Returns a chain of histories whose segments lead from a base of `from` to entry `index`. On failure, returns the
+/// first entry that no history contains.
 fn route<'a>(from: Described<'a>, index: u64, cluster: &[Described<'a>]) -> Result<Chain<'a>, u64> {
     let mut reached = from.history.end().index.min(index);
     let mut chain = vec![(from.link(), reached)];

@@ -1,4 +1,4 @@
-//! Reads objects in order, with a bounded read-ahead, and checks them.
+//! Downloads and verifies objects in order, with bounded read-ahead.
 
 use std::{
     collections::VecDeque,
@@ -23,16 +23,16 @@ use crate::{
 
 /// Bytes per request.
 const PIECE_BYTES: u64 = 8 << 20;
-/// Bytes that are requested and not yet taken.
+/// Maximum number of bytes requested but not yet consumed.
 const AHEAD_BYTES_MAX: u64 = 4 * PIECE_BYTES;
 
 type Pieces<'a> = Box<dyn Iterator<Item = (Name, Range<u64>)> + 'a>;
 
-/// Objects on their way. The caller takes them in their order, and none after an error.
+/// A sequence of in-flight downloads. The caller must consume them in order, and stop at the first error.
 pub(super) struct Downloads<'a> {
     archive: &'a Archive,
     unsent: Peekable<Pieces<'a>>,
-    /// Each with its length.
+    /// Outstanding requests, each with its length.
     sent: VecDeque<(u64, Request<Bytes>)>,
 }
 
@@ -69,7 +69,7 @@ impl Archive {
 }
 
 impl Downloads<'_> {
-    /// The content of the next object, in memory.
+    /// Reads the content of the next object into memory.
     pub(super) fn content(
         &mut self,
         name: Name,
@@ -105,7 +105,7 @@ impl Downloads<'_> {
         object.failure.map_or(outcome, Err)
     }
 
-    /// Returns the next piece, and the length that was asked for.
+    /// Returns the next chunk and its requested length.
     fn next_piece(&mut self) -> Option<(u64, Result<Bytes, BackupError>)> {
         let mut ahead: u64 = self.sent.iter().map(|(bytes, _)| bytes).sum();
         while self.sent.len() < IN_FLIGHT_MAX
@@ -129,7 +129,7 @@ struct Object<'a, 'b> {
     downloads: &'a mut Downloads<'b>,
     left: u64,
     piece: Bytes,
-    /// Kept apart, so that a bucket that fails is not reported as a damaged object.
+    /// Stored separately, so that a bucket failure is not reported as a corrupt object.
     failure: Option<BackupError>,
 }
 

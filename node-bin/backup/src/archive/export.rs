@@ -1,4 +1,4 @@
-//! Point-in-time recovery: writes a state of a history as a snapshot file.
+//! Point-in-time recovery: exports the state at a point in a history as a snapshot file.
 
 use std::path::Path;
 
@@ -7,20 +7,20 @@ use kvstore::pb::etcdserverpb::AlarmMember;
 use super::{Archive, History, Progress, Target, replay::Replay};
 use crate::error::BackupError;
 
-/// The state in an exported file.
+/// Describes an exported snapshot.
 pub struct Exported {
-    /// Index of its last entry.
+    /// Index of the last applied entry.
     pub index: u64,
-    /// Its revision.
+    /// The store revision.
     pub revision: i64,
-    /// Length of the file.
+    /// File size in bytes.
     pub bytes: u64,
-    /// The active alarms, which a restore keeps.
+    /// The active alarms, which are preserved by a restore.
     pub alarms: Vec<AlarmMember>,
 }
 
 impl Archive {
-    /// Writes a state as a snapshot file, which must not exist.
+    /// Writes the state at `target` to a snapshot file. `path` must not exist.
     pub fn export(
         &self,
         history: &History,
@@ -68,7 +68,7 @@ impl Archive {
         Ok(state)
     }
 
-    /// The last entry that the sender has applied before this time.
+    /// Returns the index of the last entry that the sender applied before `time_ms`.
     fn index_at(&self, history: &History, time_ms: u64) -> Result<u64, BackupError> {
         let mut known = history.known_before(time_ms);
         let mut segments = history.segments.iter().copied();
@@ -79,7 +79,7 @@ impl Archive {
                 let index = record.entry.index;
                 match known {
                     _ if record.time_ms < time_ms => known = known.max(Some(index)),
-                    // The missing entries may be on either side of the time.
+                    // The missing entries could have been applied before or after the target time.
                     Some(known) if known + 1 < index => return Err(BackupError::Gap(known + 1)),
                     _ => break,
                 }
@@ -94,7 +94,8 @@ impl Archive {
         }
     }
 
-    /// An idle cluster has no entries, so only another history shows that this one has ended before the time.
+    /// Fails if the history ended before `time_ms`. An idle cluster produces no entries, so only another history can
+    /// show that.
     fn check_none_goes_on(&self, history: &History, time_ms: u64) -> Result<(), BackupError> {
         let (cluster_id, end) = (self.info(history)?.cluster_id, history.end().index);
         for other in self.histories()?.iter().rev() {

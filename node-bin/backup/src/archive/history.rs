@@ -1,31 +1,31 @@
-//! What the names of a history's objects say. Pure: nothing here reads an object.
+//! Describes a history using only its object names and sizes. This module performs no I/O.
 
 use crate::{
     error::BackupError,
     name::{BaseName, HistoryId, Name, SegmentName},
 };
 
-/// The objects of a history, each with its length.
+/// The objects that make up a history, with their sizes.
 pub struct History {
-    /// Its name.
+    /// The history's ID.
     pub id: HistoryId,
-    /// By ascending index.
+    /// Bases in ascending index order.
     pub bases: Vec<(BaseName, u64)>,
-    /// By ascending index.
+    /// Segments in ascending index order.
     pub segments: Vec<(SegmentName, u64)>,
     pub(super) info_bytes: Option<u64>,
 }
 
-/// A state in a history.
+/// A point in a history.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
     /// The state before the entry with this index.
     Before(u64),
     /// The last state with this revision.
     Revision(i64),
-    /// The state at this Unix time in milliseconds, by the sender's clock.
+    /// The state at this Unix time in milliseconds, according to the sender's clock.
     At(u64),
-    /// The last state.
+    /// The latest state.
     End,
 }
 
@@ -53,7 +53,7 @@ impl History {
         self
     }
 
-    /// The highest index, revision and time of its objects. Zeros if it has none.
+    /// Returns the highest index, revision and time among the objects, or zeros if there are none.
     pub fn end(&self) -> BaseName {
         let bases = self
             .bases
@@ -73,14 +73,14 @@ impl History {
         }
     }
 
-    /// The length of its objects.
+    /// Returns the total size of the objects.
     pub fn bytes(&self) -> u64 {
         let bases = self.bases.iter().map(|(_, bytes)| *bytes);
         let segments = self.segments.iter().map(|(_, bytes)| *bytes);
         bases.chain(segments).chain(self.info_bytes).sum()
     }
 
-    /// The time of its first base or segment. The highest number if it has none.
+    /// Returns the time of the first base or segment, or `u64::MAX` if there is none.
     pub(super) fn first_time_ms(&self) -> u64 {
         let base = self.bases.first().map(|(base, _)| base.time_ms);
         let segment = self.segments.first().map(|(own, _)| own.time_ms);
@@ -92,7 +92,8 @@ impl History {
         self.bases.first().map(|(base, _)| base.index)
     }
 
-    /// The last entry that its segments reach from entry `index` without a gap; `index` if they do not continue it.
+    /// Returns the last entry reachable from `index` through contiguous segments, or `index` itself if no segment
+    /// continues from it.
     pub(super) fn logged_after(&self, index: u64) -> u64 {
         let mut reached = index;
         for (name, _) in &self.segments {
@@ -103,14 +104,14 @@ impl History {
         reached
     }
 
-    /// The index of its first base, or that before its first entry if that is lower.
+    /// Returns the lower of the first base's index and the index preceding the first logged entry.
     pub(super) fn begin(&self) -> Option<u64> {
         let segment = self.segments.first().map(|(own, _)| own.first - 1);
         self.first_base().into_iter().chain(segment).min()
     }
 
-    /// The highest index of which the names show that it was applied before this time. If the clock was set back, the
-    /// first time counts.
+    /// Returns the highest index that, according to the object names, was applied before `time_ms`. If the clock was
+    /// set back, the first occurrence of that time is used.
     pub(super) fn known_before(&self, time_ms: u64) -> Option<u64> {
         let bases = self.bases.iter().map(|(own, _)| (own.time_ms, own.index));
         let segments = self.segments.iter().map(|(own, _)| (own.time_ms, own.last));
@@ -119,14 +120,14 @@ impl History {
         before.map(|(_, index)| index).max()
     }
 
-    /// The bases that do not go beyond this index and this revision.
+    /// Returns the bases at or before both `index` and `revision`.
     pub(super) fn bases_up_to(&self, index: u64, revision: i64) -> &[(BaseName, u64)] {
         let bases = self.bases.iter();
         let usable = bases.take_while(|(base, _)| base.index <= index && base.revision <= revision);
         &self.bases[..usable.count()]
     }
 
-    /// The error for a state that it does not have.
+    /// Builds the error for a target outside this history.
     pub(super) fn out_of_range(&self) -> BackupError {
         let history = self.id.to_string();
         let shown = |at: &BaseName| format!("--before {} (revision {})", at.index + 1, at.revision);
@@ -140,7 +141,7 @@ impl History {
         }
     }
 
-    /// The segments with entries after `after`, up to `until`.
+    /// Returns the segments that contain entries in the range `(after, until]`.
     pub(super) fn between(
         &self,
         after: u64,

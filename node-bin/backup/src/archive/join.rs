@@ -1,27 +1,29 @@
-//! Reaches a state before the first base of its history, through the other histories of its member.
+//! Reconstructs a state that precedes a history's first base, by joining it with the same member's other histories.
 //!
-//! A member may stop before its first base is stored, and the first release copied that base only after it had caught up.
+//! This is needed because a member may stop before its first base is stored, and because the first release took that
+//! base only after catching up.
 //!
-//! Invariant: histories join only on proof. Their indexes meet, and the replay through all of them equals the next base.
-//! Times only choose which histories are tried.
+//! Invariant: histories are joined only if their indexes are contiguous and replaying through all of them reproduces
+//! the next base. Timestamps only determine which histories are tried.
 
 use kvstore::salvage::ApplyRules;
 
 use super::{Archive, History, replay::Replay, verify::compare};
 use crate::{error::BackupError, name::Name};
 
-/// A history of the member, with the settings for its entries.
+/// One of the member's histories, with the settings needed to apply its entries.
 #[derive(Clone, Copy)]
 pub(super) struct Link<'a> {
     pub history: &'a History,
     pub rules: ApplyRules,
 }
 
-/// Histories whose indexes meet, each with the index up to which it is replayed. The first has a base to start from.
+/// Contiguous histories, each with the index up to which it is replayed. The first one has a base to start from.
 pub(super) type Chain<'a> = Vec<(Link<'a>, u64)>;
 
 impl Archive {
-    /// The state after entry `until`, or the last one up to `revision_max`. `None` if no indexes meet.
+    /// Reconstructs the state after entry `until`, or the last state up to `revision_max`. Returns `None` if there is
+    /// no contiguous chain.
     pub(super) fn join(
         &self,
         history: &History,
@@ -43,7 +45,7 @@ impl Archive {
                 _ => {}
             }
         }
-        // The history before this one comes first, and the one after it last.
+        // Sort so that the preceding history comes first and the following one last.
         others.sort_by_key(|(earlier_ms, _)| *earlier_ms);
         let others = others.into_iter().map(|(_, link)| link).collect();
         let rules = info.rules;
@@ -52,7 +54,7 @@ impl Archive {
         };
         self.prove(&chain).map_err(|error| {
             let source = match error {
-                // Its advice is about an entry of any of the histories.
+                // Unwrap this error, because its advice may refer to an entry in any of the histories.
                 BackupError::Stopped { source, .. } => source,
                 error if error.is_damage() => Box::new(error),
                 error => return error,
@@ -93,8 +95,8 @@ impl Archive {
     }
 }
 
-/// Extends `own` to a base on both sides of entry `until`. Of the `others` that fit, it takes the first as an earlier
-/// history, and the last as a later one. The last history of the chain ends at its first base.
+/// Extends `own` into a chain with a base on each side of entry `until`. Among suitable `others`, it prefers the first
+/// as a predecessor and the last as a successor. The chain's last history ends at its first base.
 fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Chain<'a>> {
     let last_of = |link: Link<'_>| {
         link.history
@@ -103,7 +105,8 @@ fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Cha
     };
     let mut chain = vec![(own, last_of(own))];
     let own_begin = own.history.begin()?;
-    // After a kill, a member starts behind the entries that it has sent. So its base may lie within an earlier history.
+    // A killed member can restart at an index below the entries it has already sent, so its base may fall within an
+    // earlier history.
     let has_base = |other: &History| other.first_base().is_some_and(|base| base <= own_begin);
     loop {
         let begin = chain[0].0.history.begin()?;

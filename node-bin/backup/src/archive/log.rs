@@ -1,4 +1,4 @@
-//! Reads the entries of a history without a replay.
+//! Reads a history's entries without replaying them.
 
 use std::ops::ControlFlow;
 
@@ -20,7 +20,7 @@ impl Archive {
             if !is_stale {
                 return self.log_after(history, since_ms, &mut visited, visit);
             }
-            // `prune` deletes the bases first. The segments before the one that stays are about to go.
+            // `prune` deletes bases first, so segments before the oldest remaining base are about to be deleted.
             let current = self.list(Some(history.id))?.pop();
             match current.as_ref().map(|own| (own, own.bases.first())) {
                 Some((current, Some((base, _)))) => {
@@ -32,8 +32,8 @@ impl Archive {
         })
     }
 
-    /// Warns of entries that none of `all` histories has, if a history that begins at `since_ms` or later follows them. A
-    /// kill leaves such a gap, and so does a snapshot from the leader.
+    /// Warns about entries that are missing from `all` histories, if they precede a history that starts at or after
+    /// `since_ms`. Such gaps occur when a member is killed or receives a snapshot from the leader.
     pub fn warn_of_gaps(&self, all: &[History], since_ms: u64) -> Result<(), BackupError> {
         let mut spans = Vec::new();
         for history in all {
@@ -79,7 +79,7 @@ impl Archive {
         if new.is_empty() {
             return Ok(());
         }
-        // Segments that a sender has stored in an emptied bucket have none.
+        // Segments that a sender stored after the bucket was emptied have no `info` object.
         if history.info_bytes.is_some() || !history.bases.is_empty() {
             self.info(history)?;
         }

@@ -1,10 +1,13 @@
-//! Deletes what no state after a cutoff needs.
+//! Backup retention: deletes objects that are not needed to restore any state after a cutoff time.
 //!
-//! Invariant: an object goes only if a newer backup was verified and stays. All checks come before the first deletion.
-//! Invariant: nothing is deleted from a cluster whose histories contradict each other. The older one may be the only good
-//! copy.
-//! Invariant: a history goes as a whole only if its sender has provably left it. A sender never reads the bucket, so it
-//! would go on to report coverage. A clock proves nothing: it may be wrong.
+//! Invariants:
+//!
+//! - An object is deleted only if a newer backup has been verified and is retained. All checks run before the first
+//!   deletion.
+//! - Nothing is deleted from a cluster whose histories contradict each other, because the older one may be the only
+//!   good copy.
+//! - An entire history is deleted only if its sender has provably stopped using it. A sender never reads the bucket, so
+//!   it would keep reporting coverage. Timestamps are not proof, because clocks can be wrong.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -20,13 +23,14 @@ use crate::{
     name::{BaseName, HistoryId, Name},
 };
 
-/// Objects of one history that can go.
+/// The objects that can be deleted from one history.
 pub struct Removal {
     /// The history.
     pub history: HistoryId,
-    /// Whether these are all of its objects.
+    /// Whether the entire history is deleted.
     pub is_whole: bool,
-    /// Each with its length. Bases come first and `info` last, so an interrupted removal leaves no base with a gap.
+    /// The objects and their sizes. Bases come first and `info` last, so an interrupted removal never leaves a base
+    /// followed by a gap.
     pub objects: Vec<(Name, u64)>,
 }
 
@@ -40,22 +44,22 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Whether it has all that `old` has, as far as names can show. Without a base from before the cutoff, the last state
-    /// of `old` may still have been the cluster's after it.
+    /// Whether this history supersedes `old`, as far as object names can show. It needs a base from before the cutoff,
+    /// because otherwise the last state of `old` may still have been current after the cutoff.
     fn reaches(&self, old: &Candidate) -> bool {
         self.info.cluster_id == old.info.cluster_id
             && self.anchor.is_some()
             && self.end.revision >= old.end.revision
     }
 
-    /// Whether the sender of `old` has begun this history later. It sends one at a time.
+    /// Whether the sender of `old` started this history later. A sender writes only one history at a time.
     fn succeeds(&self, old: &Candidate) -> bool {
         self.info.member_id == old.info.member_id
             && self.info.began_ms > old.info.began_ms
             && (self.end.revision, self.end.index) > (old.end.revision, old.end.index)
     }
 
-    /// The objects before the anchor, or all.
+    /// Returns the objects before the anchor, or all objects if `is_whole` is set.
     fn removal(&self, is_whole: bool) -> Removal {
         let History {
             id,
@@ -85,8 +89,8 @@ impl Candidate {
 }
 
 impl Archive {
-    /// Finds what can go if all states since `cutoff_ms` must stay. Verifies it and what replaces it, and compares
-    /// the histories of its cluster. Deletes nothing.
+    /// Determines which objects can be deleted while retaining every state since `cutoff_ms`. Verifies the affected
+    /// histories and their replacements, and compares the histories of each affected cluster. Deletes nothing.
     pub fn plan_removals(&self, cutoff_ms: u64) -> Result<Vec<Removal>, BackupError> {
         self.beside_prune(|_| self.plan_for(self.histories()?, cutoff_ms))
     }
@@ -98,7 +102,7 @@ impl Archive {
     ) -> Result<Vec<Removal>, BackupError> {
         let mut candidates = Vec::new();
         for history in histories {
-            // Segments that a sender has stored in an emptied bucket. Nothing shows whose they are, so they stay.
+            // Segments that a sender stored after the bucket was emptied. Their origin is unknown, so they are kept.
             if history.info_bytes.is_none() && history.bases.is_empty() {
                 continue;
             }
@@ -113,7 +117,7 @@ impl Archive {
         if candidates.is_empty() {
             return Err(BackupError::Empty(self.url.clone()));
         }
-        // A history is judged after all that could replace it.
+        // Evaluate each history after all those that could replace it.
         candidates.sort_by_key(|own| Reverse((own.end.revision, own.end.index, own.info.began_ms)));
         let (mut staying, mut leaving, mut removals) = (Vec::new(), Vec::new(), Vec::new());
         for mut candidate in candidates {
@@ -175,7 +179,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Whether a verified history that stays reaches `old`, and shows that its sender has moved on or was removed.
+    /// Whether a verified, retained history supersedes `old` and shows that its sender has moved on or was removed.
     fn is_replaced(&self, old: &Candidate, staying: &mut [Candidate]) -> Result<bool, BackupError> {
         if let Some(newer) = (staying.iter_mut()).find(|own| own.reaches(old) && own.succeeds(old))
         {
@@ -188,7 +192,8 @@ impl Archive {
         Ok(members.is_removed(MemberId(old.info.member_id)))
     }
 
-    /// Verifies a history, once. Only a replay from the bases that are to go shows whether their sender was damaged since.
+    /// Verifies a history and caches the result. Only a replay from the bases that are about to be deleted can show
+    /// whether the sender's data was corrupted since.
     fn verified<'a>(&self, candidate: &'a mut Candidate) -> Result<&'a Verified, BackupError> {
         let verified = match candidate.verified.take() {
             Some(verified) => verified,
@@ -197,7 +202,7 @@ impl Archive {
         Ok(candidate.verified.insert(verified))
     }
 
-    /// Deletes the objects in their order, but several segments at a time. The first error ends it.
+    /// Deletes the objects in order, with several segment deletions in flight at a time. Stops at the first error.
     pub fn remove(&self, removal: &Removal) -> Result<(), BackupError> {
         let bytes = removal.objects.iter().map(|(_, bytes)| bytes).sum();
         (self.progress)(Progress::Step(

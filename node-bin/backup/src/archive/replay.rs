@@ -1,6 +1,6 @@
-//! Opens a base, and applies segments to it.
+//! Opens a base and replays segments onto it.
 //!
-//! Invariant: each entry follows the one before it, and has the outcome that the sender has recorded.
+//! Invariant: entries are applied without gaps, and each produces the outcome that the sender recorded.
 
 use std::io;
 
@@ -36,12 +36,12 @@ impl Replay {
         })
     }
 
-    /// Goes on as a member does that restarts with these settings.
+    /// Continues the replay as if the member had restarted with these settings.
     pub(super) fn with_rules(self, rules: ApplyRules) -> Result<Replay, BackupError> {
         if rules == self.rules {
             return Ok(self);
         }
-        // This commits its changes.
+        // Dropping the store commits its changes.
         drop(self.store);
         Replay::open(self.base, self.file, rules)
     }
@@ -53,7 +53,7 @@ impl Replay {
 }
 
 impl Archive {
-    /// Opens the newest of the history's `bases` that is whole. An older one with more segments gives the same state.
+    /// Opens the newest intact base in `bases`. Replaying more segments onto an older base produces the same state.
     pub(super) fn open_newest(
         &self,
         history: &History,
@@ -109,7 +109,7 @@ impl Archive {
         Ok(state)
     }
 
-    /// Applies the entries up to index `until`, but none that leads beyond `revision_max`.
+    /// Applies entries up to index `until`, stopping before any that would exceed `revision_max`.
     pub(super) fn replay(
         &self,
         history: &History,
@@ -157,7 +157,7 @@ impl Archive {
             }
         };
         let applied = apply_all();
-        // Only damage is a reason to settle for an older state.
+        // Suggest an older state only if the backup is corrupt.
         applied.map_err(|error| match error.is_damage() {
             true => BackupError::Stopped {
                 history: history.id.to_string(),

@@ -1,6 +1,6 @@
-//! Sends requests to the bucket, each on a thread of its own, and repeats them with exponential backoff.
+//! Sends each bucket request on its own thread, and retries with exponential backoff.
 //!
-//! Invariant: a command never waits in silence, also not for a folder whose server hangs.
+//! Invariant: a command never hangs silently, even on a directory whose file server is unresponsive.
 
 use std::{
     io::{self, ErrorKind},
@@ -20,18 +20,19 @@ use crate::{
 
 /// The default of [`Archive::retry_deadline`].
 pub(super) const RETRY_DEADLINE: Duration = Duration::from_secs(600);
-/// The first pause and the longest are these fractions of the deadline: by default, 1 s and 15 s.
+/// Divisors of the deadline that give the initial and maximum backoff: 1 s and 15 s by default.
 const PAUSE_DIVISORS: [u32; 2] = [600, 40];
-/// Time between two warnings about a request without an answer.
+/// Interval between warnings about an unanswered request.
 const STALLED: Duration = Duration::from_secs(30);
-/// Time for one attempt. The longest listing has 10 000 pages.
+/// Timeout for one attempt. The largest listing has 10 000 pages.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3600);
-/// Most requests at a time. With 50 ms for each, they fetch the segments of a day in a minute.
+/// Maximum number of concurrent requests. At 50 ms per request, a day's segments take about a minute to fetch.
 pub(super) const IN_FLIGHT_MAX: usize = 16;
 
 type Call<T> = Arc<dyn Fn(&dyn Bucket) -> io::Result<T> + Send + Sync>;
 
-/// A request on its way. If it is dropped, its thread ends with the attempt: a call to a folder cannot be interrupted.
+/// An in-flight request. If it is dropped, its thread runs until the attempt finishes, because file system calls cannot
+/// be interrupted.
 pub(super) struct Request<T> {
     doing: &'static str,
     object: String,
@@ -40,7 +41,7 @@ pub(super) struct Request<T> {
 }
 
 impl Archive {
-    /// Begins the first attempt. `doing` and `object` are for messages.
+    /// Starts the first attempt. `doing` and `object` are used in messages.
     pub(super) fn send<T: Send + 'static>(
         &self,
         doing: &'static str,
@@ -63,7 +64,7 @@ impl Archive {
         Ok(answered)
     }
 
-    /// Waits for the answer. Repeats the request until it succeeds, is refused for good, or its deadline has passed.
+    /// Waits for the response, retrying until the request succeeds, is permanently rejected, or reaches its deadline.
     pub(super) fn wait<T: Send + 'static>(&self, request: Request<T>) -> Result<T, BackupError> {
         let Request {
             doing,
@@ -80,7 +81,8 @@ impl Archive {
                 }
                 Err(error) => error,
             };
-            // Later, a refusal may come from a proxy, or from keys that are being replaced.
+            // Once this request type has succeeded, a rejection may be transient, for example from a proxy or during
+            // key rotation.
             let is_refused = is_refusal(&error) && !self.succeeded.borrow().contains(doing);
             let error = BackupError::bucket(doing, &object, error);
             let left = self.retry_deadline.saturating_sub(began.elapsed());

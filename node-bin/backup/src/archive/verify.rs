@@ -10,7 +10,7 @@ use crate::{
     name::{BaseName, Name},
 };
 
-/// A sender whose segments span this time has had enough for its first base.
+/// A history whose segments span this long is expected to have its first base.
 const FIRST_BASE_MS: u64 = 3_600_000;
 
 /// The result of a successful verification.
@@ -21,17 +21,18 @@ pub struct Verified {
     pub bases: usize,
     /// Number of segments.
     pub segments: usize,
-    /// Bases that no replay reaches, so nothing was compared with them.
+    /// Bases that no replay reaches, and that therefore could not be compared.
     pub uncompared: Vec<Name>,
     /// The members at the end of the history.
     pub(super) membership: Arc<Membership>,
 }
 
-/// A history in which nothing is wrong.
+/// The result for a history in which no problem was found.
 pub enum Verdict {
-    /// Every state from its first base on can be exported.
+    /// Every state from the first base onwards can be exported.
     Whole(Verified),
-    /// Its first base is on its way, its sender has stopped before that, or `prune` deletes it.
+    /// There is no base: the first one is still uploading, the sender stopped before storing it, or `prune` is deleting
+    /// the history.
     WithoutBase,
 }
 
@@ -39,14 +40,14 @@ impl Archive {
     /// Verifies one history. It must have a base.
     pub fn verify(&self, history: &History) -> Result<Verified, BackupError> {
         self.on_current(history, |history| {
-            // No replay of this history needs the segments before its first base, but `log` shows them.
+            // Segments before the first base are not needed for replay, but check them because `log` displays them.
             let first = history
                 .bases
                 .first()
                 .map_or(u64::MAX, |(base, _)| base.index);
             for records in self.segments(history.id, history.between(0, first)) {
                 match records {
-                    // `prune` deletes these, which may take long.
+                    // `prune` is deleting these, which can take a long time.
                     Err(error) if error.is_gone() => break,
                     records => records?.try_for_each(|record| record.map(drop))?,
                 }
@@ -55,7 +56,7 @@ impl Archive {
         })
     }
 
-    /// Verifies one of `all` histories. It may lack a base if it is young, or if a later base exists.
+    /// Verifies one history out of `all`. It is allowed to have no base if it is recent, or if a later base exists.
     pub fn verify_among(&self, history: &History, all: &[History]) -> Result<Verdict, BackupError> {
         let end_ms = history.end().time_ms;
         let mut bases = all.iter().flat_map(|other| &other.bases);
@@ -111,7 +112,7 @@ impl Archive {
     }
 }
 
-/// Fails unless a replay has led to the state of this base.
+/// Fails unless the replayed state matches this base.
 pub(super) fn compare(
     replayed: &Fingerprint,
     name: Name,

@@ -1,7 +1,7 @@
-//! The keys for S3: from the environment, from a file, or those of a role.
+//! S3 credentials, from environment variables, a credentials file or an IAM role.
 //!
-//! Invariant: no metadata service is asked unless a variable says so. `object_store` asks one whenever it has no other
-//! source, so it always gets this provider, and the settings of a role are checked here.
+//! Invariant: no metadata service is contacted unless an environment variable requests it. `object_store` falls back to
+//! one whenever it has no other source, so it is always given this provider, and role settings are validated here.
 
 use std::{
     io::{self, ErrorKind},
@@ -23,10 +23,10 @@ use super::{
 };
 use crate::{envelope::read_keys, error::BackupError};
 
-/// Retries of a request for the keys of a role. The caller repeats its own request too.
+/// Number of retries when fetching role credentials. The caller also retries its own request.
 const RETRIES_MAX: usize = 1;
 
-/// Where the keys come from.
+/// The source of the credentials.
 #[derive(Debug)]
 pub(super) enum Credentials {
     Fixed(Arc<AwsCredential>),
@@ -35,7 +35,7 @@ pub(super) enum Credentials {
         path: PathBuf,
         profile: String,
     },
-    /// Renews its keys before they expire.
+    /// Refreshes the role's credentials before they expire.
     Role(AwsCredentialProvider),
 }
 
@@ -53,7 +53,7 @@ impl Credentials {
             let profile = environment("AWS_PROFILE").unwrap_or_else(|| "default".into());
             return Ok(Credentials::File { path, profile });
         }
-        // Only a whole client gives access to the library's providers.
+        // `object_store` exposes its credential providers only through a fully built client.
         let client = role(environment, sts)?
             .with_bucket_name("unused")
             .with_http_connector(Client::new(dialer.clone(), false))
@@ -67,7 +67,7 @@ impl Credentials {
     }
 }
 
-/// The settings of a web identity, of a container's role, or of an instance's.
+/// Builds the settings for a web identity, a container role or an instance role.
 fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Builder, BackupError> {
     let builder = AmazonS3Builder::new();
     let needed = |variable| {
@@ -86,7 +86,7 @@ fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Bui
     }
     const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
     if let Some(path) = environment(RELATIVE) {
-        // It is appended to an address.
+        // The value is appended to a host address.
         return match path.starts_with('/') {
             true => Ok(builder.with_config(Key::ContainerCredentialsRelativeUri, path)),
             false => Err(BackupError::Variable(RELATIVE, "must begin with a slash")),
@@ -144,7 +144,7 @@ async fn of_role(role: &AwsCredentialProvider) -> io::Result<Arc<AwsCredential>>
         .await
         .map_err(|error| match is_of_request(&error) {
             true => classified(error),
-            // The file of the token is missing, or the answer has no keys.
+            // The token file is missing, or the response contains no credentials.
             false => io::Error::new(ErrorKind::PermissionDenied, classified(error)),
         })?;
     let token = keys.token.as_deref().unwrap_or_default();
@@ -163,7 +163,7 @@ impl CredentialProvider for Credentials {
             Credentials::File { path, profile } => read(path, profile)
                 .map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error.to_string())),
             Credentials::Role(role) => of_role(role).await.map_err(|error| {
-                // The answer of another service must not pass for that of the bucket.
+                // An error from the credentials service must not be mistaken for one from the bucket.
                 let kind = match is_refusal(&error) {
                     true => ErrorKind::PermissionDenied,
                     false => ErrorKind::Other,

@@ -1,14 +1,14 @@
-//! Turns an error of `object_store` into one short line, with a kind that callers can act on.
+//! Converts an `object_store` error into a one-line message and an `ErrorKind` that callers can act on.
 //!
-//! | kind | the service has answered |
+//! | kind | response from the service |
 //! |---|---|
-//! | `NotFound` | that the object does not exist |
-//! | `NotADirectory` | any other 404: the bucket is missing, or a proxy does not find the service |
-//! | `PermissionDenied` | 401 or 403, or that a token is expired or invalid |
-//! | `AlreadyExists` | that the condition of a write has failed |
-//! | `ResourceBusy` | that it has refused the request for its rate |
-//! | `Unsupported` | that it does not take a header |
-//! | `InvalidInput` | any other refusal that may come from the settings, also in a TLS handshake |
+//! | `NotFound` | the object does not exist |
+//! | `NotADirectory` | any other 404: the bucket is missing, or a proxy cannot find the service |
+//! | `PermissionDenied` | 401 or 403, or an expired or invalid token |
+//! | `AlreadyExists` | a conditional write failed |
+//! | `ResourceBusy` | the request was throttled |
+//! | `Unsupported` | a header is not supported |
+//! | `InvalidInput` | any other rejection that the settings may have caused, including in the TLS handshake |
 
 use std::{
     error::Error as StdError,
@@ -21,13 +21,13 @@ use object_store::{
     client::{HttpError, HttpErrorKind},
 };
 
-/// Longest text of an error. It may contain a whole page of the server.
+/// Maximum length of an error message, which could otherwise include an entire error page.
 const TEXT_CHARS_MAX: usize = 500;
 
 pub(super) fn classified(error: Error) -> io::Error {
     let answer = cause::<RetryError>(&error).and_then(|own| Some((own.status()?, own.body())));
     let (kind, text) = if let Some((status, body)) = answer {
-        // The rest of S3's answer only repeats the request, perhaps with its token.
+        // The rest of the S3 response only echoes the request, possibly including its token.
         let [code, message] = ["Code", "Message"].map(|tag| element(body.unwrap_or(""), tag));
         let text = match code {
             "" => format!("the service answers {status}"),
@@ -63,7 +63,7 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
     )
 }
 
-/// Whether a request was tried at all.
+/// Whether the error came from an attempted HTTP request.
 pub(super) fn is_of_request(error: &Error) -> bool {
     cause::<RetryError>(error).is_some() || cause::<HttpError>(error).is_some()
 }
@@ -100,7 +100,7 @@ fn cause<T: StdError + 'static>(error: &Error) -> Option<&T> {
     chain.find_map(|error| error.downcast_ref())
 }
 
-/// The text of an element of XML, or an empty one.
+/// Returns the text of an XML element, or an empty string if it is absent.
 pub(super) fn element<'a>(xml: &'a str, tag: &str) -> &'a str {
     let rest = xml.split_once(&format!("<{tag}>")).unwrap_or_default().1;
     rest.split_once('<').unwrap_or_default().0

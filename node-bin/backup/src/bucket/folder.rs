@@ -1,7 +1,7 @@
-//! A bucket in a folder.
+//! A bucket backed by a directory.
 //!
-//! Invariant: only `info` creates directories, and never the folder itself. So nothing is written where a volume is not
-//! mounted any more, and the sender notices a history that was deleted.
+//! Invariant: directories are created only when writing `info`, and the root directory is never created. As a result,
+//! nothing is written under an unmounted volume's mount point, and the sender notices when a history is deleted.
 
 use std::{
     fs::{self, DirBuilder, DirEntry, File},
@@ -18,12 +18,13 @@ use kvstore::bolt::files::{exists, remove_if_there, sync_parent};
 use super::{Bucket, Content, OBJECTS_MAX, Sink, Visitor};
 use crate::name::{HistoryId, Name};
 
-/// The directories of a history, the outer one first.
+/// A history's directories, outermost first.
 const DIRECTORIES: [&str; 3] = ["", "base/", "log/"];
 
 pub(super) struct Folder {
     root: PathBuf,
-    /// Whether the folder has been seen as a mount point. Without its volume, it would be an empty one on the local disk.
+    /// Whether the root has ever been seen as a mount point. Once unmounted, it would appear as an empty directory on
+    /// the local disk.
     was_mounted: AtomicBool,
 }
 
@@ -36,7 +37,7 @@ impl Folder {
     }
 
     fn check_volume(&self) -> io::Result<()> {
-        // With the dot, this fails for a file, and needs no right to list.
+        // Appending `.` makes this fail for a regular file, without requiring read permission.
         let own = fs::metadata(self.root.join("."))?.dev();
         let is_mounted = fs::metadata(self.root.join("..")).is_ok_and(|above| above.dev() != own);
         match self.was_mounted.fetch_or(is_mounted, Relaxed) && !is_mounted {
@@ -65,14 +66,14 @@ impl Folder {
         names.take(OBJECTS_MAX + 1).collect()
     }
 
-    /// Returns whether the listing goes on.
+    /// Lists one history, and returns whether to continue listing.
     fn list_history(&self, history: HistoryId, visit: Visitor<'_>) -> io::Result<bool> {
         let segment = |name| match name {
             Name::Segment(_, segment) => Some(segment),
             _ => None,
         };
-        // Of two segments that are created while a directory is read, only the later one may show. That would look like
-        // a gap. So a first pass finds where the listing ends.
+        // If two segments are created while the directory is being read, only the later one may appear, which would
+        // look like a gap. A first pass therefore fixes the end of the listing.
         let newest = self
             .names(history, "log/")?
             .into_iter()
@@ -82,7 +83,7 @@ impl Folder {
             let names = self.names(history, inner)?.into_iter();
             for name in names.filter(|name| segment(*name) <= newest) {
                 let bytes = match fs::metadata(self.path(name)) {
-                    // `prune` has deleted it meanwhile.
+                    // `prune` has deleted it in the meantime.
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
                     file => file?.len(),
                 };
@@ -110,7 +111,8 @@ impl Sink for Folder {
             }
         }
         let path = self.path(name);
-        // Many network file systems have no exclusive rename. None is needed: a history has one writer.
+        // Many network file systems have no exclusive rename. It is not needed, because each history has a single
+        // writer.
         if !exists(&path)? {
             let mut unfinished = tempfile::Builder::new();
             let file = unfinished.suffix(".part").tempfile_in(self.path(history))?;
@@ -127,7 +129,7 @@ impl Sink for Folder {
 
 impl Bucket for Folder {
     fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()> {
-        // A folder that is away must not look empty.
+        // An unavailable directory must not be listed as empty.
         self.check_volume()?;
         if let Some(history) = history {
             return self.list_history(history, visit).map(drop);
@@ -152,7 +154,7 @@ impl Bucket for Folder {
         remove_if_there(&self.path(name))?;
         if let Name::Info(history) = name {
             for inner in DIRECTORIES.iter().rev() {
-                // A directory with other files stays.
+                // A directory that contains other files is kept.
                 let _ = fs::remove_dir(self.path(format!("{history}/{inner}")));
             }
         }

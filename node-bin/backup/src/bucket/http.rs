@@ -1,4 +1,4 @@
-//! Carries the requests of `object_store` over our connector, so the program has one TLS stack.
+//! An HTTP client for `object_store` built on the transport's connector, so that the binary has only one TLS stack.
 //!
 //! Invariant: a request goes only to the host in its URL. No proxy is used, and no redirect is followed.
 
@@ -29,11 +29,11 @@ use super::listing::{is_listing, without_invalid_names};
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// A request fails if the other side sends or acknowledges nothing for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The slowest link that takes an upload, in bytes per second. The server is silent until it has all of it.
+/// Minimum supported upload speed, in bytes per second. The server sends nothing until it has received the whole body.
 const UPLOAD_RATE_MIN: u64 = 70_000;
-/// Further silence while the server joins the parts of an object.
+/// Additional time allowed for the server to complete a multipart upload.
 const COMPLETION_MAX: Duration = Duration::from_secs(90);
-/// Time for a request with its response, which may share a slow link with others.
+/// Timeout for a request and its response, which may share a slow link with other requests.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(600);
 /// How long an idle connection is reused. Servers wait longer before they close theirs.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ type Cause = Box<dyn Error + Send + Sync>;
 pub(super) struct Dialer {
     network: Arc<dyn Connector>,
     trusted_ca_file: Option<PathBuf>,
-    /// Loaded at the first use that succeeds, because the file may come after the start.
+    /// Loaded lazily and retried until it succeeds, because the CA file may appear after startup.
     secure: Mutex<Option<Arc<dyn Connector>>>,
 }
 
@@ -87,14 +87,15 @@ impl Dialer {
                 .get_ref()
                 .and_then(|own| own.downcast_ref::<HandshakeError>());
             match failure.map(|failure| failure.cause) {
-                // A load balancer does that while its servers restart.
+                // These are transient: a load balancer causes them while its backends restart.
                 None | Some(HandshakeCause::Closed | HandshakeCause::Timeout) => away(&error),
                 Some(_) => refused(&error),
             }
         })?;
         let handshake = http1::handshake(TokioIo::new(io)).await;
         let (connection, driver) = handshake.map_err(|error| away(&error))?;
-        // It ends with the connection, or with the bucket's runtime. Its errors reach the request.
+        // The task exits when the connection closes or the bucket's runtime shuts down. Its errors surface through the
+        // request.
         tokio::spawn(driver);
         Ok(connection)
     }
@@ -104,7 +105,8 @@ impl Dialer {
 #[derive(Clone)]
 pub(super) struct Client {
     dialer: Arc<Dialer>,
-    /// At most one for each request that has run at the same time. `None` if no connection is kept.
+    /// The idle connection pool, which never exceeds the peak number of concurrent requests. `None` if keep-alive is
+    /// disabled.
     idle: Option<Arc<Mutex<Vec<Idle>>>>,
 }
 
@@ -143,7 +145,7 @@ impl HttpService for Client {
         let uri = request.uri();
         let origin = uri.scheme_str().zip(uri.authority());
         let url = origin.and_then(|(scheme, host)| with_port(&format!("{scheme}://{host}")));
-        // The URL is not shown, because it may have a token.
+        // Omit the URL from the error, because it may contain a token.
         let url = url.ok_or_else(|| {
             let reason = "the URL must be http:// or https://, with a host";
             HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other(reason))
@@ -174,7 +176,7 @@ async fn exchange(
     connection: &mut Connection,
     mut request: HttpRequest,
 ) -> Result<HttpResponse, Cause> {
-    // The signature covers the host as the URL has it, which is without a default port.
+    // The signature covers the host as written in the URL, without a default port.
     let uri = request.uri().clone();
     let host = HeaderValue::from_str(uri.authority().map_or("", |host| host.as_str()))?;
     request.headers_mut().insert(header::HOST, host);

@@ -1,4 +1,4 @@
-//! Runs requests to S3 on their callers' threads. So hashing and TLS never delay the member's clients.
+//! Runs S3 requests on the calling thread, so that hashing and TLS never delay the member's clients.
 
 use std::io;
 
@@ -7,9 +7,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::failure::classified;
 
-/// Several threads may wait at once. They take turns to drive the connections.
+/// A single-threaded runtime. Several threads may block on it at once, and take turns driving the connections.
 pub(super) struct Runtime {
-    /// `None` only while it is dropped.
+    /// `None` only during drop.
     inner: Option<tokio::runtime::Runtime>,
     abort: CancellationToken,
 }
@@ -34,7 +34,7 @@ impl Runtime {
 
 impl Drop for Runtime {
     fn drop(&mut self) {
-        // A plain drop panics in an async task.
+        // Dropping a runtime normally would panic inside an async task.
         if let Some(runtime) = self.inner.take() {
             runtime.shutdown_background();
         }

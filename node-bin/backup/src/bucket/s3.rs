@@ -1,6 +1,7 @@
-//! A bucket of S3, or of a service with its API.
+//! A bucket on S3 or an S3-compatible service.
 //!
-//! Invariant: uploads leave out a header only after the service has refused it, and has taken the same object without it.
+//! Invariant: uploads omit a header only after the service has rejected it and then accepted the same object without
+//! it.
 
 use std::{
     io::{self, ErrorKind},
@@ -32,21 +33,22 @@ use crate::{
     name::{HistoryId, Name},
 };
 
-/// Retries of one request. The sender and the commands repeat what still fails.
+/// Number of retries per request. The sender and the commands retry persistent failures themselves.
 const RETRIES_MAX: usize = 3;
-/// GCS and R2 take one write to a name in a second.
+/// GCS and R2 allow only one write per second to the same object name.
 const REWRITE_PAUSE: Duration = Duration::from_millis(1100);
 
 /// The optional headers of an upload.
 #[derive(Clone, Copy)]
 struct Headers {
-    /// `If-None-Match`, which shows a lost history. B2 refuses it.
+    /// Whether to send `If-None-Match`, which is used to detect a lost history. B2 rejects it.
     is_conditional: bool,
-    /// A bucket with object lock needs a checksum, and R2 refuses it for parts. The signature covers the content anyway.
+    /// Whether to send a checksum. Buckets with object lock require one, but R2 rejects it for multipart uploads. The
+    /// signature covers the content either way.
     has_checksum: bool,
 }
 
-/// In the order in which they are tried.
+/// Header combinations, in the order they are tried.
 #[rustfmt::skip]
 const HEADERS: [Headers; 4] = [
     Headers { is_conditional: true, has_checksum: true },
@@ -57,9 +59,9 @@ const HEADERS: [Headers; 4] = [
 
 pub(super) struct S3 {
     stores: Stores,
-    /// For `info`. After a lost response, a retry would find the object that the first request has created.
+    /// Used for `info`. After a lost response, a retry would find the object created by the first attempt.
     without_retries: Stores,
-    /// Position in [`HEADERS`] of the set that the service accepts.
+    /// Index into [`HEADERS`] of the combination that the service accepts.
     taken: AtomicUsize,
     root: Path,
     /// Lists the objects if they are below [`Settings::shifted_root`].
@@ -67,7 +69,7 @@ pub(super) struct S3 {
     runtime: Runtime,
 }
 
-/// The checksum is a setting of the library's client.
+/// Two clients are needed, because checksums are a per-client setting in `object_store`.
 struct Stores {
     plain: AmazonS3,
     with_checksum: AmazonS3,
@@ -79,7 +81,8 @@ impl S3 {
             (builder.build()).map_err(|error| BackupError::Client(classified(error)))
         };
         let retrying = |max_retries| {
-            // Only a retry gets past a kept connection that the server has closed, as MinIO does after status 412.
+            // Reuse connections only if retries are enabled, because the server may have closed them, as MinIO does
+            // after a 412.
             let client = Client::new(settings.dialer.clone(), max_retries > 0);
             let retry = RetryConfig {
                 max_retries,
@@ -131,7 +134,7 @@ impl S3 {
         let mut attempt = || upload(&self.runtime, store, &path, mode.clone(), content);
         for _ in 0..RETRIES_MAX {
             match attempt() {
-                // This answer proves that nothing was stored.
+                // This response guarantees that nothing was stored, so retrying is safe.
                 Err(error) if is_info && error.kind() == ErrorKind::ResourceBusy => {}
                 outcome => return outcome,
             }
@@ -143,7 +146,7 @@ impl S3 {
         attempt()
     }
 
-    /// Returns whether it has found an object of ours.
+    /// Lists objects, and returns whether any of them belongs to a backup.
     fn list_in(
         &self,
         (store, root): (&AmazonS3, &Path),
@@ -200,8 +203,8 @@ impl Sink for S3 {
 impl Bucket for S3 {
     fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()> {
         let listed = self.list_in((&self.stores.plain, &self.root), history, visit);
-        // A host that selects the bucket takes that listing for a read of an object. Other requests reach the same objects
-        // in either style.
+        // A virtual-hosted endpoint interprets a path-style listing as an object read. Other requests reach the same
+        // objects in either addressing style.
         if let Some((store, root)) = &self.shifted
             && listed.as_ref().is_err_and(is_refusal)
         {

@@ -1,4 +1,5 @@
-//! The settings for S3, from the URL and the variables. The names are those of AWS' tools, or else of `object_store`.
+//! S3 settings, read from the URL and environment variables. Variable names follow the AWS tools where possible, and
+//! `object_store` otherwise.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -19,12 +20,12 @@ const KMS_KEY: &str = "AWS_SSE_KMS_KEY_ID";
 const BUCKET_KEY: &str = "AWS_SSE_BUCKET_KEY_ENABLED";
 
 pub(super) struct Settings {
-    /// Lacks the HTTP client, the retries and the checksum.
+    /// Complete except for the HTTP client, retry and checksum settings.
     pub builder: AmazonS3Builder,
     pub dialer: Arc<Dialer>,
     pub root: Path,
-    /// Where the objects are if the endpoint's host selects the bucket, although requests have it in their path too.
-    /// `None` unless the settings leave that open.
+    /// The objects' actual prefix if the endpoint is virtual-hosted, while requests also include the bucket in their
+    /// path. Set only if the addressing style is ambiguous.
     pub shifted_root: Option<Path>,
 }
 
@@ -65,7 +66,8 @@ impl Settings {
             Some(true) if !names_bucket => endpoint.replacen("://", &host, 1),
             _ => endpoint,
         };
-        // `backups.example.com` may as well be a server with many buckets, and the sender cannot read to find out.
+        // `backups.example.com` could also be a server that hosts many buckets, and the write-only sender cannot find
+        // out.
         let shifted_root = (names_bucket && is_virtual.is_none())
             .then(|| Path::from(bucket).parts().chain(root.parts()).collect());
         let builder = AmazonS3Builder::new()
@@ -74,7 +76,7 @@ impl Settings {
             .with_credentials(Arc::new(credentials))
             .with_bucket_name(bucket)
             .with_region(region)
-            // Some services cannot delete in bulk.
+            // Some services do not support bulk deletes.
             .with_disable_bulk_delete(true);
         Ok(Settings {
             builder: with_encryption(builder, environment)?,
@@ -85,14 +87,15 @@ impl Settings {
     }
 }
 
-/// AWS' service that exchanges a web identity for keys. Elsewhere there is no default: a token must not go to a stranger.
+/// Returns the STS endpoint for an AWS S3 endpoint. Other providers have no default, so that a web identity token is
+/// never sent to a third party.
 fn sts_beside(endpoint: &str, region: &str) -> Option<String> {
     let domains = [".amazonaws.com", ".amazonaws.com.cn"];
     let domain = domains.into_iter().find(|own| endpoint.ends_with(own))?;
     Some(format!("https://sts.{region}{domain}"))
 }
 
-/// Asks for server-side encryption.
+/// Configures server-side encryption.
 fn with_encryption(
     builder: AmazonS3Builder,
     environment: Environment<'_>,
@@ -115,7 +118,7 @@ fn with_encryption(
         if variable != ENCRYPTION && !has_kms {
             return refused(variable, "needs AWS_SERVER_SIDE_ENCRYPTION=aws:kms");
         }
-        // The type of these keys has no public name.
+        // `object_store` does not export the type of these configuration keys, so parse them from strings.
         match variable.to_ascii_lowercase().parse() {
             Ok(key) => Ok(builder.with_config(key, printable(variable, value)?)),
             Err(_) => refused(variable, "is not supported"),

@@ -1,4 +1,4 @@
-//! One attempt to store an object in S3: in one request, or in parts.
+//! A single attempt to store an object in S3, as one request or as a multipart upload.
 
 use std::{
     io::{self, ErrorKind, Write},
@@ -11,10 +11,10 @@ use object_store::{
 
 use super::{Content, runtime::Runtime};
 
-/// Larger objects are uploaded in parts of this size. S3 allows 10 000 parts, which makes 80 GiB.
+/// Larger objects are uploaded in parts of this size. S3 allows 10 000 parts, which limits an object to about 78 GiB.
 const PART_BYTES: usize = 8 << 20;
 
-/// Returns whether the object is new. `mode` does not apply to an upload in parts.
+/// Uploads an object and returns whether it is new. `mode` does not apply to multipart uploads.
 pub(super) fn upload(
     runtime: &Runtime,
     store: &AmazonS3,
@@ -32,20 +32,20 @@ pub(super) fn upload(
     };
     let outcome = content(&mut upload).and_then(|()| upload.finish(mode));
     if let (Err(_), Some(parts)) = (&outcome, &mut upload.parts) {
-        // Parts are no object yet. If they stay, a lifecycle rule removes them.
+        // Aborting is best effort. Leftover parts do not form an object, and a lifecycle rule can remove them.
         let _ = runtime.wait(parts.abort());
     }
     outcome
 }
 
-/// An object on its way. It holds one part in memory.
+/// An upload in progress, which buffers one part in memory.
 struct Upload<'a> {
     runtime: &'a Runtime,
     store: &'a AmazonS3,
     path: &'a Path,
     buffer: Vec<u8>,
     parts: Option<Box<dyn MultipartUpload>>,
-    /// Encoders write again when they are dropped after an error.
+    /// Guards against encoders that write again when dropped after an error.
     has_failed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Checks the values of variables.
+//! Validates environment variable values.
 
 use super::{
     Environment,
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::error::BackupError;
 
-/// An endpoint as signatures spell it: in lower case, and without a default port.
+/// Normalises an endpoint for signing: lower case, and without a default port.
 pub(super) fn origin(variable: &'static str, text: &str) -> Result<String, BackupError> {
     let text = text.trim_end_matches('/').to_ascii_lowercase();
     let port = with_port(&text).and(default_port(&text));

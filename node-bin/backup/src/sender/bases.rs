@@ -1,7 +1,7 @@
-//! Makes and uploads bases.
+//! Creates and uploads bases, which are full snapshots of the database.
 //!
-//! The image goes to a local file first. An open image keeps the database from reusing its pages, so it must not wait
-//! for a slow bucket.
+//! The database image is first copied to a local file. An open image prevents the database from reusing pages, so it
+//! must not be held while waiting for a slow bucket.
 
 use std::{
     io::{self, ErrorKind, Read},
@@ -23,18 +23,18 @@ use crate::{
     scratch::{Checksum, Scratch},
 };
 
-/// A base is due after this time, so that a replay stays short and `prune` can delete.
+/// Interval after which a new base is due, which keeps replays short and lets `prune` delete old objects.
 const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
-/// Shortest time between two copies of the database, and longest pause between two attempts to upload one.
+/// Minimum interval between database copies, and maximum backoff between attempts to upload one.
 const PAUSE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_secs(1);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
 const COPY_BYTES: usize = 1 << 20;
-/// Syncing in steps keeps dirty pages few. A large writeback would delay the syncs of the WAL on the same disk.
+/// Syncing incrementally limits the number of dirty pages. A large writeback would delay WAL fsyncs on the same disk.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// A checked copy of the database.
+/// A verified copy of the database.
 #[derive(Clone)]
 struct LocalBase {
     name: BaseName,
@@ -42,23 +42,24 @@ struct LocalBase {
     checksum: Checksum,
 }
 
-/// When a copy was made, and how many bytes of segments its history had then.
+/// When a copy was made, and the total size of its history's segments at that time.
 #[derive(Clone, Copy)]
 struct Copied {
     time: Instant,
     bytes: u64,
-    /// Shortest time until the next copy.
+    /// Minimum time until the next copy.
     pause: Duration,
 }
 
-/// The state before the first entry that `store` will apply, if it may become a base. A new member has none.
+/// Returns the state before the first entry that `store` will apply, if it is usable as a base. A new member has no
+/// such state.
 pub(super) fn image_at_start(store: &Store) -> Option<Image> {
     let image = store.image().ok()?;
     (image.index() == store.applied().0 && !is_corrupt(&store.reader())).then_some(image)
 }
 
 impl Sender {
-    /// Returns only when the member stops. `first` is the state at its start.
+    /// Uploads bases until the member stops. `first` is the state at startup.
     pub(super) async fn send_bases(&self, first: Option<Image>) {
         let last = match first {
             Some(image) => self.send_first_base(image).await,
@@ -68,10 +69,10 @@ impl Sender {
         self.draining.run_until_cancelled(later).await;
     }
 
-    /// Needs no quorum, and copies before the bucket answers. So the entries that the member has missed while it was down
-    /// come after a base.
+    /// Copies the startup state without waiting for a quorum or for the bucket, and uploads it. This ensures that a
+    /// base precedes the entries that the member missed while it was down.
     async fn send_first_base(&self, image: Image) -> Option<Copied> {
-        // The next attempt reports it.
+        // The next attempt will report the error.
         self.check_room().await.ok()?;
         let time = Instant::now();
         let base = self.copy(image).await?;
@@ -79,14 +80,14 @@ impl Sender {
         self.upload(sent, base).await.then_some(Copied {
             time,
             bytes: 0,
-            // A snapshot from the leader often follows a start, and its history needs a base at once.
+            // A snapshot from the leader often follows startup, and the resulting history needs a base immediately.
             pause: Duration::ZERO,
         })
     }
 
-    /// Never returns.
+    /// Uploads a new base whenever one is due. Never returns.
     async fn send_later_bases(&self, mut last: Option<Copied>) {
-        // The failed confirmations before the last stored base. What they may have hidden no longer matters.
+        // The number of failed confirmations before the last stored base. Any loss that they masked no longer matters.
         let mut settled = 0;
         loop {
             sleep(self.scaled(POLL)).await;
@@ -105,7 +106,7 @@ impl Sender {
             }
             let doubts = self.destination.doubts.load(Relaxed);
             let image = match self.image().await {
-                // The first entries of the history must continue the base.
+                // There must be no gap between the base and the history's first entries.
                 Ok(image) if image.index() < sent.run.after => continue,
                 Ok(image) => image,
                 Err((reason, error)) => {
@@ -128,7 +129,7 @@ impl Sender {
         }
     }
 
-    /// The state with all published entries, if it may become a base now.
+    /// Returns an image that includes all published entries, if a base can be taken now.
     async fn image(&self) -> Result<Image, (Reason, String)> {
         if is_corrupt(&self.reader) {
             return Err((Reason::Database, "the alarm CORRUPT is on".into()));
@@ -152,7 +153,7 @@ impl Sender {
         self.blocking(move || check_room(&dir, 2 * bytes)).await
     }
 
-    /// Reports a failure, and returns `None` then.
+    /// Copies the image to a local file. On failure, reports the error and returns `None`.
     async fn copy(&self, image: Image) -> Option<LocalBase> {
         let (dir, abort) = (self.options.scratch.clone(), self.destination.abort.clone());
         let time_ms = self.now_ms();
@@ -167,7 +168,8 @@ impl Sender {
         copied.await.inspect_err(report).ok()
     }
 
-    /// Returns whether the base is stored. Goes on after the history has ended: a base alone is a backup, too.
+    /// Uploads a base and returns whether it was stored. Keeps trying after the history has ended, because a base is a
+    /// usable backup by itself.
     async fn upload(&self, sent: Sent, mut base: LocalBase) -> bool {
         let mut pause = INTERVAL;
         loop {
@@ -199,7 +201,8 @@ impl Sender {
             }
             sleep(self.scaled(pause)).await;
             pause = PAUSE.min(2 * pause);
-            // The failed attempt may have been stored, and an upload in parts would replace it.
+            // Use a new name, because the failed attempt may have been stored and a multipart upload would overwrite
+            // it.
             base.name.time_ms += 1;
         }
     }
@@ -213,7 +216,7 @@ fn is_corrupt(reader: &Reader) -> bool {
 fn check_room(dir: &Path, needed: u64) -> io::Result<()> {
     let sizes = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
     let free = sizes.f_bavail.saturating_mul(sizes.f_frsize);
-    // Some file systems do not tell their size.
+    // Some file systems do not report their size.
     if free < needed && sizes.f_blocks > 0 {
         let dir = dir.display();
         let error = format!(

@@ -1,8 +1,11 @@
-//! The recovery point: up to when the bucket alone can restore the cluster.
+//! Tracks the recovery point: the latest time to which the cluster can be restored from the bucket alone.
 //!
-//! Invariant: a time is covered only if the read index of that time is in a stored base, or in stored segments that
-//! continue a base of their own history.
-//! Invariant: a time is covered only soon after a confirmation, with no failure since. That holds for an idle member too.
+//! Invariants:
+//!
+//! - A time is covered only if its read index is contained in a stored base, or in stored segments that continue a base
+//!   in the same history.
+//! - A time is covered only if it closely follows a successful confirmation, with no failure since. This also applies
+//!   to an idle member.
 
 use std::collections::VecDeque;
 
@@ -11,12 +14,13 @@ use transport_core::metrics::Gauge;
 use super::{CONFIRM_INTERVAL, queue::Run};
 use crate::name::HistoryId;
 
-/// Read indexes that wait for their entries. The oldest are forgotten, which only delays the coverage.
+/// Maximum number of read indexes waiting for their entries to be stored. The oldest are discarded, which only delays
+/// coverage.
 const ASKED_MAX: usize = 4096;
-/// How long a confirmation holds.
+/// How long a confirmation remains valid.
 const CONFIRMED_MS: u64 = 2 * CONFIRM_INTERVAL.as_millis() as u64;
 
-/// The part of the current history that the bucket has.
+/// The part of the current history that has been stored in the bucket.
 #[derive(Clone, Copy)]
 pub(super) struct Sent {
     pub history: HistoryId,
@@ -25,7 +29,7 @@ pub(super) struct Sent {
     pub has_base: bool,
     /// Bytes of its segments, before compression.
     pub bytes: u64,
-    /// The sender's failed confirmations, up to the last one that has succeeded.
+    /// The sender's count of failed confirmations, as of the last successful one.
     pub doubts: u64,
     /// Index of the last entry in its segments.
     last: u64,
@@ -35,12 +39,12 @@ pub(super) struct Coverage {
     current: Option<Sent>,
     /// The highest index that can be exported.
     reach: u64,
-    /// Each read index that is not covered, with the time of asking.
+    /// Read indexes that are not covered yet, each with the time it was requested.
     asked: VecDeque<(u64, u64)>,
     has_caught_up: bool,
-    /// The last confirmation holds until then.
+    /// When the last confirmation expires.
     valid_until_ms: u64,
-    /// The last history whose earlier objects are gone. A base of it may still be on its way.
+    /// The most recent history whose earlier objects were lost. One of its bases may still be uploading.
     lost: Option<HistoryId>,
     covered: Gauge,
 }
@@ -59,8 +63,9 @@ impl Coverage {
         }
     }
 
-    /// The history that can take a further base. There is none before the first read index: a member that starts may be
-    /// about to get a snapshot, which would end the history. The next base would then wait for the pause.
+    /// Returns the history that can take another base. Returns `None` before the first read index, because a starting
+    /// member may be about to receive a snapshot. That would end the history, and the next base would have to wait for
+    /// the minimum interval.
     pub(super) fn current(&self) -> Option<Sent> {
         self.current.filter(|_| self.has_caught_up)
     }
@@ -96,7 +101,7 @@ impl Coverage {
         self.advance();
     }
 
-    /// The bucket has lost the objects of `history`, which may have ended already.
+    /// Records that the bucket has lost the objects of `history`, which may already have ended.
     pub(super) fn lost(&mut self, history: HistoryId) {
         self.lost = Some(history);
         if let Some(sent) = &mut self.current {
@@ -109,7 +114,7 @@ impl Coverage {
     }
 
     pub(super) fn asked(&mut self, index: u64, time_ms: u64) {
-        // After the clock was set back, a time from the future would hold up all later ones.
+        // If the clock was set back, a timestamp in the future would block all later ones.
         self.asked.retain(|(_, earlier)| *earlier <= time_ms);
         if self.asked.len() == ASKED_MAX {
             self.asked.pop_front();
@@ -126,7 +131,7 @@ impl Coverage {
         self.advance();
     }
 
-    /// The base must not be older than the begin of its history.
+    /// Records a stored base, which must not predate the start of its history.
     pub(super) fn stored_base(&mut self, history: HistoryId, index: u64) {
         if self.lost == Some(history) {
             return;

@@ -9,24 +9,24 @@ use node_telemetry::metrics::declared::BACKUP_FAILURES;
 use parking_lot::Mutex;
 use transport_core::metrics::{Counter, SharedRecorder};
 
-/// Shortest time between two log lines with the same reason.
+/// Minimum interval between log messages with the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The label of each [`Reason`], in its order.
+/// The metric label for each [`Reason`], in declaration order.
 const LABELS: [&str; 6] = ["bucket", "denied", "overflow", "quorum", "disk", "database"];
 
 #[derive(Clone, Copy)]
 pub(super) enum Reason {
     /// The bucket is unreachable, slow, full or gone.
     Bucket,
-    /// The bucket refuses the keys.
+    /// The bucket rejects the credentials.
     Denied,
     /// The queue was full.
     Overflow,
-    /// There is no read index.
+    /// No read index could be obtained.
     Quorum,
-    /// The local copy of the database has no room, or cannot be written.
+    /// The local copy of the database does not fit on disk or cannot be written.
     Disk,
-    /// The database is damaged, or does not commit.
+    /// The database is corrupt or fails to commit.
     Database,
 }
 

@@ -1,6 +1,6 @@
-//! The entries between the apply thread and the uploads, already encoded as segments.
+//! The queue between the apply thread and the uploader. It holds entries already encoded as segments.
 //!
-//! Invariant: `push` never waits. If the queue is full, it is emptied, and a new run of entries begins.
+//! Invariant: `push` never blocks. On overflow, the queue is cleared and a new run of entries starts.
 
 use std::{collections::VecDeque, sync::Arc, time::SystemTime};
 
@@ -16,16 +16,16 @@ use crate::{
     segment::{BYTES_MAX, Record},
 };
 
-/// A segment of this size is sent at once.
+/// A segment of this size is sent immediately.
 const SEGMENT_BYTES: usize = 4 << 20;
-/// Room for the length before a record.
+/// Maximum size of a record's length prefix.
 const PREFIX_BYTES_MAX: usize = 10;
 
-/// Entries without a gap. Each run becomes a history.
+/// A contiguous sequence of entries. Each run becomes one history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Run {
     number: u64,
-    /// The index before its first entry.
+    /// The index preceding the run's first entry.
     pub after: u64,
 }
 
@@ -33,11 +33,11 @@ pub(super) enum Next {
     Segment(SegmentName, Vec<u8>),
     /// The run has ended.
     Gap,
-    /// The member stops, and the queue is empty.
+    /// The member is stopping, and the queue is empty.
     Closed,
 }
 
-/// The entries that wait for their upload.
+/// Entries waiting to be uploaded.
 pub struct Queue {
     state: Mutex<State>,
     changed: Notify,
@@ -51,10 +51,10 @@ struct State {
     run: Run,
     /// Index of the last entry applied.
     last: u64,
-    /// All but the last one are full.
+    /// Queued segments. All but the last are full.
     segments: VecDeque<(SegmentName, Vec<u8>)>,
     bytes: usize,
-    /// Entries up to this index go even in a segment that is not full.
+    /// Entries up to this index are uploaded even if their segment is not full.
     due: u64,
     is_closed: bool,
 }
@@ -77,7 +77,7 @@ impl Queue {
         queue
     }
 
-    /// Copies the next entry.
+    /// Appends a copy of the next applied entry.
     pub fn push(&self, entry: &Entry, outcome: &EntryOutcome) {
         let record = Record::new(entry, outcome, unix_ms((self.clock)()));
         let state = &mut *self.state.lock();
@@ -94,7 +94,7 @@ impl Queue {
             (name.first, content)
         });
         let before = content.len();
-        // Cannot fail: a vector grows.
+        // Encoding into a `Vec` cannot fail.
         let _ = record.encode_length_delimited(&mut content);
         (state.last, state.bytes) = (entry.index, state.bytes + content.len() - before);
         if content.len() >= SEGMENT_BYTES {
@@ -111,7 +111,7 @@ impl Queue {
         self.bytes.set(state.bytes as f64);
     }
 
-    /// A snapshot has replaced the entries up to `index`.
+    /// Starts a new run after a snapshot has replaced the entries up to `index`.
     pub fn skip_to(&self, index: u64) {
         self.begin_run(&mut self.state.lock(), index);
     }
@@ -136,7 +136,7 @@ impl Queue {
         self.state.lock().run
     }
 
-    /// Lets all entries so far be sent.
+    /// Marks all queued entries as due for upload.
     pub(super) fn make_due(&self) {
         let state = &mut *self.state.lock();
         state.due = state.last;

@@ -8,9 +8,9 @@ use transport_http::net::{Accepted, Acceptor, UnixSocket};
 /// A listening socket, for members, clients or probes.
 #[derive(Debug)]
 pub enum ListeningSocket {
-    /// Of an `http` or `https` URL.
+    /// For an `http` or `https` URL.
     Tcp(TcpListener),
-    /// Of a `unix` or `unixs` URL.
+    /// For a `unix` or `unixs` URL.
     Unix(UnixSocket),
 }
 
@@ -49,12 +49,12 @@ impl Acceptor for ListeningSocket {
     }
 }
 
-/// Where connections of other members arrive.
+/// The source of incoming peer connections.
 #[derive(Debug)]
 pub enum PeerListener {
     /// A socket of this member.
     Socket(ListeningSocket),
-    /// A program around the member accepts the connections.
+    /// Connections accepted by the embedding program.
     Given(mpsc::Receiver<Accepted>),
 }
 

@@ -25,7 +25,7 @@ pub const BOOTSTRAP_TIME: Duration = Duration::from_secs(1);
 /// The log message for a request to another member that gets no response.
 const UNREACHABLE: &str = "failed to reach the peer URL";
 
-/// Why joining a cluster failed. The texts begin like etcd's.
+/// An error from joining a cluster. The messages start with the same text as etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     /// No member responded.
@@ -145,8 +145,8 @@ fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
     Ok(RemoteCluster { id, members })
 }
 
-/// Whether the running cluster lists this member with client URLs, which means that it has run before. No response
-/// counts as no.
+/// Whether the running cluster lists this member with client URLs, which means that it has run before. Returns false if
+/// no member responds.
 #[doc(alias = "isMemberBootstrapped")]
 pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
     for url in urls {
@@ -209,7 +209,7 @@ async fn downgrade_enabled(
     None
 }
 
-/// Checks whether this member's version fits the cluster that it is joining.
+/// Checks whether this member's version is compatible with the cluster that it is joining.
 pub async fn check_versions(
     peers: &impl HttpGet,
     cluster: &RemoteCluster,
@@ -220,8 +220,8 @@ pub async fn check_versions(
     check_version_range(peers, cluster, own, own_version..=own_version, within).await
 }
 
-/// As [`check_versions`], for a member that announces the first version of `supported`, but can run as the last one if
-/// the cluster is newer.
+/// Like [`check_versions`], for a member that advertises the lowest version in `supported`, but can run as the highest
+/// if the cluster is newer.
 pub(super) async fn check_version_range(
     peers: &impl HttpGet,
     cluster: &RemoteCluster,

@@ -27,7 +27,7 @@ pub fn check(
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
 ) -> Result<(), V2DataError> {
-    // etcd's names of the two places.
+    // These location names match etcd's error messages.
     let is_in_snapshot = log_holds_client_keys(snapshot, &[])?;
     let place = if is_in_snapshot {
         "custom content in v2store"

@@ -46,7 +46,7 @@ impl FreeSpace {
     }
 }
 
-/// Runs until it is dropped.
+/// Monitors the disk until the future is dropped.
 pub(super) async fn watch(member: Arc<RunningMember>) {
     let (mut room, mut measured, mut checked) = (FreeSpace::Ample, None, None);
     let mut reclaimed: Option<Instant> = None;
@@ -91,8 +91,8 @@ struct Gauge {
 }
 
 impl Gauge {
-    /// Returns `None` while the measurement is taking long, so that a stalled disk is still reported. If the file system
-    /// gives no numbers, only a failed write shows that it is full.
+    /// Returns `None` if the measurement is slow, so that the caller can still report a stalled disk. If the file
+    /// system reports no sizes, a full disk is detected only when a write fails.
     async fn measure(&mut self, member: &RunningMember) -> Option<Space> {
         let running = self.running.get_or_insert_with(|| {
             let (volume, dir) = (self.volume.take(), member.config.snap_dir());
@@ -106,7 +106,7 @@ impl Gauge {
         self.running = None;
         let (volume, mut space) = finished.ok()?;
         self.volume = Some(volume);
-        // The database commits later, and would take that from the reserve.
+        // Subtract uncommitted data, which would otherwise come out of the reserve at the next commit.
         space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
         Some(space)
     }

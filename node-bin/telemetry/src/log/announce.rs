@@ -1,4 +1,4 @@
-//! Logs messages about the configuration and the errors in it, in etcd's words (etcd: server/etcdmain).
+//! Logs configuration messages and errors using etcd's wording (etcd: server/etcdmain).
 
 use node_config::{ADVERTISE_UNSET, Audience, Config, LoadError, Note, usage};
 

@@ -9,8 +9,8 @@ use tracing_subscriber::layer::{Context, Layer};
 
 use super::{line::LogLine, writer::Writer};
 
-/// The first words in the names of our own crates. Other crates are logged only from level warn on; at debug level they
-/// would log every frame.
+/// Name prefixes of this workspace's crates. Other crates are logged only at warn level and above, because at debug
+/// level they would log every frame.
 const OWN: [&str; 4] = ["node", "kvstore", "raft", "transport"];
 
 pub(super) struct ZapLayer {
@@ -40,7 +40,7 @@ impl ZapLayer {
     fn is_written(&self, metadata: &Metadata<'_>) -> bool {
         let family = metadata.target().split([':', '_']).next();
         let own = OWN.contains(&family.unwrap_or_default());
-        // `enabled!` asks with metadata that is neither an event's nor a span's.
+        // The `enabled!` macro passes metadata that is neither an event nor a span.
         !metadata.is_span()
             && *metadata.level() <= self.filter()
             && (own || *metadata.level() <= Level::WARN)

@@ -15,8 +15,8 @@ use tracing::{
 /// Lines of this target carry a logger name, like those of go.etcd.io/raft.
 const RAFT: &str = "raft";
 
-/// A field with a JSON object, whose keys become fields of the line. The fields of an event must be known when this
-/// crate is built, those of a configuration are in a table.
+/// A field that holds a JSON object, whose keys become fields of the log line. This is needed because `tracing` field
+/// names are fixed at compile time, whereas the configuration's come from a table.
 const SETTINGS: &str = "settings";
 
 /// The contents of a line.
@@ -59,7 +59,7 @@ impl<'a> LogLine<'a> {
         }
     }
 
-    /// The warning that stands in the place of dropped lines.
+    /// Builds the warning that replaces dropped lines.
     pub(super) fn dropped(lines: u64) -> LogLine<'static> {
         LogLine {
             level: "warn",
@@ -123,8 +123,8 @@ impl<'a> LogLine<'a> {
         self.at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
     }
 
-    /// Directory and file of the event, shortened like zap's. For a file directly in `src`, the crate directory is
-    /// used.
+    /// Returns the event's directory and file, shortened as zap does. For a file directly in `src`, the crate directory
+    /// is used.
     fn caller(&self) -> String {
         let (file, line) = self.place;
         let mut parts: Vec<&str> = file.rsplit(['/', '\\']).take(3).collect();
@@ -159,7 +159,7 @@ impl LogFields {
 impl Visit for LogFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
-        // A list of strings has the same form in JSON; zap also writes lists.
+        // The `Debug` form of a string list is valid JSON, so log it as a list, as zap does.
         let list = text.starts_with('[') && field.name() != "message";
         let list = if list {
             serde_json::from_str(&text).ok()
@@ -204,7 +204,7 @@ fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// Escapes line breaks, so that a message from outside cannot forge a second line.
+/// Escapes line breaks, so that untrusted input cannot forge a second log line.
 fn one_line(text: &str) -> String {
     if text.contains(['\n', '\r']) {
         text.replace('\n', "\\n").replace('\r', "\\r")

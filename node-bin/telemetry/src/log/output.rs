@@ -13,7 +13,7 @@ use node_config::{LogConfig, LogOutput, LogRotation};
 
 use super::InitError;
 
-/// Pause before the next attempt at a full pipe that does not block.
+/// Retry delay when a non-blocking pipe is full.
 const FULL_PAUSE: Duration = Duration::from_millis(10);
 
 /// One output of a log.
@@ -55,7 +55,7 @@ impl Output {
     }
 }
 
-/// Like `write_all`, also for a stream that the parent process has made non-blocking.
+/// Like `write_all`, but also handles a stream that the parent process has made non-blocking.
 fn write_whole(mut stream: impl Write, mut line: &[u8]) -> io::Result<()> {
     while !line.is_empty() {
         match stream.write(line) {
@@ -73,7 +73,7 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
-/// A file that is renamed when it is full. The new name contains the time before the extension.
+/// A log file that is rotated when full. Rotated files have a timestamp inserted before the extension.
 pub(super) struct Rotated {
     path: PathBuf,
     rotation: LogRotation,
@@ -83,7 +83,7 @@ pub(super) struct Rotated {
 
 impl Rotated {
     fn open(path: &Path, rotation: LogRotation) -> io::Result<Rotated> {
-        // etcd creates the folder of a rotated file, and of no other.
+        // etcd creates the parent directory only when rotation is enabled.
         if let Some(folder) = path.parent() {
             fs::create_dir_all(folder)?;
         }
@@ -102,7 +102,8 @@ impl Rotated {
             // If the file cannot be renamed, it keeps growing, which is better than no log.
             let _ = self.rotate();
         }
-        // Counted only on success: on a full disk, empty files would take the place of the old ones.
+        // Count only successful writes. Otherwise, on a full disk, rotation would replace the old files with empty
+        // ones.
         self.file.write_all(line)?;
         self.size += line.len() as u64;
         Ok(())

@@ -1,7 +1,9 @@
-//! The lines that wait for one output of the log, and the thread that writes them.
+//! The line queue and writer thread for one log output.
 //!
-//! Invariant: [`Queue::push`] never waits for the output. Invariant: the output gets the lines in their order. Lines are
-//! missing only where a warning in their place says how many.
+//! Invariants:
+//!
+//! - [`Queue::push`] never waits for the output.
+//! - Lines reach the output in order. Dropped lines are replaced by a warning that gives their number.
 
 use std::{io, mem, sync::Arc, thread, time::Instant};
 
@@ -10,7 +12,8 @@ use parking_lot::{Condvar, Mutex};
 
 use super::line::LogLine;
 
-/// Bytes that wait for an output, about 30 000 lines. The thread may hold as many again while it writes them.
+/// Queue capacity in bytes, which is about 30 000 lines. The writer thread may hold the same amount again in its
+/// current batch.
 pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;
 
 /// The queue of one output. Its thread is never joined, because a write that hangs cannot be interrupted.
@@ -26,13 +29,13 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct State {
     waiting: Batch,
-    /// Size of the batch that the thread writes.
+    /// Size of the batch that the thread is writing.
     writing_bytes: usize,
-    /// Numbers of lines since the start: those that were queued, and those that the thread is done with.
+    /// Total numbers of lines queued, processed by the thread, and dropped.
     accepted: u64,
     finished: u64,
     dropped: u64,
-    /// A flush has reached its deadline, and the thread has finished no batch since.
+    /// Whether a flush has timed out and the thread has not completed a batch since.
     is_stuck: bool,
 }
 
@@ -40,12 +43,12 @@ struct State {
 struct Batch {
     lines: Vec<Box<str>>,
     bytes: usize,
-    /// Number of lines that found the batch full.
+    /// Number of lines dropped because the batch was full.
     refused: u64,
 }
 
 impl Queue {
-    /// Starts a thread that passes each line to `write`. `format` is that of the warning about dropped lines.
+    /// Spawns a thread that passes each line to `write`. `format` is used for the warning about dropped lines.
     pub(super) fn start(
         bytes_max: usize,
         format: LogFormat,
@@ -63,7 +66,8 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Queues a line, or drops it if the queue is full. A fatal line has more room, because it tells why the process ends.
+    /// Queues a line, or drops it if the queue is full. Fatal lines get extra room, because they explain why the
+    /// process is exiting.
     pub(super) fn push(&self, line: &str, is_fatal: bool) {
         let reserve = if is_fatal { self.bytes_max / 8 } else { 0 };
         let line = Box::<str>::from(line);
@@ -80,7 +84,8 @@ impl Queue {
         self.filled.notify_one();
     }
 
-    /// Waits until the lines queued so far are written. It does not wait again for an output that has let a deadline pass.
+    /// Waits until all lines queued so far are written. Returns immediately if the output is still stuck after an
+    /// earlier timeout.
     pub(super) fn flush(&self, deadline: Instant) {
         let mut state = self.state.lock();
         let accepted = state.accepted;
@@ -96,15 +101,15 @@ impl Queue {
         state.waiting.bytes + state.writing_bytes
     }
 
-    /// Number of lines that found the queue full, or that the output has refused.
+    /// Returns the number of lines dropped because the queue was full or the write failed.
     pub(super) fn dropped(&self) -> u64 {
         self.state.lock().dropped
     }
 
     fn run(&self, format: LogFormat, mut write: impl FnMut(&[u8]) -> io::Result<()>) {
-        // Dropped lines that no warning has told of.
+        // Dropped lines that have not been reported in a warning yet.
         let mut untold = 0;
-        // A write that has failed may have left a part of its line.
+        // A failed write may have left a partial line.
         let mut is_torn = false;
         let mut write = |line: &[u8]| {
             let written = match is_torn {

@@ -1,24 +1,24 @@
-//! Log sampling: thins out lines that every call of a storm would write, by the rule of etcd's logger.
+//! Log sampling, which limits per-request messages under heavy load using the same rule as etcd's logger.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// This many lines of a period are written, and then one in this many.
+/// In each period, the first `LINES` lines are logged, and then one in every `LINES`.
 const LINES: u64 = 100;
 
-/// Chooses the lines of one kind that are written.
+/// Decides which occurrences of one log message are written.
 #[derive(Default)]
 pub struct Sampler(Mutex<Option<(Instant, u64)>>);
 
 impl Sampler {
-    /// A sampler that has seen no line.
+    /// Creates a sampler.
     pub const fn new() -> Sampler {
         Sampler(Mutex::new(None))
     }
 
-    /// Whether the line of this moment is written. Ask before its text is made.
+    /// Whether an occurrence at `now` should be logged. Call this before formatting the message.
     pub fn takes(&self, now: Instant) -> bool {
         let mut period = self.0.lock();
         period.take_if(|(begun, _)| now >= *begun + PERIOD);

@@ -1,4 +1,4 @@
-//! The log lines of a start that harnesses and operators look for (etcd: server/embed/etcd.go, `StartEtcd`).
+//! Startup log messages that test harnesses and operators look for (etcd: server/embed/etcd.go, `StartEtcd`).
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use crate::secrets;
 /// etcd warns if `--max-request-bytes` exceeds this.
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
 
-/// Before the sockets are opened. `has_member` tells whether the data directory has the folder of a member.
+/// Logs the messages that precede opening the sockets. `has_member` is whether the data directory has a `member`
+/// subdirectory.
 pub fn configuring(config: &Config, has_member: bool) {
     let data_dir = config.data_dir.display();
     if has_member {
@@ -29,7 +30,7 @@ pub fn configuring(config: &Config, has_member: bool) {
     tracing::info!(listen_client_urls = ?url::strings(clients), "configuring client listeners");
 }
 
-/// The settings, before the member starts. `is_initialized` tells whether the data directory has a member.
+/// Logs the settings before the member starts. `is_initialized` is whether the data directory already holds a member.
 pub fn starting(config: &Config, is_initialized: bool) {
     let mut settings = config.logged(is_initialized);
     if let Some(Value::String(user)) = settings.get_mut("discovery-user") {
@@ -46,7 +47,7 @@ pub fn starting(config: &Config, is_initialized: bool) {
     }
 }
 
-/// The database is open. `restarted` tells whether the member has run before.
+/// Logs that the database is open. `restarted` is whether the member has run before.
 pub fn restored(
     config: &Config,
     (local_member_id, cluster_id): (MemberId, ClusterId),
@@ -85,7 +86,7 @@ pub fn restored(
     );
 }
 
-/// The cluster version has changed, and with it what the members may send each other.
+/// Logs a change of cluster version, which determines what members may send each other.
 pub fn enabled_capabilities(version: Version) {
     tracing::info!(
         cluster_version = short(version),
@@ -93,7 +94,7 @@ pub fn enabled_capabilities(version: Version) {
     );
 }
 
-/// The ports are open. The member may not have found its cluster yet.
+/// Logs that the ports are open. The member may not have joined its cluster yet.
 pub fn serving(config: &Config, id: MemberId) {
     tracing::info!(
         local_member_id = %id,

@@ -1,14 +1,14 @@
-//! Slow steps in the form of etcd's traces (etcd: pkg/traceutil), which guides for operators quote.
+//! Logs slow operations in etcd's trace format (etcd: pkg/traceutil), which troubleshooting guides quote.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 use node_go::duration;
 
-/// Steps that take longer are logged; etcd's limit.
+/// Operations that take longer than this are logged. The threshold is the same as etcd's.
 pub const TRACED_AFTER: Duration = Duration::from_millis(100);
 
-/// Logs a step that has just ended.
+/// Logs an operation that has just finished.
 pub fn trace(operation: &str, detail: &str, spent: Duration) {
     let end = Timestamp::now();
     let number = rand::random::<u32>() >> 1;

@@ -1,4 +1,4 @@
-//! Who writes to the outputs of a log: the thread that logs, or a thread for each output.
+//! Writes log lines to the outputs, either synchronously or through one thread per output.
 
 use std::{
     sync::Arc,
@@ -13,12 +13,12 @@ use super::{
     queue::{Queue, WAITING_BYTES_MAX},
 };
 
-/// Longest wait for the last lines. A process whose output hangs must still end.
+/// Timeout for flushing. The process must be able to exit even if an output hangs.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 
-/// Takes the lines of a log to its outputs.
+/// Delivers log lines to the outputs.
 pub(super) enum Writer {
-    /// The thread that logs writes the line.
+    /// Lines are written synchronously by the logging thread.
     Direct(Mutex<Vec<Output>>),
     /// Each output has its own queue, so one that hangs does not stop the others.
     Queued(Vec<Arc<Queue>>),
@@ -29,12 +29,12 @@ impl Writer {
         Writer::Direct(Mutex::new(outputs))
     }
 
-    /// Writes or queues a line. It waits for a fatal one, because the process may abort next.
+    /// Writes or queues a line. Fatal lines are flushed, because the process may abort next.
     pub(super) fn write(&self, line: &str, is_fatal: bool) {
         match self {
             Writer::Direct(outputs) => {
                 for output in outputs.lock().iter_mut() {
-                    // A failing log has no place to report the failure.
+                    // There is nowhere to report a logging failure.
                     let _ = output.write(line.as_bytes());
                 }
             }

@@ -1,23 +1,23 @@
-//! Metrics of what a member does by itself: freeing space, and healing.
+//! Metrics for a member's automatic maintenance: space reclamation and self-healing.
 
 use transport_core::metrics::{Counter, Gauge, SharedRecorder};
 
 use super::declared::*;
 
-/// What a member has done to stay below its quota.
+/// Counts the actions that a member has taken to stay below its quota.
 pub struct SpaceMetrics {
-    /// Defragmentations that it has started and finished.
+    /// Automatic defragmentations completed.
     pub shrinks: Counter,
-    /// Compactions that it has proposed.
+    /// Compactions proposed.
     pub compactions: Counter,
-    /// Alarms that it has cleared.
+    /// Alarms cleared.
     pub disarms: Counter,
-    /// Bytes by which its file has shrunk.
+    /// Bytes reclaimed from the database file.
     pub freed: Counter,
 }
 
 impl SpaceMetrics {
-    /// Registers them.
+    /// Registers the metrics.
     pub fn register(recorder: &SharedRecorder) -> SpaceMetrics {
         let action = |action| SPACE_ACTIONS.counter(recorder, &[("action", action)]);
         SpaceMetrics {
@@ -29,7 +29,7 @@ impl SpaceMetrics {
     }
 }
 
-/// The live bytes below a prefix of `--quota-prefix`, and the requests that its limit has refused.
+/// Returns the metrics for a `--quota-prefix` prefix: its live bytes, and the requests rejected by its limit.
 pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
     let labels = [("prefix", prefix)];
     (
@@ -38,32 +38,32 @@ pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
     )
 }
 
-/// The steps of a healing, and its causes.
+/// Label values for the steps and causes of self-healing.
 const STEPS: [&str; 4] = ["waiting", "removing", "joining", "learning"];
 const CAUSES: [&str; 4] = ["empty", "damaged", "lost", "differs"];
 
-/// What `--self-heal` does and has done.
+/// The current step and completed runs of `--self-heal`.
 pub struct HealMetrics {
     steps: [Gauge; STEPS.len()],
     heals: [Counter; CAUSES.len()],
 }
 
 impl HealMetrics {
-    /// Registers them.
+    /// Registers the metrics.
     pub fn register(recorder: &SharedRecorder) -> HealMetrics {
         let steps = STEPS.map(|step| HEAL_STEP.gauge(recorder, &[("step", step)]));
         let heals = CAUSES.map(|cause| HEALS.counter(recorder, &[("reason", cause)]));
         HealMetrics { steps, heals }
     }
 
-    /// Shows this step, or none.
+    /// Sets the current step, or clears it.
     pub fn enter(&self, step: Option<&str>) {
         for (name, gauge) in STEPS.iter().zip(&self.steps) {
             gauge.set(f64::from(step == Some(name)));
         }
     }
 
-    /// Counts a healing that has ended.
+    /// Counts a completed self-healing run.
     pub fn healed(&self, cause: &str) {
         self.enter(None);
         for (name, counter) in CAUSES.iter().zip(&self.heals) {
@@ -72,12 +72,12 @@ impl HealMetrics {
     }
 }
 
-/// Shows whether the member has `--auto-defrag`.
+/// Exports whether `--auto-defrag` is enabled.
 pub fn show_auto_defrag(recorder: &SharedRecorder, is_on: bool) {
     AUTO_DEFRAG.gauge(recorder, &[]).set(f64::from(is_on));
 }
 
-/// Shows a limit of `--quota-prefix`.
+/// Exports a `--quota-prefix` limit.
 pub fn show_prefix_limit(recorder: &SharedRecorder, prefix: &str, bytes: u64) {
     let gauge = PREFIX_LIMIT.gauge(recorder, &[("prefix", prefix)]);
     gauge.set(bytes as f64);

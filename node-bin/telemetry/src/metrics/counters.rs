@@ -1,8 +1,8 @@
-//! Sharded counters, which many threads increment without writing to common memory.
+//! Sharded counters, which many threads can increment without contending for shared memory.
 //!
-//! Each thread counts in a cell of its own. The exporter's counter gets the sum before the metrics are rendered.
+//! Each thread increments its own cell. The cells are summed into the exporter's counter before metrics are rendered.
 //!
-//! Invariant: a rendering contains everything that was counted before it.
+//! Invariant: rendered metrics include every increment made before rendering.
 
 use std::sync::{
     Arc, OnceLock, Weak,
@@ -28,7 +28,7 @@ pub(super) struct CountingRecorder<R> {
 pub(super) struct Counters(Mutex<Vec<Weak<ThreadCounter>>>);
 
 impl Counters {
-    /// Passes what was counted on to the exporter.
+    /// Flushes the per-thread counts to the exporter.
     pub(crate) fn collect(&self) {
         self.0.lock().retain(|counter| {
             let counter = counter.upgrade();
@@ -72,12 +72,13 @@ impl Drop for ThreadCounter {
     }
 }
 
-/// The key as the exporter needs it.
+/// Normalises a key for the exporter.
 fn exported(key: &Key) -> Key {
     let (name, mut labels) = key.clone().into_parts();
-    // The order of Go's server. Some scripts search for whole lines of `/metrics`.
+    // Sort labels as etcd does, because some scripts match whole lines of `/metrics`.
     labels.sort_by(|a, b| a.key().cmp(b.key()));
-    // The exporter takes a backslash for an escape. It would print `a\` and `a\\` alike: one series twice.
+    // The exporter treats a backslash as an escape, so it would render `a\` and `a\\` identically and duplicate a
+    // series.
     for label in labels
         .iter_mut()
         .filter(|label| label.value().contains('\\'))

@@ -1,9 +1,9 @@
-//! The declarations of the server's own metrics, for all of its crates. The exporter needs the buckets before any of
-//! them runs.
+//! Declares the metrics of all server crates in one place, because the exporter needs the histogram buckets before any
+//! of them runs.
 
 pub use self::{budget::*, calls::*, member::*, process::*, proxy::*};
 
-/// Versions, probes and what the member does beside calls.
+/// Versions, probes and background activity.
 mod member {
     transport_core::declare_metrics! {
         pub OF_MEMBER;
@@ -85,7 +85,7 @@ mod member {
     }
 }
 
-/// The calls of clients.
+/// Client RPCs.
 mod calls {
     use transport_core::metrics::Buckets;
 
@@ -144,7 +144,7 @@ mod calls {
     }
 }
 
-/// The budget for what clients have in flight.
+/// The memory budget for in-flight client requests and responses.
 mod budget {
     use transport_core::metrics::Buckets;
 
@@ -217,7 +217,7 @@ mod process {
     }
 }
 
-/// `grpc-proxy`. A member has none of these.
+/// Metrics exported only by `grpc-proxy`.
 mod proxy {
     transport_core::declare_metrics! {
         pub OF_PROXY;

@@ -1,9 +1,9 @@
-//! Keeps the counters of calls by code and of their messages in an exporter of their own.
+//! Keeps the per-status-code RPC counters and the gRPC message counters in a separate exporter.
 //!
-//! They are most of all series, and nearly all are 0. An exporter copies every series to render it, which takes more than
-//! a megabyte. So a reader that needs none of them gets a brief text.
+//! They make up most of the series, and nearly all are 0. Rendering copies every series, which takes more than a
+//! megabyte, so consumers that do not need them get a shorter output.
 //!
-//! Invariant: each metric is in exactly one of the exporters of the whole text.
+//! Invariant: in the full output, each metric comes from exactly one exporter.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ const NUMEROUS: [&str; 3] = [
 pub(super) struct Exporters {
     pub main: PrometheusRecorder,
     pub numerous: PrometheusRecorder,
-    /// A second count of the finished calls of `Snapshot`, for the brief text.
+    /// A duplicate count of completed `Snapshot` RPCs, for the short output.
     pub backups: PrometheusRecorder,
 }
 

@@ -1,5 +1,6 @@
-//! The `process_*` and `os_fd_*` metrics of Go's client library and of etcd, read from /proc for each scrape. Other
-//! systems lack them. The metrics of the log are here too, because all members of a process share it.
+//! The `process_*` and `os_fd_*` metrics of the Prometheus Go client and etcd. They are read from /proc on each scrape,
+//! and omitted on systems without it. Logging metrics are also rendered here, because all members in a process share
+//! one log.
 
 use std::{fmt::Write, fs};
 

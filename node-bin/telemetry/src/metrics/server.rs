@@ -1,6 +1,6 @@
-//! The metrics of the server itself: versions, features, health checks, client requests.
+//! Server-level metrics: versions, features, health checks and client requests.
 //!
-//! Invariant: the label whose values come from clients has a limited number of values.
+//! Invariant: the client version label, whose values come from clients, has bounded cardinality.
 
 use arc_swap::ArcSwap;
 use node_config::{
@@ -15,16 +15,16 @@ use transport_core::{
 
 use super::declared::*;
 
-/// Largest number of client versions with a series of their own; the others share `other`.
+/// Maximum number of client versions that get their own series. Further versions share the label `other`.
 const CLIENT_VERSIONS_MAX: usize = 32;
 
-/// Longest client version with a series of its own.
+/// Maximum length of a client version string that gets its own series.
 const CLIENT_VERSION_LEN_MAX: usize = 32;
 
-/// The version of the series that the rest shares.
+/// The label value shared by all other client versions.
 const OTHER_VERSION: &str = "other";
 
-/// Counts the calls of one type from clients with one version.
+/// Counts RPCs of one type from one client version.
 #[derive(Clone)]
 struct Requests {
     kind: RequestKind,
@@ -32,12 +32,12 @@ struct Requests {
     counter: Counter,
 }
 
-/// The two types of gRPC calls that etcd counts.
+/// The two RPC types that etcd distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RequestKind {
     /// One request and one response.
     Unary,
-    /// All other calls.
+    /// Any streaming RPC.
     Stream,
 }
 
@@ -72,7 +72,7 @@ impl HealthCheck {
         HealthCheck::NonLearner,
     ];
 
-    /// Its name in paths, texts and labels.
+    /// Returns the name used in URL paths, responses and metric labels.
     pub fn as_str(self) -> &'static str {
         match self {
             HealthCheck::DataCorruption => "data_corruption",
@@ -90,13 +90,13 @@ pub struct ServerMetrics {
     pub health_success: Counter,
     /// Failed responses of `/health`.
     pub health_failures: Counter,
-    /// Learners promoted while this member led.
+    /// Learners promoted while this member was the leader.
     pub learner_promote_successes: Counter,
-    /// Leases renewed while this member led.
+    /// Leases renewed while this member was the leader.
     pub leases_renewed: Counter,
-    /// Leases that expired while this member led.
+    /// Leases that expired while this member was the leader.
     pub leases_expired: Counter,
-    /// Most servers have one or two of them, which are found faster in a list than in a map.
+    /// Most servers see only one or two combinations, so a list is faster to search than a map.
     requests: ArcSwap<Vec<Requests>>,
 }
 
@@ -142,12 +142,12 @@ impl ServerMetrics {
         gauge.gauge(&self.recorder, labels).set(value);
     }
 
-    /// Sets the metric with this member's id.
+    /// Sets the metric with this member's ID.
     pub fn identify(&self, id: MemberId) {
         self.set(SERVER_ID, &[("server_id", &id.to_string())], 1.0);
     }
 
-    /// Counts a call from a client with this API version.
+    /// Counts an RPC from a client with this API version.
     pub fn request(&self, kind: RequestKind, client_version: &str) {
         let requests = self.requests.load();
         if let Some(known) = find(&requests, kind, series(&requests, kind, client_version)) {
@@ -200,7 +200,7 @@ fn find<'r>(requests: &'r [Requests], kind: RequestKind, version: &str) -> Optio
     of_kind.find(|requests| requests.client_version == version)
 }
 
-/// The client version under which a call is counted.
+/// Returns the client version label under which an RPC is counted.
 fn series<'v>(requests: &[Requests], kind: RequestKind, version: &'v str) -> &'v str {
     if find(requests, kind, version).is_some() {
         return version;

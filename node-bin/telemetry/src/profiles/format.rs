@@ -1,6 +1,6 @@
-//! The file format of profiles: profile.proto of github.com/google/pprof.
+//! The pprof file format: profile.proto from github.com/google/pprof.
 //!
-//! Invariant: ids are positions in their list plus one, because 0 means none.
+//! Invariant: IDs are list positions plus one, because 0 means none.
 
 use std::{
     collections::HashMap,
@@ -22,7 +22,7 @@ pub(crate) struct Recorded {
 
 /// A stack, and how often it was seen.
 pub(crate) struct Stack {
-    /// The function that ran, its caller, and so on.
+    /// The functions on the stack, innermost first.
     pub functions: Vec<Rc<str>>,
     pub count: i64,
 }

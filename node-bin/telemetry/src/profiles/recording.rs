@@ -1,8 +1,9 @@
-//! Samples the stacks of the process, and names their functions.
+//! Samples the process's stacks and resolves their symbols.
 //!
-//! A signal interrupts the thread that uses the CPU, raft's too. The handler of `rpprof` unwinds that stack with tables
-//! read in advance: it does not allocate, and it skips the sample if its lock is taken. Invariant: everything here blocks,
-//! so it runs on a thread without sockets.
+//! A signal interrupts whichever thread is using the CPU, including the Raft thread. The `rpprof` handler unwinds that
+//! stack using preloaded tables. It does not allocate, and it skips the sample if its lock is held.
+//!
+//! Invariant: everything here blocks, so it runs on a thread that serves no sockets.
 
 use std::{
     collections::HashMap,
@@ -20,22 +21,22 @@ use rpprof::ProfilerGuardBuilder;
 
 use super::format::{Recorded, Stack};
 
-/// Samples per second of CPU time. Go takes 100; one less does not run in step with timers.
+/// Samples per second of CPU time. Go uses 100; 99 avoids sampling in lockstep with timers.
 const FREQUENCY: u32 = 99;
-/// Shared libraries without samples. The handler looks up functions in libgcc, which with older versions of glibc takes
-/// a lock that the interrupted thread may be about to get.
+/// Shared libraries that are not sampled. The handler looks up functions through libgcc, which with older glibc
+/// versions takes a lock that the interrupted thread may be acquiring.
 const NOT_SAMPLED: [&str; 5] = ["libc.", "libc-", "libgcc", "libpthread", "ld-linux"];
-/// Largest number of samples before the profiler's table is emptied. The handler writes to a file once 240 stacks have
-/// found no room in the table; of this many, about 20 do.
+/// Maximum number of samples before the profiler's table is drained. The handler spills to a file once 240 stacks have
+/// overflowed the table, and only about 20 do at this sample count.
 const SAMPLES_MAX: u32 = 4000;
-/// Largest number of different stacks in a profile. Further ones count for their innermost function.
+/// Maximum number of distinct stacks in a profile. Further stacks are attributed to their innermost function.
 const STACKS_MAX: usize = 10_000;
 
-/// The timer and the signal belong to the process, so it records one profile at a time.
+/// The timer and the signal are process-wide, so only one profile can be recorded at a time.
 static RECORDING: Mutex<()> = Mutex::new(());
 
-/// Records for this long, or until the sender of `wanted` is dropped. `spare` is a folder for the case that the system has
-/// none for temporary files.
+/// Records for `length`, or until the sender of `wanted` is dropped. `spare` is used if the system has no temporary
+/// directory.
 pub(super) fn record(
     length: Duration,
     spare: Option<&Path>,
@@ -57,14 +58,16 @@ pub(super) fn record(
     })
 }
 
-/// Makes sure that the profiler can create its file, which stays empty. If its first attempt fails, it never works.
+/// Ensures that the profiler can create its temporary file, which stays empty. If its first attempt fails, the profiler
+/// never recovers.
 fn find_temporary_folder(spare: Option<&Path>) -> io::Result<()> {
     let usable = || tempfile::NamedTempFile::new().map(drop);
     if let (Err(_), Some(spare)) = (usable(), spare) {
-        // The file of an earlier process is there.
+        // Remove the file left by an earlier process.
         let _ = fs::remove_dir_all(spare);
         fs::create_dir_all(spare)?;
-        // This holds for the whole process, where temporary files have failed so far. Only the first call has an effect.
+        // This override is process-wide, but temporary files did not work before it anyway. Only the first call has an
+        // effect.
         let _ = tempfile::env::override_temp_dir(spare);
     }
     usable()
@@ -78,7 +81,8 @@ fn sample(length: Duration, wanted: &Receiver<()>, stacks: &mut Stacks) -> io::R
         let builder = ProfilerGuardBuilder::default().frequency(FREQUENCY as i32);
         let profiler = builder.blocklist(&NOT_SAMPLED).build();
         let profiler = profiler.map_err(io::Error::other)?;
-        // The profiler has loaded symbols that it does not need. The second table, at its end, takes their memory.
+        // Free the symbols that the profiler loaded but does not need. The second table, which it allocates when it
+        // finishes, reuses that memory.
         backtrace::clear_symbol_cache();
         let part = left.min(part_max);
         if wanted.recv_timeout(part) != Err(RecvTimeoutError::Timeout) {
@@ -113,7 +117,7 @@ impl Stacks {
     fn add(&mut self, addresses: impl Iterator<Item = usize>, count: i64) {
         let mut functions = Vec::new();
         for (depth, address) in addresses.enumerate() {
-            // `resolve` looks at the byte before the address, because that is in the call.
+            // `resolve` looks up the byte before the address, which for a return address lies in the call instruction.
             let address = address.wrapping_add(usize::from(depth == 0));
             let names = self.names.entry(address);
             functions.extend_from_slice(names.or_insert_with(|| functions_at(address)));
@@ -129,7 +133,7 @@ impl Stacks {
 fn functions_at(address: usize) -> Vec<Rc<str>> {
     let mut names = Vec::new();
     backtrace::resolve(ptr::without_provenance_mut(address), |symbol| {
-        // The alternate form has no hash.
+        // The alternate format omits the symbol hash.
         names.extend(symbol.name().map(|name| format!("{name:#}").into()));
     });
     if names.is_empty() {

@@ -1,26 +1,26 @@
-//! The trace that a call belongs to: the headers `traceparent` and `tracestate` (W3C Trace Context).
+//! Parses an RPC's W3C Trace Context from the `traceparent` and `tracestate` headers.
 
 use http::HeaderMap;
 
-/// Longest `tracestate` that is passed on, in bytes.
+/// Maximum size of a `tracestate` that is propagated, in bytes.
 const STATE_BYTES_MAX: usize = 512;
 /// Length of the version, the two IDs and the flags, with the dashes between them.
 const PARENT_LEN: usize = 55;
 
-/// The span that a call belongs to.
+/// The parent span of an RPC.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Parent {
     pub(super) trace_id: u128,
-    /// Empty for a call that begins a trace.
+    /// Empty if the RPC starts a new trace.
     pub(super) span_id: Vec<u8>,
-    /// What the caller's tools say about the trace.
+    /// Vendor-specific trace data from `tracestate`.
     pub(super) state: String,
-    /// Whether the caller records the trace.
+    /// Whether the client sampled the trace.
     pub(super) is_recorded: bool,
 }
 
 impl Parent {
-    /// The parent in the metadata of a call. `None` if there is no valid one.
+    /// Reads the parent from an RPC's metadata. Returns `None` if it is absent or invalid.
     pub(super) fn read(metadata: &HeaderMap) -> Option<Parent> {
         let parent = metadata.get("traceparent")?.to_str().ok()?;
         let (parent, rest) = parent.split_at_checked(PARENT_LEN)?;
@@ -45,7 +45,7 @@ impl Parent {
         })
     }
 
-    /// A call that begins a trace.
+    /// Creates the context for an RPC that starts a new trace.
     pub(super) fn none(trace_id: u128) -> Parent {
         Parent {
             trace_id,

@@ -1,7 +1,8 @@
 //! Sends spans to the collector.
 //!
-//! Spans wait in a queue until there are enough for a batch, or for a few seconds. Invariant: the queue and a batch have
-//! a limit in bytes, and each dropped span is counted.
+//! Spans are queued until there is a full batch or a few seconds have passed.
+//!
+//! Invariant: both the queue and each batch are bounded in bytes, and every dropped span is counted.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -23,17 +24,17 @@ use transport_http::{UrlError, net::PeerUrl};
 use super::steps::text;
 use crate::metrics::declared::DROPPED_SPANS;
 
-/// Size of the spans that are sent together. Collectors accept 4 MiB.
+/// Batch size in bytes. Collectors accept up to 4 MiB.
 const BATCH_BYTES: usize = 512 << 10;
-/// Size of the spans that may wait; further ones are dropped.
+/// Queue capacity in bytes. Further spans are dropped.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
-/// Longest time that a span waits for others.
+/// Maximum time that a span waits for its batch to fill.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Time for connecting to the collector, and for its response.
+/// Timeout for connecting to the collector, and for its response.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(10);
-/// Time for sending what is left when the member stops.
+/// Timeout for exporting the remaining spans at shutdown.
 const STOP_DEADLINE: Duration = Duration::from_secs(2);
-/// Interval of pings while an export takes long. More frequent ones are refused by servers in Go.
+/// Keepalive ping interval during a slow export. Go gRPC servers reject more frequent pings.
 const PING_INTERVAL: Duration = Duration::from_secs(300);
 
 const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
@@ -41,7 +42,7 @@ const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Expor
 /// Spans that wait for the exporter.
 pub(super) struct SpanQueue {
     waiting: Mutex<Waiting>,
-    /// Signals that there is a batch.
+    /// Signals that a full batch is ready.
     is_batch: Notify,
     dropped: Counter,
 }
@@ -96,19 +97,19 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// Prepares the exporter. It connects when it has something to send.
+    /// Creates the exporter. It connects only when it has spans to send.
     ///
     /// # Errors
-    /// If the address is invalid.
+    /// Fails if the collector's address is invalid.
     pub fn new(config: &TracingConfig, recorder: &SharedRecorder) -> Result<Exporter, UrlError> {
-        // gRPC's long form of an address.
+        // Accept gRPC's `dns:///` target syntax.
         let address = config.address.trim_start_matches("dns:///");
         let url = endpoint::parse(address, false)?;
         let mut settings = Config::new(url.as_str());
         (settings.dial_timeout, settings.timeout) = (EXPORT_DEADLINE, 2 * EXPORT_DEADLINE);
         settings.keepalive_time = PING_INTERVAL;
         settings.request_bytes_max = QUEUE_BYTES_MAX + BATCH_BYTES;
-        // Only the address could be wrong, and it was parsed.
+        // Only an invalid address could make this fail, and it has already been parsed.
         let client = Client::new(settings).map_err(|_| UrlError::HostPort(address.into()))?;
         let queue = SpanQueue {
             waiting: Mutex::default(),
@@ -126,7 +127,7 @@ impl Exporter {
                 attributes,
                 ..Default::default()
             },
-            // The next interval is the next attempt.
+            // No client-side retries are needed, because the export is retried at the next interval.
             client: client.with_patience(Duration::ZERO),
             unsent: Vec::new(),
         })
@@ -136,13 +137,13 @@ impl Exporter {
         Arc::clone(&self.queue)
     }
 
-    /// Sends spans until `stop` is cancelled, and then the rest.
+    /// Exports spans until `stop` is cancelled, and then flushes the rest.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut is_reachable = true;
         let exporting = async {
             loop {
                 let full = self.queue.is_batch.notified();
-                // Both a full batch and the end of the interval begin an export.
+                // Export when a batch is full or the interval expires.
                 let _ = time::timeout(INTERVAL, full).await;
                 let exported = self.export_all().await;
                 if let Err(error) = &exported
@@ -178,7 +179,7 @@ impl Exporter {
             match &exported {
                 Ok(()) => self.unsent.clear(),
                 Err(error) if error.is_transient() => {}
-                // It would be refused again.
+                // A retry would be rejected again.
                 Err(_) => {
                     self.queue.dropped.increment(self.unsent.len() as u64);
                     self.unsent.clear();

@@ -1,4 +1,5 @@
-//! What a member does for a call: the names and attributes of etcd 3.7 (etcd: etcdserver/v3_server.go, tracing.go).
+//! Spans for request handling, with the same names and attributes as etcd 3.7 (etcd: etcdserver/v3_server.go,
+//! tracing.go).
 //!
 //! Invariant: the size of a span does not depend on the size of the request.
 
@@ -12,7 +13,7 @@ use kvstore::{
 };
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value::Value};
 
-/// Longest text in an attribute, in bytes.
+/// Maximum length of a string attribute, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// A request whose handling has a span of its own.
@@ -21,7 +22,7 @@ pub trait Step {
     fn describe(&self) -> (&'static str, Vec<KeyValue>);
 }
 
-/// A range that is answered in parts.
+/// A range request whose response is streamed in chunks.
 pub struct Streamed<'a>(pub &'a RangeRequest);
 
 fn attribute(key: &str, value: Value) -> KeyValue {
@@ -32,7 +33,7 @@ fn attribute(key: &str, value: Value) -> KeyValue {
     }
 }
 
-/// Bytes that are not UTF-8 are replaced, because a collector would refuse them.
+/// Builds a string attribute. Invalid UTF-8 is replaced, because a collector would reject it.
 pub(super) fn text(key: &str, value: &[u8]) -> KeyValue {
     let value = &value[..value.len().min(TEXT_BYTES_MAX)];
     let value = String::from_utf8_lossy(value).into_owned();

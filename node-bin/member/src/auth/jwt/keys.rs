@@ -1,7 +1,9 @@
 //! Keys for signing and verifying tokens, read from the files in `--auth-token`.
 //!
 //! As in etcd, a private key may be in PKCS#8 or in the legacy format for its type, and a public key may be given as a
-//! certificate (etcd: server/auth/options.go). Invariant: a mismatched key pair is rejected.
+//! certificate (etcd: server/auth/options.go).
+//!
+//! Invariant: a mismatched key pair is rejected.
 
 use node_host::tls::first_pem;
 use p521::ecdsa::{
@@ -25,7 +27,7 @@ pub(crate) enum KeyError {
     /// A required file is missing or empty.
     #[error("the method needs {0}")]
     Missing(&'static str),
-    /// A file contains no key for the method.
+    /// A file contains no key that is usable with the signing method.
     #[error("{0} contains no key for the method")]
     Unusable(&'static str),
     /// ring rejects the RSA key.
@@ -224,7 +226,7 @@ impl Signer {
     }
 }
 
-/// Parses a private key in any encoding that a TLS key may have.
+/// Parses a private key in any of the encodings accepted for TLS keys.
 fn signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
     let der = first_pem(file).unwrap_or_default();
     let signer = match (kind, PrivateKey::parse(&der)) {
@@ -262,7 +264,7 @@ fn public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
     if let Ok(info) = SubjectPublicKeyInfoRef::from_der(&der) {
         return key_of(kind, &info.algorithm, info.subject_public_key.as_bytes()?);
     }
-    // The older format of an RSA key is already the one that `ring` takes.
+    // A legacy (PKCS#1) RSA key is already in the format that `ring` expects.
     matches!(kind, Algorithm::Rsa(..)).then_some(der)
 }
 
