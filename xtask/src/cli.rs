@@ -83,6 +83,9 @@ pub enum Verb {
         #[arg(long)]
         no_advisories: bool,
     },
+    /// Build the manual in target/book, and check the links in all Markdown files.
+    #[command(after_help = cost("git, and mdBook 0.5 or micromamba to install it", "a few seconds"))]
+    Book,
     /// Write the licences of all that the server contains, and a CycloneDX list of it.
     #[command(after_help = cost("Rust from rustup", "a few seconds"))]
     Contents {

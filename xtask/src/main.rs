@@ -5,6 +5,7 @@
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
 mod api;
+mod book;
 mod deny;
 mod layers;
 mod macos;
@@ -32,6 +33,7 @@ fn main() -> ExitCode {
         Verb::Layers { at } => layers::layers(at),
         Verb::Api { since, new } => api::api(since, new),
         Verb::Deny { no_advisories } => deny::deny(no_advisories),
+        Verb::Book => book::book(),
         Verb::Contents { dir } => contents::write(&dir, None, Vec::new()),
         Verb::Nightly(options) => nightly::nightly(options),
         Verb::Macos => macos::macos(),
