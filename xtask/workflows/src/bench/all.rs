@@ -1,4 +1,5 @@
-//! `cargo xtask bench all [TEXT]`: measures all tables of the performance page on one commit, and writes them, its chart and the README's table.
+//! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix on one commit and writes them, along
+//! with the chart and the headline figures of the performance page and the README.
 //!
 //! The figures of each part stay in `target/bench/COMMIT/`, so a later call measures only what is missing. A part that has
 //! failed a check keeps its figures: to repeat it until it passes would put the luckiest run on the page.
@@ -42,15 +43,22 @@ const PARTS: [(&str, Layout); 17] = [
     ),
 ];
 
-/// The rows of the README: the title, and the part, case and figure on the page.
+/// The rows of the performance page: the title, and the part, case and figure in the appendix.
 #[rustfmt::skip]
-const HEADLINES: [[&str; 4]; 5] = [
-    ["three members under a real `kube-apiserver`: CPU time in a second, ms", "bench kubernetes", "Kubernetes", "CPU time in a second, ms"],
-    ["three members, 1000 clients: puts per second", "bench", "put, 1000 clients", "operations per second"],
-    ["peak memory while a million keys are put, MB", "bench store", "load", "peak memory, MB"],
-    ["transport: an append of 1 KiB, 2048 in flight, µs", "bench transport", "1 KiB, 2048 in flight", "time, µs"],
-    ["**our weakest:** a put while a follower on the same cores serves large lists, median, ms", "bench ranges", "linearizable reads of a follower", "put median, ms"],
+const HEADLINES: [[&str; 4]; 10] = [
+    ["CPU usage of three members serving Kubernetes with 1000 nodes (millicores)", "bench kubernetes", "Kubernetes", "CPU usage (millicores)"],
+    ["Mean latency of an update, as seen by the Kubernetes API server (µs)", "bench kubernetes", "Kubernetes", "mean storage update latency (µs)"],
+    ["Write throughput with 1000 clients (puts per second)", "bench", "put, 1000 clients", "operations per second"],
+    ["Linearizable read throughput with 1000 clients (reads per second)", "bench", "linearizable range, 1000 clients", "operations per second"],
+    ["Median write latency with one client (µs)", "bench", "put, 1 client", "median latency (µs)"],
+    ["Watch throughput with 1000 watchers on one key (events per second)", "bench watch", "1000 watchers of one key", "events per second"],
+    ["Peak memory while loading a million keys (MB)", "bench store", "load", "peak memory (MB)"],
+    ["Restart time after a crash, with a million keys (s)", "bench store", "restart after kill -9", "time (s)"],
+    ["p99 write latency during defragmentation (ms)", "bench store", "defragmentation during puts", "p99 put latency (ms)"],
+    ["**Weakest result:** median write latency while a follower serves 100 MiB reads (ms)", "bench ranges", "linearizable reads from a follower", "median put latency (ms)"],
 ];
+/// The indexes of the rows that the README repeats.
+const README_ROWS: [usize; 5] = [0, 2, 4, 6, 9];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
 pub fn bench(text: &str) -> Result<()> {
@@ -73,20 +81,21 @@ pub fn bench(text: &str) -> Result<()> {
     }
     if let Some(tables) = names.into_iter().map(figures).collect::<Option<Vec<_>>>() {
         let readme_path = workspace::root().join("README.md");
-        let (mut page, mut readme) = (
-            workspace::read(&page::path())?,
-            workspace::read(&readme_path)?,
-        );
-        let origin = format!("The tables are of commit `{commit}`, built with the profile `dist`.");
-        page::replace(&mut page, "method", &method(&origin, &machine()?))?;
+        let mut readme = workspace::read(&readme_path)?;
+        let mut overview = workspace::read(&page::overview_path())?;
+        let mut page = workspace::read(&page::path())?;
+        let origin =
+            format!("The figures are for commit `{commit}`, built with the `dist` profile.");
+        page::replace(&mut overview, "method", &method(&origin, &machine()?))?;
         for ((name, layout), cells) in PARTS.into_iter().zip(tables) {
             page::replace(&mut page, name, &page::render(&cells, layout))?;
         }
-        page::replace(&mut readme, "bench all", &headlines(&page)?)?;
+        copy_headlines(&page, &mut overview, &mut readme)?;
         workspace::write(&chart::path(), chart::draw(&page)?)?;
         workspace::write(&page::path(), page)?;
+        workspace::write(&page::overview_path(), overview)?;
         workspace::write(&readme_path, readme)?;
-        println!("\nThe performance page and the README have the new figures.");
+        println!("\nThe performance pages and the README have the new figures.");
     } else {
         println!("\nThe pages stay as they are until all parts have figures.");
     }
@@ -95,9 +104,10 @@ pub fn bench(text: &str) -> Result<()> {
 
 fn method(origin: &str, machine: &str) -> String {
     format!(
-        "{origin} The machine has {machine}.\n\n\
-         Our server and Go's {MEASURED} take turns on it, and the clients use the same cores. A figure is the median of the rounds\n\
-         of a case; a long case has one round. Peak memory is that of the largest member in any round."
+        "{origin}\nThe test machine has {machine}.\n\n\
+         `node-bin` and etcd {MEASURED} run alternately on that machine, and the clients share its cores. Each figure is the\n\
+         median of several rounds, except for long benchmarks, which run once. Peak memory is the maximum over all members\n\
+         and rounds."
     )
 }
 
@@ -120,12 +130,20 @@ fn machine() -> Result<String> {
     ))
 }
 
-/// The table of the README. Its cells are copies from the page.
-fn headlines(page: &str) -> Result<String> {
-    let mut table = String::from("| | ours / Go's = ratio |\n|---|---|");
-    for [title, part, case, figure] in HEADLINES {
+/// Copies the headline figures from the appendix to the performance page and the README.
+fn copy_headlines(page: &str, overview: &mut String, readme: &mut String) -> Result<()> {
+    page::replace(overview, "bench all", &headlines(page, &HEADLINES)?)?;
+    let rows = README_ROWS.map(|row| HEADLINES[row]);
+    page::replace(readme, "bench all", &headlines(page, &rows)?)
+}
+
+/// A table of these rows, with a column for each server and one for the ratio.
+fn headlines(page: &str, rows: &[[&str; 4]]) -> Result<String> {
+    let mut table = String::from("| Measurement | `node-bin` | etcd | Ratio |\n|---|--:|--:|--:|");
+    for &[title, part, case, figure] in rows {
         let cell = page::cell(page, [part, case, figure])?;
-        table += &format!("\n| {title} | {} |", cell.text);
+        let columns = cell.text.replace(" / ", " | ").replace(" = ", " | ");
+        table += &format!("\n| {title} | {columns} |");
     }
     Ok(table)
 }
@@ -138,19 +156,22 @@ mod tests {
     fn the_page_and_the_readme_are_as_the_command_writes_them() {
         let page = workspace::read(&page::path()).unwrap();
         let readme = workspace::read(&workspace::root().join("README.md")).unwrap();
+        let overview = workspace::read(&page::overview_path()).unwrap();
+        let mut new_overview = overview.clone();
         let (mut new_page, mut new_readme) = (page.clone(), readme.clone());
         for (name, layout) in PARTS {
             let table = page::render(&page::read(&page, name).unwrap(), layout);
             page::replace(&mut new_page, name, &table).unwrap();
         }
-        page::replace(&mut new_readme, "bench all", &headlines(&page).unwrap()).unwrap();
+        copy_headlines(&page, &mut new_overview, &mut new_readme).unwrap();
+        assert_eq!(new_overview, overview);
         assert_eq!((&new_page, new_readme), (&page, readme));
         assert_eq!(
             chart::draw(&page).unwrap(),
             workspace::read(&chart::path()).unwrap()
         );
         // The page names the release that was measured.
-        assert!(page.contains(method("", "").split_once(MEASURED).unwrap().1));
-        page::replace(&mut new_page, "method", "two cores").unwrap();
+        assert!(overview.contains(method("", "").split_once(MEASURED).unwrap().1));
+        page::replace(&mut new_overview, "method", "two cores").unwrap();
     }
 }

@@ -75,8 +75,8 @@ pub fn calls(
 pub fn named([rate, cpu_us, median_us, p99_us]: [f64; 4]) -> Vec<Figure> {
     vec![
         Rate.of("operations per second", rate),
-        Cost.of("server CPU per operation, µs", cpu_us),
-        Cost.of("median latency, µs", median_us),
-        NoisyCost.of("p99 latency, µs", p99_us),
+        Cost.of("server CPU per operation (µs)", cpu_us),
+        Cost.of("median latency (µs)", median_us),
+        NoisyCost.of("p99 latency (µs)", p99_us),
     ]
 }

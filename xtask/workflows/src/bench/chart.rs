@@ -1,4 +1,4 @@
-//! The chart at the top of the performance page: some of its ratios, as bars.
+//! The chart on the performance page: some of the ratios in the appendix, as bars.
 //!
 //! All are costs, so a shorter bar is always better.
 
@@ -8,19 +8,19 @@ use anyhow::{Context, Result};
 
 use super::page;
 
-/// Each bar's title, and its part, case and figure on the page.
+/// Each bar's title, and its part, case and figure in the appendix.
 #[rustfmt::skip]
 const BARS: [(&str, [&str; 3]); 10] = [
-    ("Kubernetes with 1000 nodes: CPU time", ["bench kubernetes", "Kubernetes", "CPU time in a second, ms"]),
-    ("leases of 130 000 nodes: CPU time", ["bench nodes", "130 000 nodes", "server CPU per update, µs"]),
-    ("puts of 1000 clients: CPU time", ["bench", "put, 1000 clients", "server CPU per operation, µs"]),
-    ("200 000 puts: peak memory", ["bench quiet", "200 000 puts of 1000 clients", "peak memory, MB"]),
-    ("puts of one client: median latency", ["bench", "put, 1 client", "median latency, µs"]),
-    ("puts beside a follower's lists: median latency", ["bench ranges", "linearizable reads of a follower", "put median, ms"]),
-    ("10 puts a second: bytes written", ["bench quiet", "10 puts a second", "a member's device writes, kB/s"]),
-    ("idle: CPU time", ["bench quiet", "idle", "CPU time of all members in a second, ms"]),
-    ("a million keys: peak memory", ["bench store", "load", "peak memory, MB"]),
-    ("a million keys: start after kill -9", ["bench store", "start after kill -9", "time, s"]),
+    ("Kubernetes with 1000 nodes: CPU usage", ["bench kubernetes", "Kubernetes", "CPU usage (millicores)"]),
+    ("130 000 node leases: CPU per update", ["bench nodes", "130 000 nodes", "server CPU per update (µs)"]),
+    ("1000 clients: CPU per put", ["bench", "put, 1000 clients", "server CPU per operation (µs)"]),
+    ("200 000 puts: peak memory", ["bench quiet", "200 000 puts from 1000 clients", "peak memory (MB)"]),
+    ("one client: median put latency", ["bench", "put, 1 client", "median latency (µs)"]),
+    ("large follower reads: median put latency", ["bench ranges", "linearizable reads from a follower", "median put latency (ms)"]),
+    ("10 puts per second: disk writes", ["bench quiet", "10 puts per second", "disk writes per member (kB/s)"]),
+    ("idle: CPU usage", ["bench quiet", "idle", "CPU usage of all members (millicores)"]),
+    ("a million keys: peak memory", ["bench store", "load", "peak memory (MB)"]),
+    ("a million keys: restart after kill -9", ["bench store", "restart after kill -9", "time (s)"]),
 ];
 
 /// Lengths in pixels: the column of the titles, the longest bar, the space for its number, and the height of a row.
@@ -31,7 +31,7 @@ const ROW: f64 = 26.0;
 
 /// The file.
 pub fn path() -> PathBuf {
-    page::path().with_extension("svg")
+    page::overview_path().with_extension("svg")
 }
 
 /// The chart of a page, as SVG.
@@ -53,9 +53,9 @@ pub fn draw(page: &str) -> Result<String> {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
          font-family=\"sans-serif\" font-size=\"13\" fill=\"#1f2328\">\n\
          <rect width=\"{width}\" height=\"{height}\" fill=\"#fff\"/>\n\
-         <text x=\"12\" y=\"22\" font-weight=\"bold\">Our cost as a share of Go's; shorter is better</text>\n\
+         <text x=\"12\" y=\"22\" font-weight=\"bold\">Cost of node-bin relative to etcd (shorter is better)</text>\n\
          <path d=\"M{go:.0} {top}V{bottom}\" stroke=\"#1f2328\" stroke-dasharray=\"4 3\"/>\n\
-         <text x=\"{go:.0}\" y=\"{}\" text-anchor=\"middle\">Go = 1</text>\n",
+         <text x=\"{go:.0}\" y=\"{}\" text-anchor=\"middle\">etcd = 1</text>\n",
         top - 6.0
     );
     for (row, (title, ratio)) in (0..).zip(bars) {

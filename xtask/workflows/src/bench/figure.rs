@@ -1,7 +1,7 @@
 //! A measured figure. Its kind says how it is judged.
 
 /// The name of the figure that most cases have: of the member with the most memory, and the largest of all rounds.
-pub const PEAK: &str = "peak memory, MB";
+pub const PEAK: &str = "peak memory (MB)";
 
 /// One figure of a round.
 #[derive(Clone, Copy)]

@@ -178,13 +178,13 @@ impl Stage {
             growth("sum") / growth("count") * 1e6
         };
         Ok(vec![
-            Cost.of("CPU time in a second, ms", cores * 1e3),
+            Cost.of("CPU usage (millicores)", cores * 1e3),
             Cost.of(
-                "mean latency of an update in etcd, µs",
+                "mean storage update latency (µs)",
                 mean_us("etcd_request_duration_seconds", "operation=\"update\""),
             ),
             Cost.of(
-                "mean latency of a PUT in the API server, µs",
+                "mean API server PUT latency (µs)",
                 mean_us("apiserver_request_duration_seconds", "verb=\"PUT\""),
             ),
             Cost.of(PEAK, peak_mb(&self.cluster.members)?),

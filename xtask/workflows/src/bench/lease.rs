@@ -55,10 +55,10 @@ const GRANTERS: usize = 128;
 const PUTTERS: usize = 16;
 
 pub const CASES: &[Case] = &[
-    rounds("1000 leases renewed all the time on 10 streams", |server| {
+    rounds("1000 leases renewed continuously on 10 streams", |server| {
         block_on(keep_alive(server))
     }),
-    once("100 000 leases that end together", |server| {
+    once("100 000 leases expiring at once", |server| {
         block_on(end_together(server))
     }),
 ];
@@ -90,7 +90,7 @@ async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
     spread(granters(server)?, 1..1 + KEEPERS * KEPT, revoke).await?;
     Ok(vec![
         Rate.of("renewals per second", renewed / elapsed.as_secs_f64()),
-        Cost.of("server CPU per renewal, µs", cpu * 1e6 / renewed),
+        Cost.of("server CPU per renewal (µs)", cpu * 1e6 / renewed),
     ])
 }
 
@@ -142,8 +142,8 @@ async fn end_together(server: &Server<'_>) -> Result<Vec<Figure>> {
         member.process()?.signal("STOP")?;
     }
     Ok(vec![
-        NoisyCost.of("put p99 without, µs", without),
-        NoisyCost.of("put p99 beside, µs", beside),
+        NoisyCost.of("baseline p99 put latency (µs)", without),
+        NoisyCost.of("p99 put latency during expiry (µs)", beside),
         Detail.of("leases ended meanwhile", (ENDING - left as i64) as f64),
     ])
 }

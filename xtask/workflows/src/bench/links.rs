@@ -97,8 +97,8 @@ pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()>
             }
         };
         let mut figures = vec![
-            Plain.of("data, MB", row.bytes as f64 / 1e6),
-            Plain.of("plain TCP, s", tcp),
+            Plain.of("data (MB)", row.bytes as f64 / 1e6),
+            Plain.of("plain TCP (s)", tcp),
         ];
         figures.extend(pair(ours, ours)?.1);
         report.add(&row.name, &[figures], &[pair(other, other)?.1]);
@@ -119,7 +119,7 @@ fn rows() -> impl Iterator<Item = Row> {
             name: match has_real_objects {
                 true => format!("Kubernetes objects, at {mb} MB/s and {ms} ms"),
                 false if has_writes => {
-                    format!("beside writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 5)
+                    format!("during writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 5)
                 }
                 false => format!("{mb} MB/s, {ms} ms"),
             },
@@ -232,12 +232,12 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             Ok(())
         }))?;
         Ok(vec![
-            Cost.of("entries, s", by_entries.0),
-            Cost.of("entries, MB", by_entries.1),
-            Cost.of("snapshot, s", by_snapshot.0),
-            Cost.of("snapshot, MB", by_snapshot.1),
+            Cost.of("log catch-up time (s)", by_entries.0),
+            Cost.of("log catch-up traffic (MB)", by_entries.1),
+            Cost.of("snapshot catch-up time (s)", by_snapshot.0),
+            Cost.of("snapshot catch-up traffic (MB)", by_snapshot.1),
             Rate.of("puts per second", puts.puts_per_second),
-            NoisyCost.of("put p99, ms", puts.p99_us / 1e3),
+            NoisyCost.of("p99 put latency (ms)", puts.p99_us / 1e3),
         ])
     })
 }

@@ -39,10 +39,13 @@ fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
     Ok(vec![
         Rate.of("updates per second", updates / figure("/seconds")?),
         Cost.of(
-            "server CPU per update, µs",
+            "server CPU per update (µs)",
             measured.cpu_seconds * 1e6 / updates,
         ),
-        NoisyCost.of("p99 latency, ms", figure("/latency_us/p99")? / 1e3),
-        NoisyCost.of("p99 delay of an event, ms", figure("/event_us/p99")? / 1e3),
+        NoisyCost.of("p99 latency (ms)", figure("/latency_us/p99")? / 1e3),
+        NoisyCost.of(
+            "p99 watch event latency (ms)",
+            figure("/event_us/p99")? / 1e3,
+        ),
     ])
 }

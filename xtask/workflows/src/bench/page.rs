@@ -1,4 +1,4 @@
-//! The tables of `node-bin/docs/performance.md`: writes them between markers, and reads them as the reference of a run.
+//! The tables of the performance appendix: writes them between markers, and reads them as the reference of a run.
 
 use std::{ops::Range, path::PathBuf};
 
@@ -9,7 +9,7 @@ use crate::workspace;
 /// What stands for a table without figures.
 const EMPTY: &str = "Not measured yet.";
 /// The head of the only column of [`Layout::List`].
-const LIST_HEAD: &str = "ours / Go's = ratio";
+const LIST_HEAD: &str = "node-bin / etcd = ratio";
 
 /// A figure of a case, as the page shows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,8 +41,13 @@ impl Cell {
     }
 }
 
-/// The file.
+/// The appendix, which has all the tables.
 pub fn path() -> PathBuf {
+    workspace::root().join("node-bin/docs/performance-appendix.md")
+}
+
+/// The performance page, which has the headline figures and the method.
+pub fn overview_path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance.md")
 }
 
@@ -178,7 +183,7 @@ mod tests {
         ];
         let grid =
             "| | time, s | reads |\n|---|---|---|\n| put | 1 / 2 = **0.50** | |\n| get | | 7 |";
-        let list = "| | ours / Go's = ratio |\n|---|---|\n| put: time, s | 1 / 2 = **0.50** |\n| get: reads | 7 |";
+        let list = "| | node-bin / etcd = ratio |\n|---|---|\n| put: time, s | 1 / 2 = **0.50** |\n| get: reads | 7 |";
         for (cells, layout, table) in [
             (&cells[..], Layout::Grid, grid),
             (&cells[..], Layout::List, list),

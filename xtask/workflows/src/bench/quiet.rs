@@ -53,13 +53,13 @@ type Case = (&'static str, fn([&Path; 2]) -> Result<Option<Both>>);
 
 const CASES: [Case; 5] = [
     ("idle", |programs| idle(programs).map(Some)),
-    ("5 puts a second", |programs| puts(programs, 5, &[])),
-    ("10 puts a second", |programs| puts(programs, 10, &[])),
+    ("5 puts per second", |programs| puts(programs, 5, &[])),
+    ("10 puts per second", |programs| puts(programs, 10, &[])),
     (
-        "10 puts a second with --backend-batch-interval=10s",
+        "10 puts per second with --backend-batch-interval=10s",
         |programs| puts(programs, 10, &["--backend-batch-interval=10s"]),
     ),
-    ("200 000 puts of 1000 clients", |programs| {
+    ("200 000 puts from 1000 clients", |programs| {
         burst(programs).map(Some)
     }),
 ];
@@ -89,8 +89,8 @@ fn idle(programs: [&Path; 2]) -> Result<Both> {
     each([0, 1], |at| {
         let cores = (cpu(&clusters[at])? - before[at]) / IDLE.as_secs_f64();
         Ok(vec![
-            Cost.of("CPU time of all members in a second, ms", cores * 1e3),
-            Cost.of("anonymous memory, MB", anonymous_mb(&clusters[at])?),
+            Cost.of("CPU usage of all members (millicores)", cores * 1e3),
+            Cost.of("anonymous memory (MB)", anonymous_mb(&clusters[at])?),
         ])
     })
 }
@@ -130,7 +130,7 @@ fn puts(programs: [&Path; 2], per_second: u32, flags: &[&str]) -> Result<Option<
     let member_seconds = MEMBERS as f64 * begun.elapsed().as_secs_f64();
     let figures = each([0, 1], |at| {
         let rate = (written(at)? - before[at]) / member_seconds;
-        Ok(vec![Cost.of("a member's device writes, kB/s", rate / 1e3)])
+        Ok(vec![Cost.of("disk writes per member (kB/s)", rate / 1e3)])
     });
     figures.map(Some)
 }
@@ -160,7 +160,7 @@ fn burst(programs: [&Path; 2]) -> Result<Both> {
         Ok(vec![
             Cost.of(PEAK, peak),
             Cost.of(
-                "anonymous memory a minute after a compaction, MB",
+                "anonymous memory one minute after compaction (MB)",
                 anonymous_mb(&cluster)?,
             ),
         ])

@@ -40,13 +40,13 @@ const HEALTH_PAUSE: Duration = Duration::from_millis(100);
 
 pub const CASES: &[Case] = &[
     once("no reads", |server| round(server, 0, 0, true)),
-    once("serializable reads of the leader", |server| {
+    once("serializable reads from the leader", |server| {
         round(server, READERS, 0, true)
     }),
-    once("linearizable reads of the leader", |server| {
+    once("linearizable reads from the leader", |server| {
         round(server, READERS, 0, false)
     }),
-    once("linearizable reads of a follower", |server| {
+    once("linearizable reads from a follower", |server| {
         round(server, READERS, 1, false)
     }),
 ];
@@ -86,10 +86,13 @@ fn round(
     ))?;
     let after = counters();
     Ok(vec![
-        NoisyCost.of("put median, ms", percentile(&mut puts, 0.5) / 1e3),
-        NoisyCost.of("put p99, ms", percentile(&mut puts, 0.99) / 1e3),
-        Detail.of("longest put, ms", percentile(&mut puts, 1.0) / 1e3),
-        Detail.of("longest /health, ms", percentile(&mut healths, 1.0) / 1e3),
+        NoisyCost.of("median put latency (ms)", percentile(&mut puts, 0.5) / 1e3),
+        NoisyCost.of("p99 put latency (ms)", percentile(&mut puts, 0.99) / 1e3),
+        Detail.of("maximum put latency (ms)", percentile(&mut puts, 1.0) / 1e3),
+        Detail.of(
+            "maximum /health latency (ms)",
+            percentile(&mut healths, 1.0) / 1e3,
+        ),
         // A rate of zero would fail.
         (if readers == 0 { Detail } else { Rate }).of("reads", reads as f64),
         Detail.of("leader changes", after.0 - before.0),

@@ -52,7 +52,11 @@ pub fn bench(report: &mut Report) -> Result<()> {
             report.add(&format!("{name}, {library}"), &with_view, rounds);
         }
         if state_bytes > 0 {
-            report.add(&format!("{name}, ours without a view"), &without_view, &[]);
+            report.add(
+                &format!("{name}, Replica without a view"),
+                &without_view,
+                &[],
+            );
         }
     }
     Ok(())
@@ -76,9 +80,9 @@ fn figures(printed: &str) -> Option<Vec<Figure>> {
     let micros = |name: &str| Some(answer[name].as_f64()? / 1e3);
     Some(vec![
         Rate.of("commands per second", commands / micros("ns")? * 1e6),
-        Cost.of("CPU time, µs", micros("cpu_ns")? / commands),
-        Cost.of("median latency, ms", micros("p50_ns")? / 1e3),
-        NoisyCost.of("p99 latency, ms", micros("p99_ns")? / 1e3),
-        Plain.of("longest wait, ms", micros("max_ns")? / 1e3),
+        Cost.of("CPU time (µs)", micros("cpu_ns")? / commands),
+        Cost.of("median latency (ms)", micros("p50_ns")? / 1e3),
+        NoisyCost.of("p99 latency (ms)", micros("p99_ns")? / 1e3),
+        Plain.of("maximum latency (ms)", micros("max_ns")? / 1e3),
     ])
 }

@@ -57,7 +57,7 @@ const STEP_DEADLINE: Duration = Duration::from_secs(3600);
 const ENTRIES_UNTIL_CUT: u64 = 20_000;
 
 /// The figure that most steps have.
-const SECONDS: &str = "time, s";
+const SECONDS: &str = "time (s)";
 /// The figure that must be zero for our server. A run without another server has no other check.
 const ELECTIONS: &str = "elections";
 
@@ -111,16 +111,18 @@ fn measure(program: &Path, options: &cli::Store, clients: &Clients) -> Result<Ve
             Ok(vec![
                 NoisyCost.of(SECONDS, seconds),
                 memory_afterwards(cluster)?,
-                Cost.of("data directory, MB", disk_mb(cluster)?),
+                Cost.of("data directory (MB)", disk_mb(cluster)?),
             ])
         })?;
         // The allocator frees the rest of the load during later work. Its peak must not count for the reads.
         read_keys(client)?;
-        steps.run("all keys with --keys-only", |_| timed(|| read_keys(client)))?;
+        steps.run("list all keys with --keys-only", |_| {
+            timed(|| read_keys(client))
+        })?;
         steps.run("snapshot to a client", |_| timed(|| snapshot(clients, url)))?;
         steps.restart()?;
 
-        steps.run("puts alone", |_| {
+        steps.run("puts only", |_| {
             let mut figures = beside_puts(url, || {
                 sleep(ALONE);
                 Ok(())
@@ -128,23 +130,23 @@ fn measure(program: &Path, options: &cli::Store, clients: &Clients) -> Result<Ve
             figures.retain(|figure| figure.name != SECONDS);
             Ok(figures)
         })?;
-        steps.run("snapshot to a client beside puts", |_| {
+        steps.run("snapshot to a client during puts", |_| {
             beside_puts(url, || snapshot(clients, url))
         })?;
         block_on(puts_beside(url, PUTTERS, log_is_cut(client)))?;
-        steps.run("snapshot to a learner beside puts", |cluster| {
+        steps.run("snapshot to a learner during puts", |cluster| {
             teach(cluster, learner, client)
         })?;
 
         put_all()?;
         let compaction = request::physical_compaction(block_on(client.revision())?);
-        steps.run("compaction of half the data beside puts", |_| {
+        steps.run("compaction of half the data during puts", |_| {
             beside_puts(url, || Ok(block_on(client.call(compaction)).map(drop)?))
         })?;
-        steps.run("defragmentation beside puts", |cluster| {
+        steps.run("defragmentation during puts", |cluster| {
             let defragment = || Ok(block_on(client.call(DefragmentRequest {})).map(drop)?);
             let mut figures = beside_puts(url, defragment)?;
-            figures.push(Cost.of("data directory, MB", disk_mb(cluster)?));
+            figures.push(Cost.of("data directory (MB)", disk_mb(cluster)?));
             Ok(figures)
         })?;
         Ok(steps.rows)
@@ -192,7 +194,7 @@ impl Steps<'_> {
             memory_afterwards(cluster)?,
             Cost.of(PEAK, peak),
         ];
-        self.rows.push(("start after kill -9", figures));
+        self.rows.push(("restart after kill -9", figures));
         // The first call may still find the old connection.
         eventually(SETTLING, || block_on(self.client.revision()).map(drop))
     }
@@ -200,7 +202,7 @@ impl Steps<'_> {
 
 fn memory_afterwards(cluster: &Cluster) -> Result<Figure> {
     let mb = resident_bytes(&cluster.members[0])? / 1e6;
-    Ok(NoisyCost.of("memory afterwards, MB", mb))
+    Ok(NoisyCost.of("memory afterwards (MB)", mb))
 }
 
 /// The median time of some work.
@@ -220,7 +222,7 @@ fn beside_puts(url: &str, work: impl FnOnce() -> Result<()>) -> Result<Vec<Figur
         NoisyCost.of(SECONDS, beside.seconds),
         // Go's server answers almost none during a defragmentation.
         Plain.of("puts per second", beside.puts_per_second),
-        NoisyCost.of("put p99, ms", beside.p99_us / 1e3),
+        NoisyCost.of("p99 put latency (ms)", beside.p99_us / 1e3),
     ])
 }
 
@@ -261,7 +263,7 @@ fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Result<Vec<
         })?
     })?;
     figures.push(Detail.of(
-        "the learner's peak memory, MB",
+        "the learner's peak memory (MB)",
         peak_mb([&cluster.members[1]])?,
     ));
     let received = cluster.members[1].metric("etcd_network_snapshot_receive_success");

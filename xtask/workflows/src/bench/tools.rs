@@ -51,8 +51,8 @@ pub fn bench(report: &mut Report) -> Result<()> {
         let ours = [&[&title[.."etcdctl".len()]], words].concat();
         let (mut of_ours, mut of_go) = (Vec::new(), Vec::new());
         for _ in 0..RUNS {
-            of_ours.push(vec![Cost.of("time, ms", milliseconds(&server, &ours)?)]);
-            of_go.push(vec![Cost.of("time, ms", milliseconds(gos, words)?)]);
+            of_ours.push(vec![Cost.of("time (ms)", milliseconds(&server, &ours)?)]);
+            of_go.push(vec![Cost.of("time (ms)", milliseconds(gos, words)?)]);
         }
         report.add(title, &of_ours, &of_go);
     }

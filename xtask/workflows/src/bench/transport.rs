@@ -46,7 +46,7 @@ pub fn bench(report: &mut Report) -> Result<()> {
             let (mut of_ours, mut of_go) = (Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
                 let mut figures = run(&mut ours)?;
-                figures.push(Plain.of("raw TCP, µs", run(&mut tcp)?[0].value));
+                figures.push(Plain.of("raw TCP (µs)", run(&mut tcp)?[0].value));
                 of_ours.push(figures);
                 of_go.extend(go.as_mut().map(run).transpose()?);
             }
@@ -66,8 +66,8 @@ fn figures(answer: &str) -> Option<Vec<Figure>> {
     let messages = answer["messages"].as_f64().filter(|count| *count > 0.0)?;
     let per_message = |name: &str| Some(answer[name].as_f64()? / messages);
     Some(vec![
-        Cost.of("time, µs", per_message("ns")? / 1e3),
-        Detail.of("CPU time, µs", per_message("cpu_ns")? / 1e3),
+        Cost.of("time (µs)", per_message("ns")? / 1e3),
+        Detail.of("CPU time (µs)", per_message("cpu_ns")? / 1e3),
         Detail.of("allocations", per_message("allocs")?),
     ])
 }

@@ -139,14 +139,17 @@ impl StormResult {
     pub fn figures(&self) -> Vec<Figure> {
         let figures = [
             (PEAK, self.peak_mb),
-            ("p99 of the quiet client, ms", self.observed.quiet.ms(0.99)),
             (
-                "longest answer of a peer port, ms",
+                "p99 latency of the quiet client (ms)",
+                self.observed.quiet.ms(0.99),
+            ),
+            (
+                "maximum peer port latency (ms)",
                 self.observed.peer_port.ms(1.0),
             ),
             // Rounded, because a few errors are not worth a figure.
             (
-                "the busy clients get, MB/s",
+                "throughput of the busy clients (MB/s)",
                 (self.busy_mb_per_second() * 100.0).round() / 100.0,
             ),
         ];

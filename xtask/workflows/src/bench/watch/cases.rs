@@ -67,7 +67,7 @@ pub const CASES: &[Case] = &[
     rounds("100 000 keys of history", |server| {
         block_on(history(server))
     }),
-    rounds("one reader that has stopped beside 100", |server| {
+    rounds("100 watchers and a stalled client", |server| {
         block_on(stopped_reader(server))
     }),
     once("100 000 idle watchers on 1000 streams", |server| {
@@ -91,9 +91,12 @@ fn put_to_event(server: &Server<'_>, key: &str) -> Result<Measured> {
 fn latency(server: &Server<'_>) -> Result<Vec<Figure>> {
     let measured = put_to_event(server, "latency")?;
     Ok(vec![
-        Cost.of("p50, µs", measured.figure("/event_us/p50")?),
-        NoisyCost.of("p99, µs", measured.figure("/event_us/p99")?),
-        Cost.of("p50 of the answer, µs", measured.figure("/answer_us/p50")?),
+        Cost.of("median latency (µs)", measured.figure("/event_us/p50")?),
+        NoisyCost.of("p99 latency (µs)", measured.figure("/event_us/p99")?),
+        Cost.of(
+            "median latency of the put response (µs)",
+            measured.figure("/answer_us/p50")?,
+        ),
     ])
 }
 
@@ -119,7 +122,7 @@ fn fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
     Ok(vec![
         Rate.of("events per second", events / measured.figure("/seconds")?),
         Cost.of(
-            "server CPU per event, µs",
+            "server CPU per event (µs)",
             measured.cpu_seconds * 1e6 / events.max(1.0),
         ),
     ])
@@ -217,9 +220,12 @@ async fn stopped_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
     let beside = put_to_event(server, KEY)?.figure("/event_us/p99")?;
     let grown = resident_bytes(server.members[0])? - before;
     Ok(vec![
-        NoisyCost.of("p99 without it, µs", without),
-        NoisyCost.of("p99 beside it, µs", beside),
-        Plain.of("memory grown beside it, MiB", grown / f64::from(1 << 20)),
+        NoisyCost.of("p99 latency before the stall (µs)", without),
+        NoisyCost.of("p99 latency during the stall (µs)", beside),
+        Plain.of(
+            "memory growth during the stall (MiB)",
+            grown / f64::from(1 << 20),
+        ),
     ])
 }
 
@@ -246,8 +252,8 @@ async fn idle(server: &Server<'_>) -> Result<Vec<Figure>> {
     let (without, beside) = (median(without), median(beside));
     let watchers = (IDLE_CONNECTIONS * IDLE_STREAMS * IDLE_WATCHERS) as f64;
     Ok(vec![
-        NoisyCost.of("memory per watcher, bytes", grown / watchers),
-        Rate.of("puts per second without", without),
-        Rate.of("puts per second beside", beside),
+        NoisyCost.of("memory per watcher (bytes)", grown / watchers),
+        Rate.of("puts per second without the watchers", without),
+        Rate.of("puts per second with the watchers", beside),
     ])
 }
