@@ -239,9 +239,13 @@ fn certified(
     let chain = certificates(&cert, chain)?;
     let block = key_block(&key, secret)?;
     let public = public_key(&chain[0]).map_err(|error| unusable(&cert, error))?;
+    #[cfg(feature = "rare-keys")]
+    let fallback = super::signing::signing_key;
+    #[cfg(not(feature = "rare-keys"))]
+    let fallback = |_: &PrivateKey<'_>| None;
     let signing = PrivateKey::parse(&block.der)
         .ok_or(KeyError::Unsupported)
-        .and_then(|private| private.signing_key(&public));
+        .and_then(|private| private.signing_key(&public, fallback));
     let signing = signing.map_err(|error| match error {
         KeyError::Mismatch => TlsError::Mismatch { cert, key },
         KeyError::Unsupported if is_encrypted(secret) => TlsError::EncryptedKey { path: key },

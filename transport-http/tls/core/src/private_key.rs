@@ -74,7 +74,12 @@ impl<'a> PrivateKey<'a> {
     }
 
     /// Prepares the key for handshakes, after checking that it belongs to a certificate's SubjectPublicKeyInfo.
-    pub(super) fn signing_key(&self, public: &[u8]) -> Result<Arc<dyn SigningKey>, KeyError> {
+    /// `fallback` handles the keys that ring does not support.
+    pub(super) fn signing_key(
+        &self,
+        public: &[u8],
+        fallback: fn(&PrivateKey<'_>) -> Option<Arc<dyn SigningKey>>,
+    ) -> Result<Arc<dyn SigningKey>, KeyError> {
         let key = match self {
             PrivateKey::Rsa(pkcs1) => with_ring(PrivateKeyDer::Pkcs1((*pkcs1).into())),
             PrivateKey::Ecdsa(Curve::P521, _) => None,
@@ -87,8 +92,7 @@ impl<'a> PrivateKey<'a> {
                 ed25519_pkcs8(*seed).and_then(|der| with_ring(PrivateKeyDer::Pkcs8(der.into())))
             }
         };
-        #[cfg(feature = "rare-keys")]
-        let key = key.or_else(|| super::signing::signing_key(self));
+        let key = key.or_else(|| fallback(self));
         let key = key.ok_or(KeyError::Unsupported)?;
         if key.public_key().is_some_and(|own| *own == *public) {
             Ok(key)

@@ -1,6 +1,6 @@
 //! Finds out which clients each socket of a member admits, over HTTP/1.1 and gRPC.
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -17,10 +17,7 @@ use transport_http::{
     tls::{Tls, TlsConnector, TlsSettings},
 };
 
-use super::{
-    effects::Effects,
-    host::{ADDRESS, Identities},
-};
+use super::host::{ADDRESS, Identities};
 use crate::client::block_on;
 
 /// Timeout of a request. A timeout fails the trial, so that a slow server is not mistaken for a strict one.
@@ -56,7 +53,7 @@ impl Listener {
 
 /// Tries each socket in plain text, without a client certificate, and with each of `identities`. The effects include the
 /// cluster's membership.
-pub fn probe(listeners: &[Listener], identities: &Identities) -> Result<Effects> {
+pub fn probe(listeners: &[Listener], identities: &Identities) -> Result<BTreeMap<String, String>> {
     let mut clients = vec![
         Client::new("plain text".into(), false, None)?,
         Client::new("no certificate".into(), true, None)?,
@@ -65,7 +62,7 @@ pub fn probe(listeners: &[Listener], identities: &Identities) -> Result<Effects>
         let name = format!("a certificate from {issuer}");
         clients.push(Client::new(name, true, Some(path))?);
     }
-    let mut effects = Effects::new();
+    let mut effects = BTreeMap::new();
     for listener in listeners {
         effects.insert(listener.name(), "listening".into());
         for client in &clients {
