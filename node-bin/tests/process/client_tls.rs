@@ -378,6 +378,57 @@ fn rejected_connections_are_logged_with_etcd_s_words_and_fields() {
 }
 
 #[test]
+fn a_server_name_with_a_port_is_logged_with_the_fix() {
+    let mut secure = Secure::start(&["--auto-tls".into()]);
+    // A ClientHello whose only extension is the server name.
+    let mut hello = vec![0x16, 3, 1, 0, 65, 1, 0, 0, 61, 3, 3];
+    hello.extend([7; 32]);
+    hello.extend([
+        0, 0, 2, 0xc0, 0x2b, 1, 0, 0, 18, 0, 0, 0, 14, 0, 12, 0, 0, 9,
+    ]);
+    hello.extend(b"etcd:2379");
+    let mut socket = TcpStream::connect(("127.0.0.1", secure.member.ports.client)).unwrap();
+    socket.write_all(&hello).unwrap();
+    let lines = secure
+        .member
+        .until("rejected connection on client endpoint");
+    let error = lines.last().unwrap()["error"].as_str().unwrap();
+    assert!(
+        error.contains("contains a port") && error.contains("send only the host name"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_member_starts_without_its_revocation_list_and_rejects_clients_until_it_exists() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let mut flags = mutual(&files);
+    flags.push(flag("client-crl-file", &files.path("crl")));
+    let mut secure = Secure::start(&flags);
+    let url = secure.url("/version");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let is_admitted = || {
+        let tls = Tls::load(files.settings(), &SharedRecorder::default()).unwrap();
+        let client = Client::over(Arc::new(TlsConnector::new(tls)), TIMEOUT);
+        runtime
+            .block_on(client.get(&url, HeaderMap::new(), TIMEOUT, 4096))
+            .is_ok()
+    };
+    assert!(!is_admitted());
+    let lines = secure
+        .member
+        .until("rejected connection on client endpoint");
+    let error = lines.last().unwrap()["error"].as_str().unwrap();
+    assert!(
+        error.contains("revoked: open ") && error.contains("/crl"),
+        "{error}"
+    );
+    files.write("crl", authority.revoke(&[]).1);
+    crate::member::eventually("the client is admitted", is_admitted);
+}
+
+#[test]
 #[ignore = "needs curl"]
 fn http_and_https_share_an_address_and_http_may_have_its_own() {
     let curl = Curl::find();

@@ -5,6 +5,7 @@ package main
 import (
 	"bytes"
 	"crypto/ed25519"
+	"encoding/asn1"
 	"fmt"
 	"math/rand/v2"
 	"time"
@@ -109,5 +110,15 @@ func (d *drawer) certificate(subject, issuer owner, isAuthority bool) []byte {
 
 func (d *drawer) date(offset time.Duration) []byte {
 	const year = 365 * 24 * time.Hour
-	return encoded(d.now.Add(usually(d, offset, 0, time.Second, -time.Second, 60*year, -60*year, -100*year)))
+	date := d.now.Add(usually(d, offset, 0, time.Second, -time.Second, 60*year, -60*year, -100*year))
+	if !d.rarely() {
+		return encoded(date)
+	}
+	// Encodings that RFC 5280 forbids. Go accepts some of them.
+	date = date.In(time.FixedZone("", 60*pick(d, 0, 0, 90, -120, 24*60, 25*60)))
+	layout := pick(d, "0102150405", "0102150405", "01021504", "0102150405.0") + pick(d, "Z0700", "Z0700", "-0700", "Z07", "")
+	if d.oneIn(2) {
+		return element(asn1.TagUTCTime, []byte(date.Format("06"+layout)))
+	}
+	return element(asn1.TagGeneralizedTime, []byte(date.Format("2006"+layout)))
 }

@@ -40,6 +40,14 @@ impl Authority {
         Ok(certificates)
     }
 
+    /// As [`Self::issue`], with this serial number.
+    pub fn issue_with_serial(&self, name: &str, serial: u8) -> Result<Certificates> {
+        let (certificates, mut params) = (self.issue(name)?, CertificateParams::default());
+        params.serial_number = Some(vec![serial].into());
+        self.replace(&certificates, params)?;
+        Ok(certificates)
+    }
+
     /// A revocation list in DER with these serial numbers.
     pub fn revoke(&self, serials: &[u8]) -> Vec<u8> {
         self.issuer.revoke_until(serials, 2100).1

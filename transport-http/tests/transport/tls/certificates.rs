@@ -13,17 +13,17 @@ use transport_http::{
 use super::forms::{self, Form, REVOKED};
 use crate::common::TIMEOUT;
 
+fn load(settings: TlsSettings) -> Tls {
+    Tls::load_with(settings, &SharedRecorder::default(), None).unwrap()
+}
+
 /// Does a handshake. Returns what each side says about the other.
-async fn shake(
-    client: TlsSettings,
-    server: TlsSettings,
-) -> (io::Result<BoxIo>, Result<BoxIo, HandshakeError>) {
-    let load = |settings| Tls::load(settings, &SharedRecorder::default()).unwrap();
+async fn shake(client: &Tls, server: &Tls) -> (io::Result<BoxIo>, Result<BoxIo, HandshakeError>) {
     let net = MemoryNetwork::default();
     let listener = net.listen(([127, 0, 0, 1], 1).into()).unwrap();
     let url = PeerUrl::parse(&format!("https://{}", listener.local_addr())).unwrap();
-    let mut acceptor = TlsAcceptor::new(listener, load(server));
-    let connector = TlsConnector::over(Arc::new(net), load(client));
+    let mut acceptor = TlsAcceptor::new(listener, server.clone());
+    let connector = TlsConnector::over(Arc::new(net), client.clone());
     tokio::join!(connector.connect(&url, TIMEOUT), async {
         acceptor.accept(TIMEOUT).await.unwrap().handshake.await
     })
@@ -35,42 +35,49 @@ async fn the_same_certificates_as_go_s_are_accepted() {
     let files = Files::new(&authority, LEAF);
     let forms = forms::all();
     let usual = std::fs::read_to_string(files.path("ca.pem")).unwrap();
-    let trusted = forms.iter().flat_map(|form| &form.trusted);
-    files.write("ca.pem", usual + &forms::file(trusted));
-    let usual = TlsSettings {
-        crl_file: Some(files.write("crl", authority.revoke(&[REVOKED]).1)),
+    let trusted: String = forms.iter().map(|form| &form.trusted[..]).collect();
+    let trusting = TlsSettings {
+        trusted_ca_file: Some(files.write("all.pem", usual + &trusted)),
         ..files.settings()
     };
+    let peer_port = TlsSettings {
+        crl_file: Some(files.write("crl", authority.revoke(&[REVOKED]).1)),
+        ..trusting.clone()
+    };
+    let client_port = TlsSettings {
+        skip_client_san_verification: true,
+        ..peer_port.clone()
+    };
+    // A member with a self-signed certificate trusts any server.
+    let trustful = TlsSettings {
+        self_signed: true,
+        ..TlsSettings::default()
+    };
+    let [client, peer_port, client_port, trustful] =
+        [trusting, peer_port, client_port, trustful].map(load);
     let mut wrong = Vec::new();
     for form in &forms {
         let Form { name, .. } = form;
         let shown = TlsSettings {
-            cert_file: Some(files.write("form.pem", forms::file(&form.chain))),
+            cert_file: Some(files.write("form.pem", &form.chain)),
             key_file: Some(files.write("form-key.pem", &form.key)),
             ..files.settings()
         };
-        let (_, accepted) = shake(shown.clone(), usual.clone()).await;
+        let shown = Tls::load_with(shown, &SharedRecorder::default(), None);
+        let shown = shown.unwrap_or_else(|error| panic!("{name}: {error}"));
+        let (_, accepted) = shake(&shown, &peer_port).await;
         if accepted.is_ok() != form.from_member {
             wrong.push(format!("from a member, {name}: {:?}", accepted.err()));
         }
-        let client_port = TlsSettings {
-            skip_client_san_verification: true,
-            ..usual.clone()
-        };
-        let (_, accepted) = shake(shown.clone(), client_port).await;
+        let (_, accepted) = shake(&shown, &client_port).await;
         if accepted.is_ok() != form.from_client {
             wrong.push(format!("from a client, {name}: {:?}", accepted.err()));
         }
-        let (accepted, _) = shake(files.settings(), shown.clone()).await;
+        let (accepted, _) = shake(&client, &shown).await;
         if accepted.is_ok() != form.from_server {
             wrong.push(format!("from a server, {name}: {:?}", accepted.err()));
         }
-        // A member with a self-signed certificate trusts any server.
-        let trustful = TlsSettings {
-            self_signed: true,
-            ..TlsSettings::default()
-        };
-        if let Err(error) = shake(trustful, shown).await.0 {
+        if let Err(error) = shake(&trustful, &shown).await.0 {
             wrong.push(format!("without verification, {name}: {error}"));
         }
     }
@@ -96,7 +103,7 @@ async fn a_common_name_is_decoded_by_its_tag() {
             allowed_cns: vec!["root".into()],
             ..files.settings()
         };
-        let (_, accepted) = shake(client, server).await;
+        let (_, accepted) = shake(&load(client), &load(server)).await;
         assert_eq!(accepted.is_ok(), is_root, "{name}: {:?}", accepted.err());
     }
 }

@@ -2,14 +2,20 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, sync::Arc, time::Duration};
 
-use testkit::authority::{Authority, Files, LEAF};
+use testkit::authority::{Authority, Files, LEAF, Leaf};
 use tokio::net::TcpListener;
 use transport_http::{
     NoSnapshots, SharedRecorder,
     tls::{Tls, TlsAcceptor, TlsError, TlsSettings},
 };
+use x509_cert::der::{Decode, Encode, asn1::Any};
 
-use super::{Asker, common::Member, secure, url};
+use super::{
+    Asker,
+    common::Member,
+    forms::{REVOKED, lists},
+    secure, url,
+};
 
 #[tokio::test]
 async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() {
@@ -34,6 +40,98 @@ async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() 
     new.comes_in(&member).await;
     old.refuses(&url(&member), "unknown_authority").await;
     member.stop().await;
+}
+
+#[tokio::test]
+async fn a_half_written_ca_file_does_not_replace_the_last_good_one() {
+    let (authority, other) = (Authority::new("ca"), Authority::new("other"));
+    let files = Files::new(&authority, LEAF);
+    let member = secure(1, files.settings()).await;
+    let client = Files::new(&authority, LEAF);
+    let client = Asker::new(client.settings());
+    let half = &authority.pem()[..100];
+    files.write("ca.pem", other.pem() + half);
+    client.comes_in(&member).await;
+    member.stop().await;
+
+    // A file that ended like this from the start can still be changed.
+    let member = secure(1, files.settings()).await;
+    client.assert_refused(&member, "unknown_authority").await;
+    files.write("ca.pem", authority.pem() + half);
+    client.comes_in(&member).await;
+    member.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let settings = TlsSettings {
+        crl_file: Some(files.write("crl", authority.revoke(&[]).1)),
+        ..files.settings()
+    };
+    let member = secure(1, settings).await;
+    files.write("key.pem", "half-finished rotation");
+    let serial = REVOKED;
+    let clients = [LEAF, Leaf { serial, ..LEAF }].map(|leaf| Files::new(&authority, leaf));
+    let [other, revoked] = clients.each_ref().map(|files| Asker::new(files.settings()));
+    let url = url(&member);
+    for list in lists::all() {
+        match &list.file {
+            Some(file) => fs::write(files.path("crl"), file).unwrap(),
+            None => fs::remove_file(files.path("crl")).unwrap(),
+        }
+        // Whichever handshake reads the file, the other one must not use the previous list meanwhile.
+        let (other, revoked) = tokio::join!(other.ask(&url), revoked.ask(&url));
+        let expected = (list.admits_others, list.admits_revoked);
+        assert_eq!(
+            (other.is_ok(), revoked.is_ok()),
+            expected,
+            "a list {}",
+            list.name
+        );
+    }
+    member.stop().await;
+}
+
+#[tokio::test]
+async fn a_revocation_list_may_have_version_1() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let mut parts = Vec::<Any>::from_der(&authority.revoke(&[LEAF.serial]).1).unwrap();
+    let fields: Vec<Any> = parts[0].decode_as().unwrap();
+    // Without the version and the extensions.
+    parts[0] = Any::encode_from(&fields[1..6].to_vec()).unwrap();
+    let settings = TlsSettings {
+        crl_file: Some(files.write("crl", parts.to_der().unwrap())),
+        ..files.settings()
+    };
+    let member = secure(1, settings).await;
+    Asker::new(files.settings())
+        .assert_refused(&member, "revoked")
+        .await;
+    let other = Files::new(
+        &authority,
+        Leaf {
+            serial: LEAF.serial + 1,
+            ..LEAF
+        },
+    );
+    Asker::new(other.settings()).comes_in(&member).await;
+    member.stop().await;
+}
+
+#[test]
+fn an_oversized_revocation_list_is_rejected() {
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let sparse = fs::File::create(files.path("crl")).unwrap();
+    sparse.set_len((256 << 20) + 1).unwrap();
+    let settings = TlsSettings {
+        crl_file: Some(files.path("crl")),
+        ..files.settings()
+    };
+    let error = Tls::load(settings, &SharedRecorder::default()).unwrap_err();
+    assert!(matches!(error, TlsError::TooLarge { .. }), "{error}");
 }
 
 #[tokio::test]

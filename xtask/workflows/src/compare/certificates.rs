@@ -2,7 +2,8 @@
 //!
 //! Two servers of each kind run with TLS on all ports. One pair has usual certificates; the files of the other pair hold
 //! one form after the other. Go's clients and ours then connect to both, with usual certificates and with the form.
-//! Every answer must be the one in the table of forms, which a test in `transport-http` checks without Go.
+//! Every answer must be the one in the table of forms, which a test in `transport-http` checks without Go. Finally, the revocation
+//! list of the running servers is replaced with one form after the other.
 
 #[path = "../../../../transport-http/tests/transport/tls/forms/mod.rs"]
 mod forms;
@@ -24,7 +25,10 @@ use transport_http::{
     tls::{Tls, TlsConnector, TlsSettings},
 };
 
-use self::forms::{Form, REVOKED};
+use self::forms::{
+    Form, REVOKED,
+    lists::{self, List},
+};
 use crate::{
     certificates::{Authority, Certificates},
     client::block_on,
@@ -60,6 +64,9 @@ pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
             println!("once more, after: {first}");
             differences.extend(block_on(stage.show(form))?);
         }
+    }
+    for list in lists::all() {
+        differences.extend(block_on(stage.revoke(&list))?);
     }
     if differences.is_empty() {
         println!("all answers are equal");
@@ -117,6 +124,10 @@ struct Stage {
     etcdctl: PathBuf,
     usual: Pair,
     shown: Pair,
+    /// The revocation list of all servers.
+    crl_file: PathBuf,
+    /// A client with the serial number [`REVOKED`].
+    revoked: Certificates,
 }
 
 impl Stage {
@@ -126,8 +137,8 @@ impl Stage {
             workspace::create_dir(&path).map(|()| path)
         };
         let authority = Authority::new(&folder("usual")?)?;
-        let revoked = dir.join("revoked.crl");
-        write(&revoked, authority.revoke(&[REVOKED]))?;
+        let crl_file = dir.join("revoked.crl");
+        write(&crl_file, authority.revoke(&[REVOKED]))?;
         let usual = authority.issue("usual")?;
         let shown = Certificates {
             certificate: folder("shown")?.join("shown.pem"),
@@ -137,18 +148,52 @@ impl Stage {
         authority.renew(&shown)?;
         // All servers and clients trust all authorities.
         let own = fs::read_to_string(&usual.authority)?;
-        let others = forms::file(forms.iter().flat_map(|form| &form.trusted));
+        let others: String = forms.iter().map(|form| &form.trusted[..]).collect();
         write(&usual.authority, own + &others)?;
         Ok(Stage {
             etcdctl: go.etcdctl.clone(),
-            usual: Pair::new(usual, &revoked, go, peer, server)?,
-            shown: Pair::new(shown, &revoked, go, peer, server)?,
+            usual: Pair::new(usual, &crl_file, go, peer, server)?,
+            shown: Pair::new(shown, &crl_file, go, peer, server)?,
+            crl_file,
+            revoked: authority.issue_with_serial("revoked", REVOKED)?,
         })
+    }
+
+    /// Replaces the revocation list, and returns the answers that differ from the expected ones.
+    async fn revoke(&self, list: &List) -> Result<Vec<String>> {
+        match &list.file {
+            Some(file) => write(&self.crl_file, file)?,
+            None => fs::remove_file(&self.crl_file)?,
+        }
+        sleep(2 * UNSEEN_MAX).await;
+        let mut differences = Vec::new();
+        for (server, cluster) in [("etcd", &self.usual.go), ("node-bin", &self.usual.ours)] {
+            let member = &cluster.members[0];
+            let urls = [
+                member.secure_url.clone().unwrap_or_default(),
+                member.peer_url.clone(),
+            ];
+            for (client, files, expected) in [
+                ("a valid", &self.usual.files, list.admits_others),
+                ("a revoked", &self.revoked, list.admits_revoked),
+            ] {
+                for url in &urls {
+                    if reaches(files, &format!("{url}/version")).await? != expected {
+                        differences.push(format!(
+                            "a CRL {}: {client} client of {server} at {url}: accepted is {}",
+                            list.name, !expected
+                        ));
+                    }
+                }
+            }
+        }
+        println!("a CRL {}", list.name);
+        Ok(differences)
     }
 
     /// Returns the answers that differ from the form's.
     async fn show(&mut self, form: &Form) -> Result<Vec<String>> {
-        write(&self.shown.files.certificate, forms::file(&form.chain))?;
+        write(&self.shown.files.certificate, &form.chain)?;
         write(&self.shown.files.key, &form.key)?;
         sleep(UNSEEN_MAX).await;
         let (usual, shown) = (&mut self.usual, &mut self.shown);

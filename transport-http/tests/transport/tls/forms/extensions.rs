@@ -4,7 +4,7 @@ use rcgen::{CertificateParams, CustomExtension, KeyUsagePurpose};
 use x509_cert::der::{Decode, asn1::Any};
 
 use super::{
-    Answers, BOTH, Forms, NEITHER, authority,
+    Answers, BOTH, Forms, NEITHER, authority, file,
     make::{Holder, USUAL},
     member, with,
 };
@@ -121,7 +121,7 @@ fn issuers(forms: &mut Forms, root: &Holder) {
     let own = Holder::alone(params.clone(), USUAL);
     forms.add("a copy of its trusted authority", NEITHER, &[&own], &[&own]);
     let copy = with(params, |params| params.serial_number = Some(vec![1].into()));
-    forms.0.last_mut().unwrap().chain = vec![own.renew(copy)];
+    forms.0.last_mut().unwrap().chain = file([&own.renew(copy)]);
 }
 
 fn policies(forms: &mut Forms, root: &Holder) {

@@ -35,6 +35,14 @@ pub(crate) enum Hash {
     Sha512,
 }
 
+/// The padding of a signature.
+#[derive(Clone, Copy)]
+pub(crate) enum Padding {
+    /// PKCS #1 v1.5 for RSA, and none for other keys.
+    Default,
+    Pss,
+}
+
 enum Key {
     P256(p256::SecretKey),
     P384(p384::SecretKey),
@@ -205,6 +213,25 @@ impl Holder {
         let mut fields = Vec::<Any>::from_der(&parts[0].to_der().unwrap()).unwrap();
         change(&mut fields);
         holder.certificate = signed(fields, &self.key, USUAL.hash);
+        holder
+    }
+
+    /// Signs the certificate of another holder with SHA-256, and labels the signature with any `AlgorithmIdentifier`.
+    pub(crate) fn issue_as(
+        &self,
+        params: CertificateParams,
+        algorithm: &[u8],
+        padding: Padding,
+    ) -> Holder {
+        let algorithm = Any::from_der(algorithm).unwrap();
+        let mut holder = self.issue_changed(params, |fields| fields[2] = algorithm.clone());
+        let mut parts = Vec::<Any>::from_der(&holder.certificate).unwrap();
+        parts[1] = algorithm;
+        if let (Padding::Pss, Key::Rsa(key)) = (padding, &self.key) {
+            let signature = key.pss_sign::<Sha256>(&parts[0].to_der().unwrap()).unwrap();
+            parts[2] = any(&BitString::from_bytes(&signature).unwrap());
+        }
+        holder.certificate = parts.to_der().unwrap();
         holder
     }
 

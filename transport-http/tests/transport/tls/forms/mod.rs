@@ -2,7 +2,9 @@
 //!
 //! `cargo xtask compare certificates` checks the answers against Go's programs, and a test checks ours without them.
 
+mod encodings;
 mod extensions;
+pub(crate) mod lists;
 mod make;
 mod validity;
 
@@ -24,16 +26,16 @@ pub(crate) struct Form {
     pub from_member: bool,
     /// Whether Go accepts it from a server.
     pub from_server: bool,
-    /// The certificate and the others that are sent with it, in DER.
-    pub chain: Vec<Vec<u8>>,
+    /// The certificate and the others that are sent with it, in PEM.
+    pub chain: String,
     /// The key in PEM.
     pub key: String,
-    /// The authorities that the other side must trust, in DER.
-    pub trusted: Vec<Vec<u8>>,
+    /// The authorities that the other side must trust, in PEM.
+    pub trusted: String,
 }
 
 /// A file with these certificates.
-pub(crate) fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
+fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
     let certificates = certificates.into_iter();
     certificates
         .map(|der| pem::encode_string("CERTIFICATE", LineEnding::LF, der).unwrap())
@@ -61,11 +63,9 @@ impl Forms {
         (from_client, from_member, from_server): Answers,
         chain: &[&Holder],
         trusted: &[&Holder],
-    ) {
-        let certificates = |holders: &[&Holder]| {
-            let holders = holders.iter();
-            holders.map(|holder| holder.certificate.clone()).collect()
-        };
+    ) -> &mut Form {
+        let certificates =
+            |holders: &[&Holder]| file(holders.iter().map(|holder| &holder.certificate));
         self.0.push(Form {
             name: name.into(),
             from_client,
@@ -75,6 +75,7 @@ impl Forms {
             key: chain[0].key(),
             trusted: certificates(trusted),
         });
+        self.0.last_mut().unwrap()
     }
 }
 
@@ -88,6 +89,7 @@ pub(crate) fn all() -> Vec<Form> {
     chains(&mut forms);
     validity::add(&mut forms);
     extensions::add(&mut forms);
+    encodings::add(&mut forms);
     forms.0
 }
 

@@ -1,0 +1,366 @@
+//! Forms whose files, keys, signature algorithms or dates are encoded in unusual ways.
+
+use rsa::pkcs8::{LineEnding, der::pem};
+use x509_cert::der::{Decode, Encode, asn1::Any};
+
+use super::{
+    BOTH, Form, Forms, NEITHER, authority,
+    make::{Holder, Kind, Padding, Style, USUAL},
+    member,
+};
+
+const SEQUENCE: u8 = 0x30;
+const OCTET_STRING: u8 = 4;
+const NULL: &[u8] = &[5, 0];
+
+pub(super) fn add(forms: &mut Forms) {
+    let root = Holder::alone(authority("encodings"), USUAL);
+    key_files(forms, &root);
+    ec_keys(forms, &root);
+    other_keys(forms, &root);
+    certificate_files(forms);
+    signature_algorithms(forms, &root);
+    dates(forms, &root);
+    large_authority(forms);
+}
+
+fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let any = Any::new(Decode::from_der(&[tag]).unwrap(), parts.concat());
+    any.unwrap().to_der().unwrap()
+}
+
+/// The encoded fields of a sequence.
+fn fields(der: &[u8]) -> Vec<Vec<u8>> {
+    let fields = Vec::<Any>::from_der(der).unwrap();
+    fields.iter().map(|field| field.to_der().unwrap()).collect()
+}
+
+fn content(der: &[u8]) -> Vec<u8> {
+    Any::from_der(der).unwrap().value().to_vec()
+}
+
+fn block(label: &str, der: &[u8]) -> String {
+    pem::encode_string(label, LineEnding::LF, der).unwrap()
+}
+
+fn decoded(block: &str) -> Vec<u8> {
+    pem::decode_vec(block.as_bytes()).unwrap().1
+}
+
+/// Adds a valid certificate of `leaf` with another key file.
+fn add_key(forms: &mut Forms, name: &str, [leaf, root]: [&Holder; 2], key: String) {
+    forms.add(name, BOTH, &[leaf], &[root]).key = key;
+}
+
+fn key_files(forms: &mut Forms, root: &Holder) {
+    let leaf = root.issue(member(), USUAL);
+    let (key, pkcs8) = (leaf.key(), decoded(&leaf.key()));
+    let curve = &fields(&fields(&pkcs8)[1])[1];
+    for (name, file) in [
+        (
+            "PKCS #8 labelled as an EC key",
+            block("EC PRIVATE KEY", &pkcs8),
+        ),
+        (
+            "PKCS #8 labelled as an ECDSA key",
+            block("ECDSA PRIVATE KEY", &pkcs8),
+        ),
+        (
+            "a key after its parameters",
+            block("EC PARAMETERS", curve) + &key,
+        ),
+        (
+            "a key after a comment",
+            format!("friendlyName: NOT ENCRYPTED\n{key}"),
+        ),
+        (
+            "a key with a header",
+            key.replacen('\n', "\nComment: etcd\n\n", 1),
+        ),
+        (
+            "a key with trailing bytes",
+            block("PRIVATE KEY", &[&pkcs8[..], &[0; 3]].concat()),
+        ),
+    ] {
+        add_key(forms, name, [&leaf, root], file);
+    }
+}
+
+fn ec_keys(forms: &mut Forms, root: &Holder) {
+    for kind in [Kind::P256, Kind::P384, Kind::P521] {
+        let leaf = root.issue(member(), Style { kind, ..USUAL });
+        let outer = fields(&decoded(&leaf.key()));
+        let inner = fields(&content(&outer[2]));
+        let (version, scalar) = (&inner[0], content(&inner[1]));
+        let curve = element(0xa0, &[&fields(&outer[1])[1]]);
+        let sec1 = |scalar: &[u8], rest: &[u8]| {
+            element(
+                SEQUENCE,
+                &[version, &element(OCTET_STRING, &[scalar]), rest],
+            )
+        };
+        let bare = element(OCTET_STRING, &[&sec1(&scalar, &[])]);
+        // The BIT STRING starts with the number of unused bits and the point's format.
+        let point = content(&content(inner.last().unwrap()));
+        let x = &point[2..2 + scalar.len()];
+        let compressed = element(3, &[&[0, 2 + point.last().unwrap() % 2], x]);
+        let compressed = [curve.clone(), element(0xa1, &[&compressed])].concat();
+        // The scalars on the larger curves start with zeros.
+        let zeros = scalar.iter().take_while(|byte| **byte == 0).count();
+        for (name, der) in [
+            (
+                "without its public key",
+                element(SEQUENCE, &[&outer[0], &outer[1], &bare]),
+            ),
+            (
+                "in SEC 1 with a compressed point",
+                sec1(&scalar, &compressed),
+            ),
+            (
+                "in SEC 1 with a sign byte",
+                sec1(&[&[0], &scalar[..]].concat(), &curve),
+            ),
+            (
+                "in SEC 1 without leading zeros",
+                sec1(&scalar[zeros..], &curve),
+            ),
+        ] {
+            let name = format!("a {kind:?} key {name}");
+            add_key(forms, &name, [&leaf, root], block("PRIVATE KEY", &der));
+        }
+    }
+}
+
+fn other_keys(forms: &mut Forms, root: &Holder) {
+    let issue = |kind| root.issue(member(), Style { kind, ..USUAL });
+    let leaf = issue(Kind::Rsa2048);
+    let pkcs8 = decoded(&leaf.key());
+    let pkcs1 = content(&fields(&pkcs8)[2]);
+    let without_crt = element(SEQUENCE, &[&fields(&pkcs1)[..6].concat()]);
+    for (name, file) in [
+        (
+            "PKCS #8 labelled as an RSA key",
+            block("RSA PRIVATE KEY", &pkcs8),
+        ),
+        ("PKCS #1 labelled as PKCS #8", block("PRIVATE KEY", &pkcs1)),
+        (
+            "an RSA key without CRT values",
+            block("RSA PRIVATE KEY", &without_crt),
+        ),
+    ] {
+        add_key(forms, name, [&leaf, root], file);
+    }
+
+    // Windows exports keys with a key usage attribute.
+    let usage = element(0x31, &[&[3, 2, 0, 0x80]]);
+    let attributes = element(
+        0xa0,
+        &[&element(SEQUENCE, &[&[6, 3, 0x55, 29, 15], &usage])],
+    );
+    for kind in [Kind::Rsa2048, Kind::P256, Kind::Ed25519] {
+        let leaf = issue(kind);
+        let outer = fields(&decoded(&leaf.key()));
+        let der = element(SEQUENCE, &[&[2, 1, 0], &outer[1], &outer[2], &attributes]);
+        let name = format!("a {kind:?} key with attributes");
+        add_key(forms, &name, [&leaf, root], block("PRIVATE KEY", &der));
+    }
+
+    let key = include_str!("rsa-3-primes.pem");
+    let pkcs1 = fields(&content(&fields(&decoded(key))[2]));
+    let public = element(3, &[&[0], &element(SEQUENCE, &[&pkcs1[1], &pkcs1[2]])]);
+    let public = element(SEQUENCE, &[&fields(&pkcs8)[1], &public]);
+    let leaf = root.issue_changed(member(), |fields| {
+        fields[6] = Any::from_der(&public).unwrap()
+    });
+    add_key(
+        forms,
+        "an RSA key with three primes",
+        [&leaf, root],
+        key.into(),
+    );
+}
+
+fn certificate_files(forms: &mut Forms) {
+    const DAMAGED: &str = "-----BEGIN CERTIFICATE-----\nMIIB...\n-----END CERTIFICATE-----\n";
+    const UNFINISHED: &str = "-----BEGIN CERTIFICATE-----\nMIIB\n";
+    type Change = fn(&str) -> String;
+    let changes: [(&str, Change); 5] = [
+        ("after invalid base64", |file| format!("{DAMAGED}{file}")),
+        ("after an unfinished block", |file| {
+            format!("{UNFINISHED}{file}")
+        }),
+        ("after a malformed BEGIN line", |file| {
+            format!("-----BEGIN CERTIFICATE---\n{file}")
+        }),
+        ("with a header", |file| {
+            file.replacen('\n', "\nComment: etcd\n\n", 1)
+        }),
+        ("with trailing white space", |file| {
+            file.replace('\n', " \t\r\n")
+        }),
+    ];
+    // Each form needs a CA of its own, because all of them are trusted together.
+    fn add<'a>(forms: &'a mut Forms, name: &str, expected: super::Answers) -> &'a mut Form {
+        let root = Holder::alone(authority(name), USUAL);
+        forms.add(name, expected, &[&root.issue(member(), USUAL)], &[&root])
+    }
+    for (name, change) in changes {
+        let form = add(forms, &format!("certificates {name}"), BOTH);
+        (form.chain, form.trusted) = (change(&form.chain), change(&form.trusted));
+    }
+    for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
+        let form = add(forms, &format!("a CA labelled {label}"), BOTH);
+        form.trusted = block(label, &decoded(&form.trusted));
+    }
+    let ignored: [(&str, Change); 3] = [
+        ("that is commented out", |file| format!("# {file}")),
+        ("with text after its END line", |file| {
+            format!("{}x\n", file.trim_end())
+        }),
+        ("with a lost character", |file| {
+            file.replacen("\nM", "\n", 1)
+        }),
+    ];
+    for (name, change) in ignored {
+        let form = add(forms, &format!("a CA {name}"), NEITHER);
+        form.trusted = change(&form.trusted);
+    }
+}
+
+fn signature_algorithms(forms: &mut Forms, root: &Holder) {
+    const ECDSA_SHA256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
+    const P256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
+    const ED25519: &[u8] = &[6, 3, 0x2b, 101, 112];
+    let pkcs1_id = |last| [6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last];
+    let (rsa_sha256, mgf1, rsa_pss) = (pkcs1_id(11), pkcs1_id(8), pkcs1_id(10));
+    let of_kind = |kind| {
+        Holder::alone(
+            authority(&format!("encodings {kind:?}")),
+            Style { kind, ..USUAL },
+        )
+    };
+    let [rsa, short, ed25519] = [Kind::Rsa2048, Kind::Rsa1024, Kind::Ed25519].map(of_kind);
+
+    for (name, expected, issuer, parts) in [
+        (
+            "ECDSA with NULL parameters",
+            BOTH,
+            root,
+            [ECDSA_SHA256, NULL],
+        ),
+        (
+            "ECDSA with the curve as parameters",
+            BOTH,
+            root,
+            [ECDSA_SHA256, P256],
+        ),
+        (
+            "ECDSA with malformed parameters",
+            NEITHER,
+            root,
+            [ECDSA_SHA256, &[5]],
+        ),
+        (
+            "ECDSA that claims to be RSA",
+            NEITHER,
+            root,
+            [&rsa_sha256, NULL],
+        ),
+        ("RSA without parameters", BOTH, &rsa, [&rsa_sha256, &[]]),
+        (
+            "short RSA without parameters",
+            BOTH,
+            &short,
+            [&rsa_sha256, &[]],
+        ),
+        (
+            "Ed25519 with NULL parameters",
+            NEITHER,
+            &ed25519,
+            [ED25519, NULL],
+        ),
+    ] {
+        let leaf = issuer.issue_as(member(), &element(SEQUENCE, &parts), Padding::Default);
+        forms.add(name, expected, &[&leaf], &[issuer]);
+    }
+
+    let hash = |last, parameters| {
+        let id = [6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, last];
+        element(SEQUENCE, &[&id, parameters])
+    };
+    let (sha256, bare, sha384) = (hash(1, NULL), hash(1, &[]), hash(2, NULL));
+    for (name, expected, [hash, mask_hash], salt, trailer) in [
+        ("NULL parameters", BOTH, [&sha256, &sha256], 32, None),
+        ("absent parameters", BOTH, [&bare, &bare], 32, None),
+        ("an explicit trailer", BOTH, [&bare, &sha256], 32, Some(1)),
+        (
+            "an unknown trailer",
+            NEITHER,
+            [&sha256, &sha256],
+            32,
+            Some(2),
+        ),
+        ("another salt length", NEITHER, [&sha256, &sha256], 20, None),
+        (
+            "two different hashes",
+            NEITHER,
+            [&sha256, &sha384],
+            32,
+            None,
+        ),
+    ] {
+        let trailer = trailer.map(|trailer| element(0xa3, &[&[2, 1, trailer]]));
+        let parameters = [
+            element(0xa0, &[hash]),
+            element(0xa1, &[&element(SEQUENCE, &[&mgf1, mask_hash])]),
+            element(0xa2, &[&[2, 1, salt]]),
+            trailer.unwrap_or_default(),
+        ];
+        let algorithm = element(
+            SEQUENCE,
+            &[&rsa_pss, &element(SEQUENCE, &[&parameters.concat()])],
+        );
+        let leaf = rsa.issue_as(member(), &algorithm, Padding::Pss);
+        forms.add(format!("RSA-PSS with {name}"), expected, &[&leaf], &[&rsa]);
+    }
+}
+
+fn dates(forms: &mut Forms, root: &Holder) {
+    const UTC: u8 = 0x17;
+    const GENERALIZED: u8 = 0x18;
+    for (expected, tag, text) in [
+        (BOTH, UTC, "2001010000Z"),
+        (BOTH, UTC, "200101000000+0100"),
+        (BOTH, GENERALIZED, "20200101000000-0530"),
+        (NEITHER, UTC, "200101000000+0000"),
+        (NEITHER, UTC, "601301000000Z"),
+        (NEITHER, GENERALIZED, "20200101000000.5Z"),
+    ] {
+        let end = element(GENERALIZED, &[b"99991231235959Z"]);
+        let validity = element(SEQUENCE, &[&element(tag, &[text.as_bytes()]), &end]);
+        let leaf = root.issue_changed(member(), |fields| {
+            fields[4] = Any::from_der(&validity).unwrap()
+        });
+        forms.add(format!("valid from {text}"), expected, &[&leaf], &[root]);
+    }
+}
+
+/// Go limits the size of RSA keys only in certificates that are sent. The files are fixtures, because signing is slow.
+fn large_authority(forms: &mut Forms) {
+    let root = include_str!("../../../../tls/core/tests/fixtures/rsa-16384-authority.ca.pem");
+    let leaf = include_str!("../../../../tls/core/tests/fixtures/rsa-16384-authority.pem");
+    for (name, is_accepted, chain) in [
+        ("trusted", true, leaf.into()),
+        ("sent", false, [leaf, root].concat()),
+    ] {
+        forms.0.push(Form {
+            name: format!("a CA with 16384 bits that is {name}"),
+            from_client: is_accepted,
+            from_member: is_accepted,
+            from_server: is_accepted,
+            chain,
+            key: leaf.into(),
+            trusted: root.into(),
+        });
+    }
+}
