@@ -95,6 +95,52 @@ async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
 }
 
 #[tokio::test]
+async fn an_unusable_revocation_list_does_not_block_outgoing_connections() {
+    let authority = Authority::new("ca");
+    let serial = REVOKED;
+    let revoked = Files::new(&authority, Leaf { serial, ..LEAF });
+    let good = Files::new(&authority, LEAF);
+    let members = [
+        secure(1, good.settings()).await,
+        secure(2, revoked.settings()).await,
+    ];
+    let files = Files::new(&authority, LEAF);
+    let client = Asker::new(TlsSettings {
+        crl_file: Some(files.write("crl", authority.revoke(&[REVOKED]).1)),
+        ..files.settings()
+    });
+    files.write("crl", "half-written");
+    assert!(client.ask(&url(&members[0])).await.is_ok());
+    assert!(client.ask(&url(&members[1])).await.is_err());
+    for member in members {
+        member.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_and_a_key_that_only_rustls_can_read_still_load() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let settings = files.settings();
+    for path in [&settings.cert_file, &settings.key_file]
+        .into_iter()
+        .flatten()
+    {
+        let pem = fs::read_to_string(path).unwrap();
+        fs::write(path, format!("{}\"\n", pem.trim_end())).unwrap();
+    }
+    let member = secure(1, settings).await;
+    let client = Files::new(&authority, LEAF);
+    assert!(
+        Asker::new(client.settings())
+            .ask(&url(&member))
+            .await
+            .is_ok()
+    );
+    member.stop().await;
+}
+
+#[tokio::test]
 async fn a_revocation_list_may_have_version_1() {
     let authority = Authority::new("ca");
     let files = Files::new(&authority, LEAF);

@@ -6,7 +6,7 @@ use rustls::{
     ClientConfig, ServerConfig,
     client::Resumption,
     crypto::CryptoProvider,
-    pki_types::CertificateDer,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::{NoServerSessionStorage, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -263,7 +263,17 @@ fn unusable(path: &str, reason: impl ToString) -> TlsError {
 
 /// The chain in a certificate file.
 fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    certificates_in(path, bytes, |block| block.is_certificate())
+    certificates_in(path, bytes, |block| block.is_certificate()).or_else(|error| {
+        // Release 0.1.1 used the reader in rustls, which tolerates text after an END line, for example.
+        let found: Vec<_> = CertificateDer::pem_slice_iter(bytes)
+            .map_while(Result::ok)
+            .collect();
+        if found.is_empty() {
+            Err(error)
+        } else {
+            Ok(found)
+        }
+    })
 }
 
 /// The certificates in a CA file. Here etcd ignores labels, so it also reads `X509 CERTIFICATE`, for example.
@@ -296,8 +306,20 @@ fn certificates_in(
 fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
     let mut blocks = PemFile::read(bytes).blocks.into_iter();
     let path = path.to_owned();
+    // As for certificates, a file that release 0.1.1 loaded must still load.
+    let tolerated = || {
+        let der = PrivateKeyDer::from_pem_slice(bytes)
+            .ok()?
+            .secret_der()
+            .to_vec();
+        Some(Block {
+            label: b"PRIVATE KEY",
+            der,
+        })
+    };
     blocks
         .find(Block::is_private_key)
+        .or_else(tolerated)
         .ok_or(TlsError::NoKey { path })
 }
 

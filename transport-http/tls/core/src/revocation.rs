@@ -3,8 +3,8 @@
 //! etcd parses the file for every connection. Here it is parsed on a blocking thread, and only after it has changed. It is
 //! reloaded independently of the other TLS files, so that a broken key never delays a revocation.
 //!
-//! Invariant: an outdated list is never a fallback. While the file is unusable, every certificate is rejected, and while
-//! it is being read, new handshakes wait.
+//! Invariant: an outdated list never admits an incoming connection. While the file is unusable, every client certificate
+//! is rejected, and while it is being read, new handshakes wait.
 
 use std::{
     fmt,
@@ -31,6 +31,8 @@ pub(super) struct RevocationFile {
     path: PathBuf,
     /// The list, or the reason why the file is unusable.
     list: Mutex<Result<Arc<RevokedSerials>, String>>,
+    /// The last list that was usable.
+    last_usable: Mutex<Option<Arc<RevokedSerials>>>,
     /// Locked for the duration of a check.
     watch: Arc<tokio::sync::Mutex<Watch>>,
 }
@@ -72,6 +74,7 @@ impl RevocationFile {
         }
         Ok(RevocationFile {
             path: path.to_owned(),
+            last_usable: Mutex::new(list.clone().ok()),
             list: Mutex::new(list),
             watch: Arc::new(watch.into()),
         })
@@ -83,6 +86,11 @@ impl RevocationFile {
             let message = format!("cannot check whether the certificate is revoked: {error}");
             HandshakeError::new(HandshakeCause::BadCertificate, message)
         })
+    }
+
+    /// The list for outgoing connections. etcd does not check those at all, so an unusable file must not block them.
+    pub(super) fn last_usable(&self) -> Option<Arc<RevokedSerials>> {
+        self.last_usable.lock().clone()
     }
 
     /// Waits for a check in progress, and starts another if the last one is older than `interval`. The caller sets the
@@ -107,6 +115,9 @@ impl RevocationFile {
             file => file.and_then(|file| watch.read(&self.path, file)),
         };
         let list = list.map(Arc::new).map_err(|error| error.to_string());
+        if let Ok(list) = &list {
+            *self.last_usable.lock() = Some(Arc::clone(list));
+        }
         let previous = mem::replace(&mut *self.list.lock(), list.clone());
         match &list {
             _ if list == previous => {}

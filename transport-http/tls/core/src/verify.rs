@@ -38,14 +38,19 @@ impl CertificateRules {
     /// Checks the other side's certificate and the rest of its chain (`others`).
     pub(super) fn check(
         &self,
+        purpose: Purpose,
         own: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<(), HandshakeError> {
         self.check_names(own)?;
-        let Some(crl) = &self.crl else {
+        let revoked = match (&self.crl, purpose) {
+            (None, _) => None,
+            (Some(crl), Purpose::Client) => Some(crl.list()?),
+            (Some(crl), Purpose::Server) => crl.last_usable(),
+        };
+        let Some(revoked) = revoked else {
             return Ok(());
         };
-        let revoked = crl.list()?;
         for certificate in std::iter::once(own).chain(others) {
             let serial = serial(certificate).map_err(unreadable)?;
             if revoked.contains(&serial) {
@@ -171,7 +176,9 @@ impl ClientCertVerifier for Verifier {
             let verified = authorities.verify(Purpose::Client, own, others, now);
             verified.map_err(of_certificate)?;
         }
-        self.rules.check(own, others).map_err(of_rules)?;
+        self.rules
+            .check(Purpose::Client, own, others)
+            .map_err(of_rules)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -192,7 +199,9 @@ impl ServerCertVerifier for Verifier {
             let verified = authorities.verify(Purpose::Server, own, others, now);
             verified.map_err(of_certificate)?;
             check_server_name(own, name)?;
-            self.rules.check(own, others).map_err(of_rules)?;
+            self.rules
+                .check(Purpose::Server, own, others)
+                .map_err(of_rules)?;
         }
         Ok(ServerCertVerified::assertion())
     }
