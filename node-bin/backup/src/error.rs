@@ -107,9 +107,10 @@ pub enum BackupError {
     #[error(transparent)]
     Save(#[from] OfflineError),
     #[error(
-        "histories {earlier} and {later} disagree at entry {index}: {difference}. Either a member's data is corrupt, or \
-         the cluster was recreated with the same ID. Copy both histories to a safe place and compare their exports; then \
-         replace the corrupt member, if any, and remove one of the two histories from this URL"
+        "histories {earlier} and {later} disagree at entry {index}: {difference}. If the cluster was restored or \
+         recreated with the same ID, both may be intact: move the histories from before that to another URL. Otherwise a \
+         member's data is corrupt: copy both histories to a safe place and compare their exports, then replace the \
+         corrupt member and remove its history from this URL"
     )]
     Mismatch {
         earlier: String,

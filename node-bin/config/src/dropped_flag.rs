@@ -43,9 +43,17 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         return Ok(());
     };
 
+    // Either form keeps the flag from being dropped, but a flag and its variable must not both be given.
+    let mut switch = if other_variables.len() < variables.len() {
+        format!("remove the argument and set {}={value}", setting.variable())
+    } else {
+        format!("pass the flag as two arguments: {flag} {value}")
+    };
     let (what, stray, configured) = if has_moved(&earlier.member_dir(), &current.member_dir()) {
         ("data", earlier.data_dir, current.data_dir)
     } else if has_moved(&earlier.wal_dir(), &current.wal_dir()) {
+        // The database has moved on with the stray log, so no other log matches it.
+        switch = format!("first move the log's files there, and then {switch}");
         ("write-ahead log", earlier.wal_dir(), current.wal_dir())
     } else {
         return Ok(());
@@ -56,7 +64,7 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         "found a member's {what} in {stray}, but the flags now select {configured}. node-bin 0.1.1 and earlier ignored \
          the first argument, {first}, so the newest data may be in {stray}. To continue with {stray}, remove that \
          argument; if this runs in a container, make sure that the directory is on a volume. To use {configured} \
-         instead, pass the flag as two arguments: {flag} {value}"
+         instead, {switch}"
     ))
 }
 
@@ -131,6 +139,15 @@ mod tests {
             let expected = format!("in {stray}, but the flags now select {configured}.");
             assert!(error.contains(&expected), "{line}: {error}");
         }
+    }
+
+    #[test]
+    fn the_advice_avoids_a_conflict_with_the_variable_and_a_missing_log() {
+        let (root, in_old) = (host(), [("ETCD_DATA_DIR", "@/old")]);
+        let data = error(&root, "--data-dir=@/a/etcd", &in_old).unwrap();
+        assert!(data.ends_with("set ETCD_DATA_DIR=@/a/etcd"), "{data}");
+        let wal = error(&root, "--wal-dir=@/a/etcd", &in_old).unwrap();
+        assert!(wal.contains("first move the log's files"), "{wal}");
     }
 
     #[test]
