@@ -11,12 +11,17 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use rustix::{fs::statvfs, io::retry_on_intr, process::geteuid};
 
 /// ext4 keeps 2 % of its blocks for metadata, up to this many, and withholds them even from root.
 const EXT4_METADATA_BLOCKS_MAX: u64 = 4096;
+/// Minimum number of bytes written between two forced commits. A commit also flushes the data of other processes.
+const COMMIT_BYTES_MIN: u64 = 4 << 20;
+/// Interval between forced commits while space is short, so that freed space is noticed without further writes.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The size of a file system in bytes. Both are 0 if it does not report them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,8 +37,8 @@ pub struct Space {
 pub struct Volume {
     dir: PathBuf,
     uses_root_blocks: bool,
-    /// On btrfs, the value of [`bytes_written`] at the last forced commit.
-    committed_at: Option<u64>,
+    /// On btrfs, when a commit was last forced, and the value of [`bytes_written`] at that time.
+    committed_at: Option<(Instant, u64)>,
 }
 
 impl Volume {
@@ -46,7 +51,7 @@ impl Volume {
         };
         Volume {
             uses_root_blocks: is_real_root && rustix::fs::stat(&dir).is_ok_and(reserves_for_root),
-            committed_at: is_btrfs(&dir).then_some(0),
+            committed_at: is_btrfs(&dir).then(|| (Instant::now(), 0)),
             dir,
         }
     }
@@ -57,15 +62,19 @@ impl Volume {
     /// Those of `statvfs`.
     pub fn space(&mut self, margin: u64) -> io::Result<Space> {
         let space = self.reported()?;
-        let Some(committed_at) = self.committed_at else {
+        let Some((at, written_before)) = self.committed_at else {
             return Ok(space);
         };
         let written = bytes_written();
-        // Half, because the file system needs more space than the bytes that were written.
-        if written.saturating_sub(committed_at) < space.free.saturating_sub(margin) / 2 {
+        let headroom = space.free.saturating_sub(margin);
+        if !needs_commit(
+            headroom,
+            written.saturating_sub(written_before),
+            at.elapsed(),
+        ) {
             return Ok(space);
         }
-        self.committed_at = Some(written);
+        self.committed_at = Some((Instant::now(), written));
         // On failure the numbers just stay stale. The member's own fsyncs will report a broken disk.
         let _ = File::open(&self.dir).and_then(commit);
         self.reported()
@@ -83,6 +92,12 @@ impl Volume {
             free: blocks.saturating_mul(sizes.f_frsize),
         })
     }
+}
+
+/// Whether the reported space may be wrong by enough to matter, given the writes and the time since the last commit.
+fn needs_commit(headroom: u64, written: u64, elapsed: Duration) -> bool {
+    // Half, because the file system needs more space than the bytes that were written.
+    written >= (headroom / 2).max(COMMIT_BYTES_MIN) || (headroom == 0 && elapsed >= COMMIT_INTERVAL)
 }
 
 /// Reads a file in `/proc`. Returns an empty string on failure.
@@ -150,6 +165,21 @@ mod tests {
             "",
         ] {
             assert!(!is_initial_namespace(uid_map), "{uid_map}");
+        }
+    }
+
+    #[test]
+    fn a_commit_is_forced_only_when_stale_numbers_could_matter() {
+        for (headroom_mib, written_mib, seconds, expected) in [
+            (1000, 499, 3600, false),
+            (1000, 500, 0, true),
+            (0, 1, 1, false),
+            (0, 4, 0, true),
+            (0, 0, 5, true),
+        ] {
+            let elapsed = Duration::from_secs(seconds);
+            let forced = needs_commit(headroom_mib << 20, written_mib << 20, elapsed);
+            assert_eq!(forced, expected, "{headroom_mib} {written_mib} {seconds}");
         }
     }
 

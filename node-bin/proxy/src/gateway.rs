@@ -167,6 +167,9 @@ impl Members {
 }
 
 async fn dial(address: String) -> io::Result<TcpStream> {
+    if let Ok(address) = address.parse::<std::net::SocketAddr>() {
+        return TcpStream::connect(address).await;
+    }
     let addresses = spawn_blocking(move || lookup(&address)).await??;
     TcpStream::connect(&*addresses).await
 }
