@@ -76,10 +76,10 @@ pub struct Compare {
 /// The sub-verbs of `compare`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum ComparePart {
-    /// 630 command lines, environments and files.
-    #[command(after_help = cost("Go", "2 minutes"))]
+    /// 30 real invocations and the manual's commands, with their real paths; then 630 command lines, environments and files.
+    #[command(after_help = cost(NAMESPACES, "5 minutes"))]
     Settings(Filter),
-    /// 20 000 random chains at both verifiers; then 157 kinds of certificates, from clients and members of both servers.
+    /// 20 000 random chains at both verifiers; then 213 kinds of certificates and 7 revocation lists, from clients and members of both servers.
     #[command(after_help = cost("Go", "6 minutes"))]
     Certificates,
     /// A fault at one of three members.
