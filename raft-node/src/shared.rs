@@ -26,7 +26,7 @@ use crate::{
 
 /// Maximum number of unapplied entries that a single request accounts for. A leader has one. A follower may also have
 /// the next entry, which arrived together with the commit index.
-const CALM_UNAPPLIED_MAX: usize = 2;
+const SINGLE_REQUEST_UNAPPLIED_MAX: usize = 2;
 
 /// Whether a proposal needs disk space in the state machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -195,7 +195,7 @@ impl<R> Shared<R> {
     pub(crate) fn is_calm(&self) -> bool {
         self.proposals.taken() <= 1
             && self.reads.taken() <= 1
-            && self.unapplied() <= CALM_UNAPPLIED_MAX
+            && self.unapplied() <= SINGLE_REQUEST_UNAPPLIED_MAX
     }
 
     /// Responds to the readers with `index` as soon as that index is applied.

@@ -102,12 +102,12 @@ impl Rebuilt {
         &self,
         other: &Rebuilt,
     ) -> Result<Option<&'static str>, BackendError> {
-        let (own, its) = (self.beside_keys()?, other.beside_keys()?);
+        let (own, its) = (self.non_key_state()?, other.non_key_state()?);
         let differing = own.iter().zip(&its).find(|(own, its)| own != its);
         Ok(differing.map(|((name, _), _)| *name))
     }
 
-    pub(super) fn beside_keys(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
+    pub(super) fn non_key_state(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
         /// Members raise a shorter TTL to a minimum that depends on their flags.
         const TTL_MIN_S: i64 = 100;
         let reader = self.store.reader();

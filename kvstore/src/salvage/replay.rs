@@ -93,7 +93,7 @@ impl Rebuilt {
         self.store.flush()?;
         let keys = self.reader().hash_kv(0);
         let keys = keys.map_err(|error| FatalError::Read(error.to_string()))?;
-        let rest = self.beside_keys();
+        let rest = self.non_key_state();
         let rest = rest.map_err(|error| FatalError::Read(error.to_string()))?;
         let keys = ("keys", vec![format!("{keys:?}")]);
         Ok(Fingerprint([keys].into_iter().chain(rest).collect()))

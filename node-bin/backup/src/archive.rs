@@ -140,7 +140,7 @@ impl Archive {
 
     /// Runs `work`, and retries if a listed object has disappeared. The argument tells `work` whether its listing is
     /// stale.
-    fn beside_prune<T>(
+    fn retry_if_pruned<T>(
         &self,
         mut work: impl FnMut(bool) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
@@ -158,13 +158,13 @@ impl Archive {
         outcome
     }
 
-    /// Runs `work` on a history, [tolerating a concurrent `prune`](Self::beside_prune).
+    /// Runs `work` on a history, [tolerating a concurrent `prune`](Self::retry_if_pruned).
     fn on_current<T>(
         &self,
         history: &History,
         work: impl Fn(&History) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
-        self.beside_prune(|is_stale| match is_stale {
+        self.retry_if_pruned(|is_stale| match is_stale {
             true => work(&self.history(history.id)?),
             false => work(history),
         })

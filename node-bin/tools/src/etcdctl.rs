@@ -46,7 +46,7 @@ use prost::Message;
 
 pub(crate) use self::failure::{Failure, Outcome, print};
 use self::{
-    failure::misunderstood,
+    failure::usage_failure,
     options::{List, Number, Switch, Text},
     table::{AFTER_DASHES, COMMANDS, Entry, Run},
 };
@@ -292,7 +292,7 @@ fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
     let entry = entry.ok_or_else(|| Failure::input(format!("unknown command {name:?}")))?;
     let command = lenient(entry.command(entry.name));
     let matches = command.try_get_matches_from(words.into_iter().map(OsString::from_vec));
-    let matches = matches.map_err(misunderstood)?;
+    let matches = matches.map_err(usage_failure)?;
     unused::report(&matches);
     Ok((entry.name, Arguments::new(entry, matches)?))
 }
@@ -310,7 +310,7 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
 
 fn started(args: &[OsString]) -> Outcome {
     let matches = words::parse(command(), args);
-    let matches = matches.map_err(|error| match misunderstood(error) {
+    let matches = matches.map_err(|error| match usage_failure(error) {
         // `doctor` reserves exit status 1 for a cluster whose state is unknown.
         failure if failure.status != 0 && words::is_command(&command(), args, "doctor") => {
             Failure::new(doctor::WRONG_ARGUMENT, failure.text)

@@ -101,7 +101,7 @@ impl Archive {
         &self,
         only: Option<HistoryId>,
     ) -> Result<Vec<Comparison>, BackupError> {
-        self.beside_prune(|_| {
+        self.retry_if_pruned(|_| {
             let mut readable = Vec::new();
             for history in self.histories()? {
                 match self.info(&history) {

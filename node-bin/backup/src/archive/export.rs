@@ -90,13 +90,13 @@ impl Archive {
             Some(_) => Ok(known),
             // A later base was stored without the segments before it.
             None if known < history.end().index => Err(BackupError::Gap(known + 1)),
-            None => self.check_none_goes_on(history, time_ms).map(|()| known),
+            None => self.check_not_superseded(history, time_ms).map(|()| known),
         }
     }
 
     /// Fails if the history ended before `time_ms`. An idle cluster produces no entries, so only another history can
     /// show that.
-    fn check_none_goes_on(&self, history: &History, time_ms: u64) -> Result<(), BackupError> {
+    fn check_not_superseded(&self, history: &History, time_ms: u64) -> Result<(), BackupError> {
         let (cluster_id, end) = (self.info(history)?.cluster_id, history.end().index);
         for other in self.histories()?.iter().rev() {
             if other.id != history.id

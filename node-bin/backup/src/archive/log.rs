@@ -16,7 +16,7 @@ impl Archive {
         visit: Visitor<'_>,
     ) -> Result<(), BackupError> {
         let mut visited = 0;
-        self.beside_prune(|is_stale| {
+        self.retry_if_pruned(|is_stale| {
             if !is_stale {
                 return self.log_after(history, since_ms, &mut visited, visit);
             }

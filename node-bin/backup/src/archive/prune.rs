@@ -92,7 +92,7 @@ impl Archive {
     /// Determines which objects can be deleted while retaining every state since `cutoff_ms`. Verifies the affected
     /// histories and their replacements, and compares the histories of each affected cluster. Deletes nothing.
     pub fn plan_removals(&self, cutoff_ms: u64) -> Result<Vec<Removal>, BackupError> {
-        self.beside_prune(|_| self.plan_for(self.histories()?, cutoff_ms))
+        self.retry_if_pruned(|_| self.plan_for(self.histories()?, cutoff_ms))
     }
 
     fn plan_for(

@@ -49,7 +49,11 @@ impl Settings {
         let region = printable("the region", region.unwrap_or_else(|| "us-east-1".into()))?;
         let trusted = environment("AWS_CA_BUNDLE").map(Into::into);
         let dialer = Arc::new(Dialer::new(network, trusted));
-        let credentials = Credentials::find(environment, sts_beside(&endpoint, &region), &dialer)?;
+        let credentials = Credentials::find(
+            environment,
+            default_sts_endpoint(&endpoint, &region),
+            &dialer,
+        )?;
 
         let is_virtual = switch(environment, VIRTUAL_HOSTED)?;
         let is_address =
@@ -89,7 +93,7 @@ impl Settings {
 
 /// Returns the STS endpoint for an AWS S3 endpoint. Other providers have no default, so that a web identity token is
 /// never sent to a third party.
-fn sts_beside(endpoint: &str, region: &str) -> Option<String> {
+fn default_sts_endpoint(endpoint: &str, region: &str) -> Option<String> {
     let domains = [".amazonaws.com", ".amazonaws.com.cn"];
     let domain = domains.into_iter().find(|own| endpoint.ends_with(own))?;
     Some(format!("https://sts.{region}{domain}"))

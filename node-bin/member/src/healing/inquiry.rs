@@ -38,7 +38,7 @@ pub(super) struct Inquiry<'h> {
     /// The cluster ID derived from the flags and token. `flagged` holds the other members' peer URLs from the flags.
     derived: ClusterId,
     flagged: Vec<String>,
-    may_found: bool,
+    may_bootstrap: bool,
     begun: Instant,
 }
 
@@ -60,13 +60,13 @@ impl<'h> Inquiry<'h> {
         let named = given.or(stored);
         // An interrupted bootstrap leaves an empty WAL, so the ID in that WAL does not rule out bootstrapping.
         let is_new = config.initial_cluster_state == ClusterState::New;
-        let mut may_found =
+        let mut may_bootstrap =
             is_new && given.or(planned).is_none() && finding.is_none() && ran_as.is_none();
-        if let Some(backup) = rescued(config).filter(|_| may_found) {
+        if let Some(backup) = rescued(config).filter(|_| may_bootstrap) {
             tracing::warn!("{}", DurableLogError::Rescued(backup));
-            may_found = false;
+            may_bootstrap = false;
         }
-        let flags = match may_found || named.is_none() {
+        let flags = match may_bootstrap || named.is_none() {
             true => boot::founders(config).await?,
             // Avoid the discovery service, which may no longer exist.
             false => InitialCluster::parse(&config.initial_cluster).unwrap_or_default(),
@@ -85,7 +85,7 @@ impl<'h> Inquiry<'h> {
             named,
             derived,
             flagged: flags.remote_urls(&config.name),
-            may_found: may_found && named.is_none_or(|named| named == derived),
+            may_bootstrap: may_bootstrap && named.is_none_or(|named| named == derived),
             begun: Instant::now(),
         };
         finding.map_or(Ok(()), |finding| inquiry.announce(finding))?;
@@ -118,10 +118,10 @@ impl<'h> Inquiry<'h> {
                 false => stranger = Some(cluster),
             }
         }
-        self.may_found &= own.is_empty() && !calling.contains(&self.derived);
+        self.may_bootstrap &= own.is_empty() && !calling.contains(&self.derived);
         // An unknown cluster that lists this member may be its own, because a restore changes the cluster ID.
-        let may_found = self.may_found && stranger.is_none();
-        callers.say_empty((may_found && has_listened).then_some(self.derived));
+        let may_bootstrap = self.may_bootstrap && stranger.is_none();
+        callers.say_empty((may_bootstrap && has_listened).then_some(self.derived));
         Ok(match own.pop() {
             Some((cluster, members)) if own.is_empty() => {
                 self.as_member(cluster, members, &calls).await?
@@ -130,12 +130,12 @@ impl<'h> Inquiry<'h> {
                 "the clusters {one} and {} both list this member; name its own with --self-heal-cluster-id",
                 own[0].0
             )),
-            None if may_found => self.as_founder(has_listened).await,
+            None if may_bootstrap => self.try_bootstrap(has_listened).await,
             None => wait(rules::unlisted(self.named, stranger)),
         })
     }
 
-    async fn as_founder(&self, has_listened: bool) -> Next {
+    async fn try_bootstrap(&self, has_listened: bool) -> Next {
         let missing = self.others.not_empty(&self.flagged, self.derived).await;
         if !has_listened {
             return wait("listening for the other members");

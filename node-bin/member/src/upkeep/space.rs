@@ -156,7 +156,7 @@ impl SpaceTask {
         self.remember_fullness(may_have_been_full).await;
         self.follow_alarm().await;
         let may_compact = self.may_compact() && !self.is_corrupt();
-        if may_compact && self.rules.may_fill_go(reader.size_in_use()) {
+        if may_compact && self.rules.may_fill_etcd_peer(reader.size_in_use()) {
             self.peer_kinds.ask(&member, self.now()).await;
         }
         let usage = SpaceUsage {
@@ -168,13 +168,13 @@ impl SpaceTask {
             is_defragmenting: self.shrinking.is_some(),
             has_alarm: self.was_full && self.alarmed().contains(&member.id()),
             may_compact,
-            is_beside_go: self.peer_kinds.has_go(&member),
+            has_etcd_peers: self.peer_kinds.has_go(&member),
         };
         // Read the clock after the revision, so that the revision's age is never overestimated.
         let now = self.now();
         let step = self.rules.next(now, usage);
         // The ages file is not written while usage is far from the quota.
-        let is_needed = may_compact && self.rules.may_fill_go(usage.in_use);
+        let is_needed = may_compact && self.rules.may_fill_etcd_peer(usage.in_use);
         let ages = is_needed.then_some(&self.rules.ages);
         self.note.keep(now, ages, self.limits.kept).await;
         match step {

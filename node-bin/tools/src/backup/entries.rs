@@ -61,7 +61,7 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
             }
             other => changes
                 .found
-                .extend(beside_keys(other).filter(|_| shows_all)),
+                .extend(describe_non_key_request(other).filter(|_| shows_all)),
         }
     }
     let (index, revision, deleted) = (record.entry.index, outcome.revision, outcome.deleted);
@@ -154,7 +154,7 @@ fn of_members(record: &Record) -> Option<String> {
 }
 
 /// Describes a request that does not write keys. Returns `None` for reads, authentication and internal requests.
-fn beside_keys(request: &Request) -> Option<String> {
+fn describe_non_key_request(request: &Request) -> Option<String> {
     let named = |change: &str, name: &[u8]| format!("{change} {}", quoted(name));
     Some(match request {
         Request::Compaction(compaction) => format!("compact at {}", compaction.revision),

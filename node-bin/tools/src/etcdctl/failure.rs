@@ -82,7 +82,7 @@ pub(crate) fn print(output: impl AsRef<[u8]>) -> Outcome {
 }
 
 /// Converts a parse error to upstream etcdctl's wording. If help was requested, prints it immediately.
-pub(super) fn misunderstood(error: clap::Error) -> Failure {
+pub(super) fn usage_failure(error: clap::Error) -> Failure {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         _ => String::new(),

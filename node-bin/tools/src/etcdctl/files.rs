@@ -6,7 +6,7 @@ use std::path::Path;
 
 use clap::{ArgMatches, FromArgMatches};
 
-use super::{Failure, Outcome, misunderstood};
+use super::{Failure, Outcome, usage_failure};
 use crate::{defragment::stopped_member, etcdutl::Snapshot, start_log};
 
 pub(crate) fn restore(matches: &ArgMatches) -> Outcome {
@@ -18,7 +18,7 @@ pub(crate) fn status(matches: &ArgMatches) -> Outcome {
 }
 
 fn run(command: Result<Snapshot, clap::Error>) -> Outcome {
-    let command = command.map_err(misunderstood)?;
+    let command = command.map_err(usage_failure)?;
     start_log()?;
     Ok(command.run()?)
 }

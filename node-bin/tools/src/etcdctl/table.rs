@@ -8,9 +8,9 @@ use super::{
     Arguments, Failure,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
     Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks, manual,
-    members, mirror, misunderstood,
+    members, mirror,
     options::{List, Number, Switch, Text},
-    print, txn, undelete, users, version, watch,
+    print, txn, undelete, usage_failure, users, version, watch,
 };
 use crate::{
     client::Connection, defragment::warn_of_members, doctor::Doctor, etcdutl::Status,
@@ -185,7 +185,7 @@ fn defragment(prepared: Prepared) -> Outcome {
 
 fn doctor(matches: &ArgMatches) -> Outcome {
     match Doctor::from_arg_matches(matches)
-        .map_err(misunderstood)?
+        .map_err(usage_failure)?
         .run()?
     {
         0 => Ok(()),

@@ -13,7 +13,7 @@ impl Drop for Seed {
     }
 }
 
-const CALM: Scenario = Scenario {
+const BASELINE: Scenario = Scenario {
     members: 3,
     lose: 10,
     double: 10,
@@ -42,7 +42,7 @@ const FAULTY: Scenario = Scenario {
     stall: 10,
     install_ms_max: 500,
     snapshot_count: 15,
-    ..CALM
+    ..BASELINE
 };
 
 fn run(name: &'static str, seeds: std::ops::Range<u64>, scenario: &Scenario) -> Vec<World> {
@@ -74,7 +74,7 @@ fn totals(worlds: &[World]) -> (usize, usize, usize, usize) {
 
 #[test]
 fn nearly_all_requests_succeed_without_faults() {
-    let worlds = run("fair", 0..20, &CALM);
+    let worlds = run("fair", 0..20, &BASELINE);
     let (acknowledged, _, reads, _) = totals(&worlds);
     let proposed: usize = worlds.iter().map(|w| w.next_id as usize).sum();
     assert!(
@@ -171,7 +171,7 @@ fn a_slow_installation_does_not_delay_an_election() {
         lose: 0,
         stall: 0,
         snapshot_count: 15,
-        ..CALM
+        ..BASELINE
     };
     let worlds = run("installs", 5000..5040, &scenario);
     let (_, _, _, snapshots) = totals(&worlds);

@@ -83,7 +83,7 @@ fn hand_over(cluster: &mut Cluster, go: Option<&GoEtcd>) -> Result<()> {
     })
 }
 
-fn is_beside_go(cluster: &Cluster) -> bool {
+fn has_etcd_members(cluster: &Cluster) -> bool {
     cluster.members[0].program != cluster.members[1].program
 }
 
@@ -98,7 +98,7 @@ pub(super) fn has_logged(member: &Member, text: &str) -> Result<()> {
 
 /// Beside Go, kills our member as soon as it has logged this step, and starts it again.
 fn kill_at(cluster: &mut Cluster, step: &str) -> Result<()> {
-    if !is_beside_go(cluster) {
+    if !has_etcd_members(cluster) {
         return Ok(());
     }
     eventually(FREED_DEADLINE, || has_logged(&cluster.members[0], step))?;
@@ -158,7 +158,7 @@ fn live_data(cluster: &mut Cluster) -> Result<()> {
     let begun = Instant::now();
     free(&clients[0], "/reports/")?;
     kill_at(cluster, "shrinking the database")?;
-    if is_beside_go(cluster) {
+    if has_etcd_members(cluster) {
         let own = member_id(&clients[1], &cluster.members[0].peer_url)?;
         let alarmed = eventually(FREED_DEADLINE, || {
             let alarms = block_on(clients[0].call(AlarmRequest::default()))?.alarms;

@@ -16,7 +16,7 @@ const NEAR: u64 = 80;
 const CLEAR: u64 = 90;
 /// The threshold in a cluster with etcd members. etcd uses up to twice as many pages for the same data, and relies on
 /// our compactions to free them.
-const NEAR_BESIDE_GO: u64 = NEAR / 2;
+const NEAR_WITH_ETCD_PEERS: u64 = NEAR / 2;
 /// Minimum gain from defragmenting: a percentage of the quota when near the quota, and bytes for routine tidying.
 const SHRINK_GAIN: u64 = 5;
 const TIDY_GAIN_BYTES: u64 = 100 << 20;
@@ -28,7 +28,7 @@ pub(super) const TIDY_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 /// Minimum interval between defragmentations while there is no alarm.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How long the size must stay below [`CLEAR`] before the first alarm in an hour is cleared.
-const CALM: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// Number of consecutive compactions that each discard half of the expired history. Later ones discard all of it and
 /// are rate-limited, because each compaction makes every member hash all its data.
@@ -50,7 +50,7 @@ pub(super) struct SpaceUsage {
     /// Whether history may be compacted.
     pub may_compact: bool,
     /// Whether any other member runs upstream etcd.
-    pub is_beside_go: bool,
+    pub has_etcd_peers: bool,
 }
 
 /// The logged reason for a routine defragmentation, far from the quota.
@@ -133,12 +133,13 @@ impl Rules {
     }
 
     /// Whether this usage is high enough to fill an etcd member's database.
-    pub(super) fn may_fill_go(&self, in_use: u64) -> bool {
-        self.reaches(in_use, NEAR_BESIDE_GO)
+    pub(super) fn may_fill_etcd_peer(&self, in_use: u64) -> bool {
+        self.reaches(in_use, NEAR_WITH_ETCD_PEERS)
     }
 
     fn needs_compaction(&self, usage: SpaceUsage) -> bool {
-        self.is_near(usage.in_use) || (usage.is_beside_go && self.may_fill_go(usage.in_use))
+        self.is_near(usage.in_use)
+            || (usage.has_etcd_peers && self.may_fill_etcd_peer(usage.in_use))
     }
 
     fn reaches(&self, bytes: u64, percent: u64) -> bool {
@@ -156,8 +157,17 @@ impl Rules {
 
     /// Records that a defragmentation finished or failed, having reclaimed `freed` of the `free` bytes.
     pub(super) fn shrunk(&mut self, now: Duration, free: u64, freed: u64) {
-        let vain = self.shrunk.map_or(0, |(_, vain)| vain);
-        self.shrunk = Some((now, if freed < free / 2 { vain + 1 } else { 0 }));
+        let ineffective_runs = self
+            .shrunk
+            .map_or(0, |(_, ineffective_runs)| ineffective_runs);
+        self.shrunk = Some((
+            now,
+            if freed < free / 2 {
+                ineffective_runs + 1
+            } else {
+                0
+            },
+        ));
         (self.wasteful_since, self.free_then) = (None, free);
     }
 
@@ -200,7 +210,7 @@ impl Rules {
     }
 
     fn disarm(&self, now: Duration) -> Option<Step> {
-        let wait = doubled(CALM, self.alarms.len().saturating_sub(1) as u32).min(MINUTE);
+        let wait = doubled(SETTLE_TIME, self.alarms.len().saturating_sub(1) as u32).min(MINUTE);
         let is_due = self.limits.auto_defrag && now - self.calm_since? >= wait;
         is_due.then_some(Step::Disarm(now - self.alarm_since?))
     }
@@ -229,7 +239,8 @@ impl Rules {
         } else {
             SHRINK_INTERVAL
         };
-        let is_resting = (self.shrunk).is_some_and(|(at, vain)| now - at < doubled(interval, vain));
+        let is_resting = (self.shrunk)
+            .is_some_and(|(at, ineffective_runs)| now - at < doubled(interval, ineffective_runs));
         if !self.limits.auto_defrag || is_resting || usage.is_defragmenting || usage.is_compacting {
             return None;
         }
@@ -244,7 +255,7 @@ impl Rules {
 
     fn explain(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         // An effective compaction would have finished within this time.
-        let is_stuck = now - self.near_since? >= CALM && !usage.is_compacting;
+        let is_stuck = now - self.near_since? >= SETTLE_TIME && !usage.is_compacting;
         if !is_stuck || self.explained.is_some_and(|at| now - at < EXPLAIN_INTERVAL) {
             return None;
         }

@@ -26,7 +26,7 @@ const STALLS: [Duration; 3] = [
     Duration::from_secs(5),
 ];
 /// Time before the first stall, and after each.
-const CALM: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const CALL_PAUSE: Duration = Duration::from_millis(50);
 
@@ -54,12 +54,12 @@ pub fn run(mut cluster: FaultyCluster) -> Result<ClientRecord> {
     let reads = tokio::spawn(repeat(client(FAULTY)?, request::get("k"), stop.clone()));
     // The member falls behind only if others write.
     let others = tokio::spawn(repeat(client(WELL)?, request::put("other", "v"), stop));
-    thread::sleep(CALM);
+    thread::sleep(SETTLE_TIME);
     for stall in STALLS {
         cluster.make_fault()?;
         thread::sleep(stall);
         cluster.heal()?;
-        thread::sleep(CALM);
+        thread::sleep(SETTLE_TIME);
     }
     drop(stopping);
     let (puts, reads, others) = (block_on(puts)?, block_on(reads)?, block_on(others)?);

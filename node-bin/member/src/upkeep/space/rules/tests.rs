@@ -123,7 +123,7 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
     member.usage.in_use = 799 * MB;
     member.usage.size = 799 * MB;
     assert_eq!(member.run(1000, write), []);
-    (member.usage.in_use, member.usage.is_beside_go) = (399 * MB, true);
+    (member.usage.in_use, member.usage.has_etcd_peers) = (399 * MB, true);
     assert_eq!(member.run(1, write), []);
     member.usage.in_use = 400 * MB;
     assert!(matches!(member.run(1, write)[..], [(_, Step::Compact(_))]));
