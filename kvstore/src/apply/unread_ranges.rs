@@ -16,7 +16,7 @@ use crate::{
     version::Version,
 };
 
-/// From this cluster version on, all members check all ranges.
+/// The first cluster version in which every member validates a transaction's range requests instead of stripping them.
 const RANGES_CHECKED_SINCE: Version = Version::new(3, 7, 0);
 
 /// Returns `txn` without its ranges, if a read may have caused its rejection. Returns `None` if the transaction has no

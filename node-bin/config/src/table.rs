@@ -74,7 +74,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("backend-bbolt-freelist-type", Text, "map", Ignored("the database has no free list"),
             "Type of freelist that the bbolt backend uses."),
         flag("backend-batch-interval", Duration, "", Used,
-            "Maximum time between database commits. 0 selects the default, which is usually 1s."),
+            "Minimum time between periodic database commits. 0 selects the default, which is usually 1s."),
         flag("backend-batch-limit", Int, "0", Used,
             "Number of pending changes that triggers a database commit. 0 selects the default of 5000."),
         flag("max-txn-ops", Uint, "128", Used,

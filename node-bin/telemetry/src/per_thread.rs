@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Values per core. Additional threads share values.
+/// Number of slots to allocate per CPU core. If there are more threads than slots, some threads share a slot.
 const VALUES_PER_CORE: usize = 2;
 
 /// Per-thread values. The count is a power of two, so that indexing uses a mask instead of a division.

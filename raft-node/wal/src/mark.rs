@@ -17,7 +17,8 @@ use crate::frame::{self, LENGTH_BYTES, TAG_BYTES, Tag};
 /// Maximum size of a mark, including its frame.
 pub(crate) const MARK_BYTES: usize = 24;
 
-/// The mark format of one segment. The default describes a segment written by etcd, which has no marks.
+/// The state needed to write and recognize the sync marks of one WAL segment: its random key, and whether it contains
+/// untagged marks. The default value has neither, which matches a segment written by etcd.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Marks {
     key: Option<Tag>,

@@ -83,25 +83,26 @@ impl HealthCheck {
     }
 }
 
-/// The server's metrics. Frequent metrics are registered once, rare ones when they occur.
+/// Server-level metrics. Handles for frequently updated metrics are cached; the others are looked up on each update.
 pub struct ServerMetrics {
     recorder: SharedRecorder,
-    /// Successful responses of `/health`.
+    /// Number of `/health` requests that reported the member as healthy.
     pub health_success: Counter,
-    /// Failed responses of `/health`.
+    /// Number of `/health` requests that reported the member as unhealthy.
     pub health_failures: Counter,
-    /// Learners promoted while this member was the leader.
+    /// Number of learners promoted while this member was the leader.
     pub learner_promote_successes: Counter,
-    /// Leases renewed while this member was the leader.
+    /// Number of lease renewals handled while this member was the leader.
     pub leases_renewed: Counter,
-    /// Leases that expired while this member was the leader.
+    /// Number of leases that expired while this member was the leader.
     pub leases_expired: Counter,
-    /// Most servers see only one or two combinations, so a list is faster to search than a map.
+    /// Request counters, one per combination of RPC type and client version. Most servers see only one or two
+    /// combinations, so a list is faster to search than a map.
     requests: ArcSwap<Vec<Requests>>,
 }
 
 impl ServerMetrics {
-    /// Registers the metrics that have a value from the start.
+    /// Registers the metrics that are exported from startup.
     pub fn register(
         recorder: SharedRecorder,
         version: Version,
