@@ -51,7 +51,7 @@ impl RevokedSerials {
         }
         let (mut revoked, mut found) = (RevokedSerials::default(), 0);
         for list in CertificateRevocationListDer::pem_slice_iter(file) {
-            let list = list.map_err(|error| ParseError::Pem(error.to_string()))?;
+            let list = list.map_err(|_| ParseError::Pem)?;
             revoked.add_lists(&list).ok_or(ParseError::Invalid("CRL"))?;
             found += 1;
         }

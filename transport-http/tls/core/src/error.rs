@@ -26,8 +26,8 @@ pub(super) enum ParseError {
     DuplicateExtension,
     #[error("{0}")]
     Der(x509_cert::der::Error),
-    #[error("{0}")]
-    Pem(String),
+    #[error("a PEM block is damaged or incomplete")]
+    Pem,
     #[error("the file contains no complete CRL in DER or PEM format")]
     NoCrl,
 }
