@@ -8,6 +8,9 @@ ready n1
 retry prints '^hello$' etcdctl get greeting
 retry manual 'etcdctl endpoint health --cluster'
 prints '^3 members, all reachable' manual 'etcdctl doctor --endpoints'
+# A warning about the mixed versions or a slow disk sets the exit status, so only the report is checked.
+manual 'etcdctl doctor --sample=1m' >"$SCRATCH/report" || true
+prints '^3 members, all reachable' cat "$SCRATCH/report"
 stop n1
 member "$UPSTREAM" 1 --name=n1
 ready n1
