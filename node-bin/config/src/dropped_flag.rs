@@ -50,6 +50,11 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         format!("pass the flag as two arguments: {flag} {value}")
     };
     let (what, stray, configured) = if has_moved(&earlier.member_dir(), &current.member_dir()) {
+        if earlier.wal_dir() == current.wal_dir() {
+            // The shared log matches only the stray database.
+            switch =
+                "first move the stray `member` directory there, replacing any older one".into();
+        }
         ("data", earlier.data_dir, current.data_dir)
     } else if has_moved(&earlier.wal_dir(), &current.wal_dir()) {
         // The database has moved on with the stray log, so no other log matches it.
@@ -146,6 +151,8 @@ mod tests {
         let (root, in_old) = (host(), [("ETCD_DATA_DIR", "@/old")]);
         let data = error(&root, "--data-dir=@/a/etcd", &in_old).unwrap();
         assert!(data.ends_with("set ETCD_DATA_DIR=@/a/etcd"), "{data}");
+        let shared = error(&root, "--data-dir=@/a/etcd --wal-dir=@/wal", &in_old).unwrap();
+        assert!(shared.contains("first move the stray `member`"), "{shared}");
         let wal = error(&root, "--wal-dir=@/a/etcd", &in_old).unwrap();
         assert!(wal.contains("first move the log's files"), "{wal}");
     }
