@@ -10,6 +10,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -52,6 +53,10 @@ func StartEtcd(cfg *Config) (*Etcd, error) {
 		exited: make(chan struct{}),
 		errs:   make(chan error, 1),
 	}
+	// An embedded etcd ignores the environment, and a variable such as ETCD_WAL_DIR would point at real data.
+	e.cmd.Env = slices.DeleteFunc(os.Environ(), func(variable string) bool {
+		return strings.HasPrefix(variable, "ETCD_")
+	})
 	e.Server = e
 	for _, u := range cfg.AdvertiseClientUrls {
 		e.clientURLs = append(e.clientURLs, u.String())

@@ -49,7 +49,7 @@ impl Manual {
         for entry in fs::read_dir(root.join("docs"))? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // `cargo xtask tutorial` runs the tutorial.
+            // `cargo xtask tutorial` runs the tutorial. The runbooks, in a subdirectory, each need a fault and are not run.
             if name.ends_with(".md") && name != "tutorial.md" {
                 manual.add_page(&name, &workspace::read(&entry.path())?);
             }

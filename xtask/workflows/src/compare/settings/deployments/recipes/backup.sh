@@ -1,4 +1,5 @@
 # backup.md. Revisions, indexes and the history in the page are examples, so they are replaced like placeholders.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 url=file:///mnt/backup/etcd
 mkdir -p /mnt/backup/etcd
 cp "$SCRATCH/age-1.key" key.txt

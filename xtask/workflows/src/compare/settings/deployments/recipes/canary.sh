@@ -1,4 +1,5 @@
 # migration.md: "Try a canary member". The canary is the member that gets /var/lib/etcd.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 n1_directory=/srv/n1
 cluster "$UPSTREAM"
 manual 'ETCDCTL_ENDPOINTS=10.0.0.1:2379'

@@ -1,5 +1,6 @@
 # installation.md: "Containers". This stands in for Podman: it runs the image's entry point with the variables and the working
 # directory of the Containerfile. `cargo xtask dist` tests the image under a real runtime.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 instruction() { sed -n "s/^$1 //p" "$SCRATCH/Containerfile" | tail -n 1 | tr -d '[]",'; }
 podman() {
   local verb=$1 variables

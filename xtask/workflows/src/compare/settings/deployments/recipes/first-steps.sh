@@ -1,4 +1,5 @@
 # installation.md: "Build from source". operations.md: "Configuration". tools.md and authentication.md.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 mkdir -p ~/.cargo/bin
 ln -s /usr/local/bin/node-bin ~/.cargo/bin/
 manual 'for name in etcd etcdctl etcdutl'
@@ -26,5 +27,7 @@ manual 'etcdctl --user=root role grant-permission' <<<secret
 manual 'etcdctl --user=root user add' <<<$'secret\nwonder\nwonder'
 manual 'etcdctl --user=root user grant-role' <<<secret
 prints '^OK$' manual 'etcdctl --user=alice put' <<<wonder
-if etcdctl --user=alice:wonder put greeting outside; then false; fi
-if manual 'etcdctl --user=alice get /other' <<<wonder; then false; fi
+if etcdctl --user=alice:wonder put greeting outside 2>"$SCRATCH/denied"; then false; fi
+prints 'permission denied' cat "$SCRATCH/denied"
+if manual 'etcdctl --user=alice get /other' <<<wonder 2>"$SCRATCH/denied"; then false; fi
+prints 'permission denied' cat "$SCRATCH/denied"

@@ -1,4 +1,5 @@
 # installation.md: "Kubernetes with kubeadm". monitoring.md: the list of members for the console.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 pki=/etc/kubernetes/pki/etcd
 mkdir -p $pki
 cp "$SCRATCH/ca.crt" $pki

@@ -1,4 +1,5 @@
 # unix-sockets.md, proxies.md and discovery.md.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 cp "$SCRATCH/ca.crt" .
 mkdir /run/etcd
 tls="--cert-file=$SCRATCH/tls.crt --key-file=$SCRATCH/tls.key"

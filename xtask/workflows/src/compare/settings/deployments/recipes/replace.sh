@@ -1,4 +1,5 @@
 # replace-member.md.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 scheme=https
 cluster etcd
 etcdctl put greeting hello

@@ -1,4 +1,5 @@
 # snapshots.md and repair.md. tools.md: "Defragment or hash a database".
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 scheme=https
 export ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 ETCDCTL_CACERT=$SCRATCH/ca.crt
 export ETCDCTL_CERT=$SCRATCH/tls.crt ETCDCTL_KEY=$SCRATCH/tls.key

@@ -1,4 +1,5 @@
 # migration.md: "Switch the members to node-bin". monitoring.md and installation.md: checks of a cluster.
+[[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 cluster "$UPSTREAM"
 etcdctl put greeting hello
 stop n1
