@@ -5,7 +5,7 @@ use transport_core::metrics::{Buckets, Metric};
 transport_core::declare_metrics! {
     pub(super) ALL;
     CLUSTER_VERSION = Gauge Flag "etcd_cluster_version" [cluster_version],
-        "Always 1; the label is the current cluster version.",
+        "1 for the current cluster version, and 0 for earlier versions of the cluster.",
         "A cluster version below this member's version indicates an incomplete upgrade.";
     AUTH_REVISION = Gauge Count "etcd_debugging_auth_revision" [],
         "Current revision of the auth store.",

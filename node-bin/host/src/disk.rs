@@ -56,7 +56,7 @@ impl Volume {
         }
     }
 
-    /// Measures the space. The result may be out of date only while more than `margin` bytes are free.
+    /// Measures the space. On btrfs the result can lag, but by only a few MiB once `margin` bytes or less are free.
     ///
     /// # Errors
     /// Those of `statvfs`.

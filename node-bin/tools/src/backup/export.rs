@@ -25,7 +25,7 @@ pub(crate) struct Export {
     /// Export the state just before the entry with this index, as shown by `backup log`
     #[arg(long)]
     before: Option<u64>,
-    /// Export the last state that has this revision
+    /// Export the state as of this revision, including later entries that did not change the revision
     #[arg(long)]
     revision: Option<i64>,
     /// Export the state at this time, given as a timestamp (2026-12-29T06:12:00Z) or an age (30m)
