@@ -110,7 +110,8 @@ pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReas
     envelope(message, kind, view)?;
     match kind {
         MessageType::Append => append(message, view)?,
-        // raft-rs would accept this and later count the follower toward the quorum for entries that it does not have.
+        // Reject an acknowledgement beyond the end of the leader's log. raft-rs would accept it, and later count the
+        // follower toward the quorum for entries that the follower does not have.
         MessageType::AppendResponse
             if view.is_leader
                 && message.term == view.term
@@ -167,8 +168,8 @@ fn append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     if let Some(reason) = view.backlog {
         return Err(reason);
     }
-    // Only index 0 has term 0. raft-rs also reports term 0 for indexes that are not in its log, so it would treat such
-    // an append as a match.
+    // Only index 0 has term 0. raft-rs also reports term 0 for indexes that are not in its log, so it would wrongly
+    // accept an append that pairs term 0 with such an index.
     if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term {
         return Err(DropReason::InvalidEntries);
     }

@@ -10,8 +10,8 @@ pub(crate) fn keep_newest(messages: &mut Vec<Message>) {
     if messages.iter().filter(|m| is_response(m)).nth(1).is_none() {
         return;
     }
-    // Walk backwards, tracking the index that later responses cover for each member. A rejection supersedes all earlier
-    // responses.
+    // Walk backwards, tracking the highest index that later responses acknowledge to each member. A rejection
+    // supersedes all earlier responses.
     let mut answered: HashMap<u64, u64> = HashMap::new();
     let mut is_needed = |message: &Message| {
         let known = answered.get(&message.to);

@@ -1,7 +1,7 @@
 //! The apply loop: passes committed entries to the state machine (etcd: etcdserver/server.go, `applyAll`).
 //!
-//! Results and the applied index are reported only after a batch is published, so a client's next read always sees its
-//! own write.
+//! Results and the applied index are reported only after a batch is published (made visible to readers), so a client's
+//! next read always sees its own write.
 //!
 //! Invariant: entries are applied in order and exactly once. Only configuration changes may be passed to the state
 //! machine again after a restart.
@@ -123,7 +123,8 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
     pub(crate) fn run_once(&mut self) -> Result<(), ApplyError> {
         self.mailbox.take(&mut self.queue);
         if self.waiting.is_some() {
-            // Handle raft's reply first, because the tasks queued ahead of it are blocked on it.
+            // Handle raft's reply to the configuration change first, because the tasks queued ahead of the reply cannot
+            // run until it is handled.
             let is_answer = |task: &ApplyTask| matches!(task, ApplyTask::ConfState(_));
             let at = self.queue.iter().position(is_answer);
             if let Some(answer) = at.and_then(|at| self.queue.remove(at)) {
@@ -217,7 +218,8 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
     fn conf_change(&mut self, entry: Entry, is_new: bool) -> Result<(), ApplyError> {
         let index = entry.index;
         let mut change = parse_conf_change(&entry.data).ok_or(ApplyError::ConfChange { index })?;
-        // Publish now, because nothing may become durable between the change and raft's reply.
+        // Publish the earlier entries now, because the state machine must not make anything durable between applying
+        // the change and receiving raft's new configuration.
         self.publish(0);
         let verdict = self.machine.conf_change(&entry, &change);
         self.waiting = Some(PendingConfChange {
@@ -260,7 +262,8 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         for (id, response) in self.responses.drain(..) {
             shared.waiters.answer(id, Ok(response));
         }
-        // This must follow the results, because it makes the raft loop fail proposals forwarded to a former leader.
+        // Send this event after the results. It makes the raft loop fail any proposals that were forwarded to a former
+        // leader and are still waiting.
         shared.inbox.event(Event::Applied { index, bytes });
     }
 

@@ -36,7 +36,8 @@ impl Budget {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// Reserves `amount`, unless the budget is exhausted. The last reservation may exceed the budget.
+    /// Reserves `amount`, unless the budget is exhausted. If any budget is left, the reservation succeeds even if it is
+    /// larger than the remainder.
     pub(crate) fn take(&self, amount: usize) -> Option<Reservation> {
         let reservation = Reservation {
             taken: self.taken.clone(),

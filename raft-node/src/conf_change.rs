@@ -1,8 +1,8 @@
 //! Single-server membership changes (Raft thesis, §4.1), translated from etcd's change types to those of raft-rs. Joint
 //! consensus is not supported.
 //!
-//! Invariant: a leader always has a `Progress` entry for itself, even after it is removed. Without one, raft-rs panics
-//! when the next entry becomes durable or is committed.
+//! Invariant: a leader always has a `Progress` entry for itself, even after it is removed from the cluster. Otherwise,
+//! raft-rs panics when the next log entry becomes durable or is committed.
 
 use std::fmt::Display;
 
@@ -41,7 +41,8 @@ pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfS
     let theirs = conf_change_to_raft(change).ok_or_else(|| refused(&"unknown kind of change"))?;
     let current = raw.raft.prs().conf().to_conf_state();
     let state = if theirs.node_id == 0 {
-        // raft-rs also skips such a change, but returns an error if the configuration is empty.
+        // Node ID 0 means that the change has no effect. raft-rs would skip it too, but would return an error if the
+        // configuration is empty.
         current
     } else if removes_last_voter(&current.clone().into(), change) {
         tracing::error!(

@@ -41,8 +41,8 @@ pub struct NodeConfig {
     /// Maximum size of the incoming messages queued for the raft task, in bytes. If exceeded,
     /// [`step`](crate::Node::step) waits.
     ///
-    /// A leader keeps at most half this many bytes of entries in flight to each follower. Give the transport a queue of
-    /// this size.
+    /// A leader keeps at most half this many bytes of entries in flight to each follower. Configure the transport's
+    /// queue with the same size.
     pub inbox_bytes_max: usize,
     /// Maximum size of the local proposals queued for raft, in bytes. If exceeded, proposals are rejected.
     pub proposal_bytes_max: usize,
@@ -67,9 +67,11 @@ pub struct NodeConfig {
     /// Maximum size of the entries kept for slow followers, in bytes. While a follower is catching up, the in-memory
     /// log may grow to eight times this size.
     pub catch_up_bytes: u64,
-    /// How long a WAL write may take before the disk is reported as [stalled](crate::Trouble), provided that the other
-    /// members are committing faster. Otherwise the limit is `request_timeout`. An unhealthy member is reported as
-    /// [behind](crate::Health::Behind) once it has been missing a committed entry for this long.
+    /// How long a WAL write may take before the disk is reported as [stalled](crate::Trouble). This limit applies only
+    /// while the other members are committing faster; otherwise, the limit is `request_timeout`.
+    ///
+    /// This is also how long an unhealthy member may be missing a committed entry before it is reported as
+    /// [behind](crate::Health::Behind).
     pub disk_stall_max: Duration,
     /// How long a proposal waits for a leader, and how long a read waits for its read index.
     pub request_timeout: Duration,

@@ -22,8 +22,8 @@ pub enum Damage {
     Missing,
     /// A file has a checksum mismatch or an invalid structure.
     Corrupt,
-    /// Each file may be intact, but the files are inconsistent with each other or with the cluster. They may hold the
-    /// only remaining copy of a write.
+    /// Each file may be intact, but the files are inconsistent with each other or with the cluster. These files may
+    /// still hold the only remaining copy of a write.
     Mismatch,
 }
 
@@ -33,8 +33,8 @@ impl Damage {
         matches!(self, Damage::Missing | Damage::Corrupt)
     }
 
-    /// Returns the damage that a read error proves. Use this only for a required file whose validation failures are
-    /// reported as `InvalidData`.
+    /// Classifies an I/O error from reading a file, and returns the damage that it proves, if any. Use this only if the
+    /// file is required to exist, and if its reader reports invalid contents as `InvalidData`.
     pub fn of_read(error: &io::Error) -> Option<Damage> {
         match error.kind() {
             io::ErrorKind::NotFound => Some(Damage::Missing),

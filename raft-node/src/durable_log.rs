@@ -116,7 +116,8 @@ pub enum DurableLogError {
     /// [`Status::log_lost`](crate::Status::log_lost).
     #[error("{0}")]
     Lost(String),
-    /// The log is missing, but there is a rescue backup that the member saved when its files were deleted.
+    /// The log is missing, but a rescue backup exists. A member saves such a backup when its files are deleted while it
+    /// is running.
     #[error(
         "the files of this member were deleted or moved, and it founds no new cluster while {} exists. If they were \
          moved, stop this service, and move the folder `member` back beside that file. If the other members have a \
@@ -248,7 +249,8 @@ impl DurableLog {
     }
 
     /// Like [`open`](DurableLog::open), but for a state machine that persists its own state. Replay starts from the
-    /// newest snapshot recorded in the WAL. If the `.snap` file is missing or invalid, the snapshot has no data.
+    /// newest snapshot recorded in the WAL. If its `.snap` file is missing or invalid, the snapshot is rebuilt from the
+    /// WAL record and has no data.
     pub fn open_from_record(options: &DurableLogOptions) -> Result<Self, DurableLogError> {
         DurableLog::open_from(options, true)
     }
@@ -316,7 +318,8 @@ impl DurableLog {
         let committed = self.contents.hard_state.commit.max(applied);
         let mut kept = 0;
         for entry in &self.contents.entries {
-            // Any entry that the sole voter has stored is committed, even if the commit index was lost.
+            // If this member is the only voter, every entry that it has stored is committed, even if the commit index
+            // was lost.
             if entry.index > committed && state.voters != [self.metadata.node_id.0] {
                 break;
             }
@@ -378,8 +381,9 @@ impl DurableLog {
     }
 }
 
-/// Returns the newest snapshot recorded in the WAL, without data, if it is newer than `of_file`. Records written by
-/// etcd 3.4 are skipped, because they have no configuration and are unusable without their file.
+/// Returns the newest snapshot recorded in the WAL, without data, if it is newer than the snapshot `of_file` that was
+/// read from a file. Records written by etcd 3.4 are skipped, because they do not include the configuration and are
+/// unusable without their `.snap` file.
 fn newest_record(recorded: &[WalSnapshot], of_file: &Option<Snapshot>) -> Option<Snapshot> {
     let after = of_file.as_ref().map_or(0, Snapshot::index);
     let usable = |record: &&WalSnapshot| record.index > after && record.conf_state.is_some();

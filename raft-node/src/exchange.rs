@@ -28,9 +28,10 @@ pub(crate) struct Proposal {
 /// An input to the raft loop: a report from another loop, or a request from a node handle.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// This Ready and all earlier ones are durable.
+    /// The raft-rs `Ready` with this sequence number and all earlier ones are durable.
     Persisted { number: u64 },
-    /// The state machine has published all entries up to `index`. `bytes` were applied since the last report.
+    /// The state machine has made all entries up to `index` visible to readers. `bytes` is the size of the entries
+    /// applied since the last report.
     Applied { index: u64, bytes: usize },
     /// A committed and validated configuration change. Its node ID is 0 if the state machine rejected it. The raft loop
     /// replies with [`ApplyTask::ConfState`].
@@ -43,7 +44,7 @@ pub(crate) enum Event {
     SnapshotSaved { index: u64 },
     /// Messages to a member were lost.
     Unreachable(MemberId),
-    /// The image that is being sent to a member has this index.
+    /// The snapshot image that is being sent to member `to` was taken at `index`.
     SnapshotImage { to: MemberId, index: u64 },
     /// Sending a snapshot to a member succeeded or failed.
     SnapshotReport { to: MemberId, ok: bool },
@@ -69,7 +70,7 @@ pub(crate) enum Event {
 
 /// A task for the WAL loop.
 pub(crate) enum WalTask {
-    /// The writes of one Ready.
+    /// The log writes from one raft-rs `Ready`.
     Ready(Job),
     /// Record a local snapshot whose file is already durable.
     Snapshot(WalSnapshot),
@@ -77,7 +78,7 @@ pub(crate) enum WalTask {
     GiveBackSpace,
 }
 
-/// The writes of one Ready.
+/// The log writes from one raft-rs `Ready`.
 #[derive(Default)]
 pub(crate) struct Job {
     /// Sequence number of the Ready.
@@ -85,7 +86,7 @@ pub(crate) struct Job {
     /// A snapshot from the leader, written before the entries.
     pub snapshot: Option<Snapshot>,
     pub entries: Vec<Entry>,
-    /// Written after the entries, so that the commit index never points to a missing entry.
+    /// The hard state, which is written after the entries so that the commit index never points to a missing entry.
     pub hard_state: Option<HardState>,
     /// Whether a sync is needed.
     pub sync: bool,

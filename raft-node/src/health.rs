@@ -24,7 +24,7 @@ impl Health {
         }
     }
 
-    /// Returns the fault if it is keeping the member behind.
+    /// Returns the fault if the member is `Behind`, and `None` otherwise.
     pub fn behind(self) -> Option<Trouble> {
         match self {
             Health::Behind(trouble) => Some(trouble),
@@ -45,15 +45,16 @@ pub enum Trouble {
     /// timeout](crate::NodeConfig::request_timeout).
     Stuck,
     /// There is a leader and entries are pending, but none has been committed for a full [request
-    /// timeout](crate::NodeConfig::request_timeout). The members that respond to the leader cannot store entries.
+    /// timeout](crate::NodeConfig::request_timeout). This indicates that the members responding to the leader are
+    /// unable to store entries.
     NoCommits,
     /// The member has shut down. Only `raft-node-replica` reports this, so it is not in [`ALL`](Trouble::ALL).
     Ended,
     /// This member's state hash differs from that of most other members. Only `raft-node-replica` reports this.
     Diverged,
-    /// The state machine has detected corruption in its data, which the application
-    /// [reports](crate::Node::report_trouble) to the node. The member keeps voting and is not considered behind because
-    /// of this fault, but it acts as leader only if no other member can.
+    /// The state machine has detected corruption in its data, and the application has
+    /// [reported](crate::Node::report_trouble) it to the node. The member keeps voting, and this fault alone does not
+    /// make it `Behind`. However, it acts as leader only if no other member can.
     Damaged,
 }
 

@@ -1,7 +1,7 @@
 //! The raft loop's input queue.
 //!
-//! Invariant: messages, proposals and reads are bounded by budgets. Events are bounded by the amount of work that the
-//! raft loop itself has issued.
+//! Invariant: the queue is bounded. Messages, proposals and reads each have a configured limit, and the number of
+//! events is bounded by the amount of work that the raft loop itself has issued.
 
 use std::{
     mem,
@@ -21,7 +21,7 @@ use crate::{
 /// Number of queued events above which best-effort events are dropped.
 const LOSSY_EVENTS_MAX: usize = 4096;
 
-/// Everything that arrived since the last iteration.
+/// All input that has arrived since the raft loop's last iteration.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub events: Vec<Event>,

@@ -10,7 +10,7 @@
 //! The loops do not spawn threads. The `threads` module runs them in production, and the simulation in `sim` runs the
 //! same loops in virtual time. The raft loop receives the current time as an argument, and all file I/O goes through
 //! the [`disk::Disk`] trait. The WAL loop does read the system clock, to schedule its file checks and to retry writes
-//! on a full disk. So does `threads`, to drive ticks and to decide when a thread should yield.
+//! on a full disk. The `threads` module also reads the clock, to drive ticks and to decide when a thread should yield.
 //!
 //! # Architecture invariants
 //!

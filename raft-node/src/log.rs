@@ -132,7 +132,8 @@ impl Log {
             .map(|e| entry_bytes(&e))
             .sum::<usize>();
         self.base = (index, term);
-        // A burst leaves a large ring buffer behind, and later entries would cycle through all of its memory.
+        // Shrink the ring buffer after a burst of entries. Otherwise, later entries would cycle through all of its
+        // capacity and keep that memory in use.
         if self.entries.len() < self.entries.capacity() / SLACK_SHARE {
             self.entries.shrink_to(2 * self.entries.len());
         }
@@ -205,9 +206,9 @@ impl Storage for Log {
 
     /// Returns only the index, term and configuration; the apply thread adds the data when it sends the snapshot.
     ///
-    /// The index is the start of the log, which is the lowest index that lets a follower catch up. The state machine's
-    /// image always reaches that index, because only durable entries are compacted. Under load, the image might never
-    /// reach the last applied index.
+    /// The snapshot's index is the start of the log, which is the lowest index from which a follower can catch up. The
+    /// state machine's image always covers that index, because only durable entries are compacted. The last applied
+    /// index is not used, because under load the image might never catch up with it.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let (index, term) = self.base;
         if index == 0 || index < request_index || self.conf_state.voters.is_empty() {

@@ -105,9 +105,10 @@ impl<R: Send + 'static> Node<R> {
     /// Proposes an entry and returns the state machine's result. `id` must match the request ID that the state machine
     /// returns with the result. Use [`request_id`] to generate it.
     ///
-    /// The first applied entry with this ID completes the call, unless it was already in the log at startup. The ID
-    /// must therefore be unique among all proposals that this member may still apply, including those from other
-    /// members, cancelled calls and earlier processes. A counter that restarts with each process is not sufficient.
+    /// The call completes when the first entry with this ID is applied, not counting entries that were already in the
+    /// log at startup. The ID must therefore be unique among all proposals that this member may still apply, including
+    /// those from other members, cancelled calls and earlier processes. A counter that restarts with each process is
+    /// not sufficient.
     ///
     /// Like etcd, this waits if there is no leader, so the caller should set a deadline. Dropping the future withdraws
     /// the entry if it is still [held back](Node::holds_proposals); otherwise it may still be applied.
@@ -139,8 +140,8 @@ impl<R: Send + 'static> Node<R> {
     ///
     /// Returns `Ok` even if the state machine rejects the change, unlike [`change_members`](Node::change_members).
     ///
-    /// A member removed from a two-member cluster completes its removal only when the other member confirms it. You
-    /// should therefore also stop the member if its peer rejects its messages as coming from a removed member.
+    /// A member that is removed from a two-member cluster completes its removal only when the other member confirms it.
+    /// You should therefore also stop a member when its peer rejects its messages because the sender has been removed.
     pub async fn propose_conf_change(&self, change: ConfChange) -> Result<R, ProposeError> {
         if change.kind().is_none() {
             return Err(ProposeError::InvalidConfChange(change.change_type));
@@ -223,8 +224,8 @@ impl<R: Send + 'static> Node<R> {
         applied.await.map(|_| ())
     }
 
-    /// Like [`wait_applied`](Self::wait_applied), but for background tasks. It does not count as an in-flight request,
-    /// which would make raft wait for more requests to batch.
+    /// Like [`wait_applied`](Self::wait_applied), but for background tasks. The call is not counted as an in-flight
+    /// request, so it does not cause raft to delay work in order to build larger batches.
     #[doc(hidden)]
     pub async fn wait_applied_in_background(&self, index: u64) -> Result<(), ReadError> {
         let applied = self.wait(0, |shared, reader| shared.when_applied(index, vec![reader]));
@@ -288,7 +289,8 @@ impl<R: Send + 'static> Node<R> {
     /// Returns the best target for a [leadership transfer](Node::transfer_leadership): the responsive voter with the
     /// most up-to-date log, ignoring `excluded`. Returns `None` if there is none or this member is not the leader.
     ///
-    /// A member that is [behind](Health::Behind) declines. After a failed transfer, exclude its target and try again.
+    /// A member that is [behind](Health::Behind) declines the transfer. After a failed transfer, add its target to
+    /// `excluded` and try again.
     pub async fn successor(&self, excluded: &[MemberId]) -> Option<MemberId> {
         let ((reply, waiting), excluded) = (oneshot::channel(), excluded.to_vec());
         self.event(Event::Successor { excluded, reply });
@@ -354,17 +356,19 @@ impl<R: Send + 'static> Node<R> {
         self.event(Event::ForceSnapshot { index });
     }
 
-    /// Asks the log to free any disk space that it does not need, on behalf of a state machine that has run out.
-    /// Returns immediately, and can be called as often as once per second.
+    /// Asks the log to free any disk space that it does not need. Call this when the state machine has run out of disk
+    /// space. It returns immediately, and can be called as often as once per second.
     ///
-    /// The log releases its preallocated space and, unless configured to retain all segments, removes those covered by
-    /// a snapshot. It takes a snapshot if that frees more. For the next 30 seconds, it preallocates in small steps.
+    /// The log releases its preallocated space. It also removes the WAL segments that a snapshot covers, unless it is
+    /// configured to retain all segments. The node takes a new snapshot if that frees more space. For the next 30
+    /// seconds, the log preallocates space in small steps.
     pub fn give_back_space(&self) {
         self.event(Event::GiveBackSpace);
     }
 
     /// Advances the election timer by `ticks`, stopping at least one tick short of the minimum election timeout. Call
-    /// this once a starting member has connected to its peers. etcd leaves two ticks remaining.
+    /// this once a starting member has connected to its peers. For comparison, etcd advances its timer to two ticks
+    /// before the timeout.
     pub fn advance_election(&self, ticks: usize) {
         self.event(Event::AdvanceElection { ticks });
     }

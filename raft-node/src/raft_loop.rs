@@ -32,7 +32,7 @@ pub(crate) struct Outputs {
     pub files: Arc<Mailbox<FileTask>>,
 }
 
-/// When the next iteration is due if nothing arrives.
+/// Describes when the raft loop must run its next iteration if no input arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Next {
     /// The deadline for the next iteration.
@@ -118,7 +118,8 @@ impl<R> RaftLoop<R> {
         for message in batch.messages.drain(..) {
             self.driver.message(now, message);
         }
-        // Only held-back proposals are checked for cancellation, so this costs nothing while there is a leader.
+        // Withdraw cancelled proposals. The driver checks only proposals that it is holding back, so this costs nothing
+        // while there is a leader.
         let waiters = &self.shutdown.shared().waiters;
         self.driver.withdraw(|id| waiters.has(id));
         self.driver.propose(now, batch.proposals.drain(..));
@@ -153,8 +154,8 @@ impl<R> RaftLoop<R> {
         if let Some(leadership) = effects.leadership {
             (self.outputs.leadership)(leadership);
         }
-        // Send before writing locally: followers must receive the entries before they can write them, so they finish
-        // last.
+        // Send entries before writing them locally. Followers have to receive the entries before they can write them,
+        // so they would otherwise finish even later than the leader.
         failpoint!("raftBeforeLeaderSend", if self.driver.is_leader());
         if !effects.send.is_empty() {
             (self.outputs.send)(effects.send);

@@ -191,9 +191,9 @@ pub(crate) fn recover<S: StateMachine>(
 
 /// Brings the hard state up to date with the state machine and the log entries.
 ///
-/// The commit index is written without an fsync, so it may lag behind the applied index. The term may be stale if only
-/// the entries of a torn write survived. This member cannot have voted in that term, because a vote would have
-/// persisted a hard state.
+/// The commit index is written without an fsync, so it may lag behind the applied index. The term may also be stale, if
+/// a torn write kept its entries but lost its hard state. This member cannot have voted in the newer term of those
+/// entries, because voting would have persisted a hard state with that term.
 fn complete(state: &mut HardState, last_term: u64, contained: u64) {
     state.commit = state.commit.max(contained);
     if state.term < last_term {

@@ -1,6 +1,6 @@
 //! State shared by the threads and handles of one node.
 //!
-//! Invariant: a reader is woken only after the state machine has published its index.
+//! Invariant: a reader is woken only after the state machine has made the index that it waits for visible.
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +24,8 @@ use crate::{
     waiters::{ReadWaiter, Refusals, Waiters},
 };
 
-/// Maximum number of unapplied entries that a single request accounts for. A leader has one. A follower may also have
-/// the next entry, which arrived together with the commit index.
+/// Maximum number of unapplied entries when only one request is in flight. On a leader, there is one such entry. A
+/// follower may also have the next entry, which arrived together with the commit index for the first.
 const SINGLE_REQUEST_UNAPPLIED_MAX: usize = 2;
 
 /// Whether a proposal needs disk space in the state machine.
@@ -83,7 +83,8 @@ pub(crate) struct AtomicStatus {
     pub machine_trouble: AtomicU8,
     /// See [`Node::let_callers_wait`](crate::Node::let_callers_wait).
     pub callers_wait: AtomicBool,
-    /// The encoded fault because of which requests are rejected. It is an atomic because every request reads it.
+    /// The fault that is currently causing requests to be rejected, encoded as a number. It is an atomic because every
+    /// request reads it.
     behind: AtomicU8,
 }
 
@@ -190,8 +191,8 @@ impl<R> Shared<R> {
         usize::try_from(last.saturating_sub(applied)).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether at most one request is in flight, as far as this member knows. In that case, there is nothing to
-    /// batch with the next message.
+    /// Returns whether at most one request is in flight, as far as this member knows. In that case, waiting for more
+    /// requests to batch would be pointless.
     pub(crate) fn is_calm(&self) -> bool {
         self.proposals.taken() <= 1
             && self.reads.taken() <= 1

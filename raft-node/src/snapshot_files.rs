@@ -1,8 +1,8 @@
 //! The snapshot file loop: writes `.snap` files for local snapshots and removes old ones.
 //!
 //! Writing a file takes several fsyncs, so this loop has its own thread and never delays a commit. Without these files,
-//! the log would grow indefinitely. A full disk therefore makes the member unhealthy, and any other persistent failure
-//! is fatal.
+//! the log could not be compacted and would grow indefinitely. Failed writes therefore cannot be ignored: a full disk
+//! makes the member unhealthy, and any other persistent failure is fatal.
 //!
 //! Invariant: the WAL records a snapshot only after its file is durable.
 

@@ -55,8 +55,8 @@ pub trait StateMachine: Send + 'static {
     /// empty entry.
     fn apply(&mut self, entry: Entry) -> Option<(u64, Self::Response)>;
 
-    /// Applies a configuration change to the membership and returns whether it is accepted. The removal of the last
-    /// voter must be rejected; raft keeps that voter regardless.
+    /// Applies a configuration change to the membership and returns whether it is accepted. The implementation must
+    /// reject a change that removes the last voter. Raft keeps that voter even if the change is accepted.
     ///
     /// The next call is [`set_conf_state`](StateMachine::set_conf_state) with raft's new configuration. The entry must
     /// not become durable before that call.
@@ -110,9 +110,9 @@ pub trait StateMachine: Send + 'static {
         Arc::default()
     }
 
-    /// Returns whether [`durable_snapshot`](StateMachine::durable_snapshot) alone persists the state, either by
-    /// including it in the snapshot or by writing it to disk. If so, [`durable`](StateMachine::durable) is not used,
-    /// and the newest snapshot is passed to [`install`](StateMachine::install) at startup. Defaults to false.
+    /// Returns whether the state is persisted only by [`durable_snapshot`](StateMachine::durable_snapshot), which
+    /// either includes the state in the snapshot or writes it to disk. If so, [`durable`](StateMachine::durable) is not
+    /// used, and the newest snapshot is passed to [`install`](StateMachine::install) at startup. Defaults to false.
     fn is_saved_by_snapshots(&self) -> bool {
         false
     }
@@ -124,16 +124,16 @@ pub trait StateMachine: Send + 'static {
         Err(SnapshotError::unsupported("taking an image"))
     }
 
-    /// Takes a snapshot of the applied or the durable state for the `.snap` file. Returns `None` while nothing is
-    /// durable, which is the default. The file is written once [`durable`](StateMachine::durable) has reached the
-    /// snapshot's index.
+    /// Takes a snapshot for the `.snap` file, of either the applied state or the durable state. Returns `None` if
+    /// nothing is durable yet; the default implementation always does. The file is written once
+    /// [`durable`](StateMachine::durable) has reached the snapshot's index.
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         Ok(None)
     }
 
     /// Replaces the entire state with a received snapshot, whose body has already arrived. The new state must be
-    /// durable on return, unless the snapshot itself contains it. An error is fatal to the node, and the default
-    /// implementation returns one.
+    /// durable on return, unless the snapshot message itself contains the state. An error is fatal to the node. The
+    /// default implementation always returns an error.
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let _ = snapshot;
         Err(SnapshotError::unsupported("installing a snapshot"))

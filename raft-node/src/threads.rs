@@ -28,8 +28,9 @@ use crate::{
     start::Loops, yielding::YieldPolicy,
 };
 
-/// Minimum number of unapplied entries plus pending reads at which the raft loop yields before an iteration. With
-/// fewer, clients are just waiting on each other's requests, so yielding does not grow the batch.
+/// Minimum number of unapplied entries plus pending reads at which the raft loop yields the CPU before an iteration.
+/// Below this number, clients are mostly waiting for requests that are already in flight, so yielding would not make
+/// the batch larger.
 const IN_PROGRESS_MIN: usize = 32;
 /// Minimum number of unwritten entries at which the WAL loop yields before a write.
 const UNWRITTEN_MIN: usize = 8;
@@ -141,8 +142,8 @@ async fn run<R>(mut raft: RaftLoop<R>) {
                 return;
             }
         }
-        // Moving the deadline earlier costs a system call, and a leader sets an early deadline on every commit. To save
-        // those calls, a pending timer is never postponed. It may then fire too early, which only costs one iteration.
+        // Never postpone a pending timer. Moving a deadline earlier costs a system call, and a leader sets an early
+        // deadline on every commit. The timer may therefore fire too early, which only costs one extra iteration.
         let due = epoch + next.at;
         if due < timer.deadline() || timer.is_elapsed() {
             timer.as_mut().reset(due);

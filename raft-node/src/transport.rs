@@ -44,9 +44,10 @@ pub trait Transport<I>: Send + Sync + 'static {
         let _ = leadership;
     }
 
-    /// Returns whether [`leadership`](Transport::leadership) handles in-flight snapshots. If so, when this member is
-    /// re-elected, each transfer must either continue with the new term in its message or fail. The node then waits for
-    /// the outcome instead of starting a second transfer. Defaults to false.
+    /// Returns whether [`leadership`](Transport::leadership) takes care of snapshot transfers that are in progress when
+    /// the term changes. If it does and this member is re-elected, the transport must either continue each transfer
+    /// with the new term in its message, or fail the transfer. The node then waits for the outcome instead of starting
+    /// a second transfer. Defaults to false.
     fn continues_snapshots(&self) -> bool {
         false
     }

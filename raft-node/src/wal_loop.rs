@@ -45,7 +45,7 @@ pub(crate) struct WalLoop<R> {
     pub mailbox: Arc<Mailbox<WalTask>>,
     pub store: LogStore,
     pub send: SendMessages,
-    /// Empty between iterations; kept for its capacity.
+    /// A buffer for the current tasks. It is empty between iterations, and is kept only to reuse its allocation.
     pub tasks: Vec<WalTask>,
     /// Number of consecutive writes that failed because the disk was full.
     pub tries: u32,
@@ -139,8 +139,8 @@ impl<R> WalLoop<R> {
     }
 }
 
-/// Writes tasks with a single fsync and removes them from `tasks`. If the disk is full, the remaining Readys stay
-/// queued in order. Other tasks may overtake them, because those tasks free space.
+/// Writes tasks with a single fsync and removes them from `tasks`. If the disk is full, the unwritten `WalTask::Ready`
+/// tasks stay queued in order. Other kinds of tasks may overtake them, because those tasks free space.
 fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, DurableLogError> {
     let mut durable = Durable::default();
     let (mut sync, mut newest) = (false, None);

@@ -1,8 +1,9 @@
 //! Yielding the CPU before an iteration, so that batches grow under load.
 //!
-//! With many clients, a thread that starts immediately finds only a few entries, yet each iteration costs packets,
-//! wake-ups and an fsync on every member. Yielding first lets clients and sockets on the same core add more entries.
-//! Linearizable reads count as entries here, because each batch of reads also costs packets.
+//! With many clients, a thread that starts its iteration immediately finds only a few entries to process. Yet each
+//! iteration costs packets, wake-ups and an fsync on every member. Yielding first lets clients and sockets on the same
+//! core add more entries to the batch. Linearizable reads count as entries here, because each batch of reads also costs
+//! packets.
 //!
 //! Invariant: a thread yields only while many entries are in flight, and suspends yielding once its yields take longer
 //! than [`MEAN_MAX`] on average.
@@ -12,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum average duration of a yield. Longer yields mean that CPU-bound threads are using their full time slices of
-/// 1.5 to 3 ms without adding any entries.
+/// Maximum average duration of a yield. Longer yields indicate that the CPU is going to unrelated CPU-bound threads,
+/// which use their full time slices of 1.5 to 3 ms without adding any entries to the batch.
 const MEAN_MAX: Duration = Duration::from_micros(1500);
 /// Approximate number of samples in the moving average.
 const MEAN_OVER: u32 = 64;
@@ -62,7 +63,7 @@ impl YieldPolicy {
         if self.mean <= MEAN_MAX {
             return;
         }
-        // Yields were fast for longer than the next pause would last, so reset the backoff.
+        // If yields have stayed fast for longer than the next pause would last, reset the backoff.
         if let Some(until) = self.paused_until
             && began.saturating_duration_since(until) > self.pause
         {

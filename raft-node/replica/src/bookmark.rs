@@ -1,4 +1,5 @@
-//! The bookmark: the library's own part of the replicated state, saved atomically with the application's part.
+//! The bookmark, which holds the library's own bookkeeping: the log position, the membership and the used idempotency
+//! tokens. It is saved atomically with the application's state.
 
 use std::io;
 

@@ -1,9 +1,9 @@
 //! Startup checks: determines which cluster a member belongs to and whether it may start, by querying the members
 //! listed in its settings.
 //!
-//! Invariants: a member without a log never starts if any responding member knows that it has run before. In a cluster
-//! with several initial members, a member does not participate in raft until either a majority has reported the same
-//! initial state or a member that has seen a leader responds.
+//! Invariants: a member without a log never starts if another member reports that it has run before. In a cluster with
+//! several initial members, a new member waits before it participates in raft. It waits until a majority has reported
+//! the same initial state, or until it hears from a member that has seen a leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,17 +33,18 @@ const ASK_PAUSE: Duration = Duration::from_millis(200);
 /// The term of a cluster's initial snapshot or bootstrap entries. Every leader has a higher term.
 pub(crate) const FOUNDING_TERM: u64 = 1;
 
-/// The cluster that a member is cleared to start in.
+/// The result of the startup checks: the cluster in which this member may start.
 pub(crate) struct BootPlan {
     pub cluster: ClusterId,
     /// The initial members, if this member is one of them. They are used to bootstrap an empty log.
     pub founders: Vec<(MemberId, String)>,
-    /// The reports received from members of this cluster.
+    /// The status reports received from members of this cluster.
     pub reports: Vec<Report>,
 }
 
 impl BootPlan {
-    /// Returns the membership from the most up-to-date report. A local log that is behind may be missing some members.
+    /// Returns the membership from the most up-to-date status report. The local log may be behind and not list all
+    /// members yet.
     pub(crate) fn known(&self) -> Membership {
         let newest = self.reports.iter().max_by_key(|report| report.applied);
         newest
@@ -52,7 +53,8 @@ impl BootPlan {
     }
 }
 
-/// Determines the cluster for the member at `url`. `logged` is the cluster ID in its log, if it has one.
+/// Determines which cluster the member at `url` belongs to. `logged` is the cluster ID in the member's log, if it has a
+/// log.
 pub(crate) async fn place(
     settings: &Settings,
     url: &str,
@@ -67,7 +69,8 @@ pub(crate) async fn place(
     match (&settings.origin, logged) {
         (Origin::Bootstrap(members), None) => boot.found(members).await,
         (Origin::Bootstrap(members), Some(cluster)) if cluster == boot.cluster_of(members) => {
-            // The settings match the log, so a member of another cluster has merely taken over a former member's URL.
+            // The settings match the log, so the directory is the right one. If a member of another cluster responds,
+            // it has merely taken over a former member's URL.
             let (mut reports, _) = boot.ask(&boot.others(members)).await;
             check_not_replaced(cluster, &reports)?;
             reports.retain(|report| report.cluster == cluster.0);
@@ -91,7 +94,8 @@ pub(crate) async fn place(
     }
 }
 
-/// Returns the error for a directory whose existing log would cause `restore_from` and similar options to be ignored.
+/// Returns the error for using `restore_from` or a similar option on a directory that already has another cluster's
+/// log.
 pub(crate) fn not_continued(settings: &Settings) -> StartError {
     StartError::Mismatch(format!(
         "{} has the log of another cluster than the settings found; to go on with it, use the settings of its first start; to \
@@ -100,7 +104,7 @@ pub(crate) fn not_continued(settings: &Settings) -> StartError {
     ))
 }
 
-/// Fails if any report comes from a cluster that has replaced this one through a recovery.
+/// Fails if any status report comes from a cluster that was created by a recovery to replace this one.
 pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Result<(), StartError> {
     let replaces = |report: &&Report| report.membership.beginning.replaced.contains(&cluster.0);
     match reports.iter().find(replaces) {
@@ -201,7 +205,8 @@ fn has_founded_alone(log: &DurableLog) -> bool {
         && kinds.all(|kind| kind != Some(EntryType::ConfChange))
 }
 
-/// Checks this member's startup state against reports from its cluster. Returns true if no further reports are needed.
+/// Checks what this member read from its directory at startup against the other members' status reports. Returns true
+/// if no further reports are needed.
 pub(crate) fn compare(
     settings: &Settings,
     past: &StartupState,
@@ -238,8 +243,8 @@ pub(crate) fn compare(
     }
 }
 
-/// Keeps querying the other members on behalf of a member that started without enough reports, until its checks are
-/// complete.
+/// Completes the startup checks for a member that started before it had received enough status reports. Queries the
+/// other members repeatedly until the checks pass or fail.
 ///
 /// The member responds to queries in the meantime, so members that start simultaneously do not deadlock.
 pub(crate) async fn ask_on<S: Application>(
@@ -272,7 +277,8 @@ pub(crate) async fn ask_on<S: Application>(
         check_not_replaced(shared.cluster, &reports)?;
         reports.retain(|report| report.cluster == shared.cluster.0);
         let is_done = compare(settings, past, &reports)? || past.urls.is_empty();
-        // A member that has a log waits for only one attempt, because all the URLs that it knows may be stale.
+        // A member that has run before joins raft after the first round of queries, even if nobody responded, because
+        // all the URLs that it knows may be stale.
         shared.takes_part.store(is_done || !past.is_blank, Relaxed);
         if is_done {
             return Ok(());
@@ -371,7 +377,8 @@ impl Boot<'_> {
     async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<BootPlan, StartError> {
         let (mut reports, _) = self.ask(urls).await;
         check_not_replaced(cluster, &reports)?;
-        // Another cluster proves that this is the wrong directory only if it expects this member at this URL.
+        // A report from another cluster shows that this is the wrong directory only if that cluster lists this member
+        // at this URL. Ignore all other reports from other clusters.
         reports.retain(|report| {
             let seat = report.membership.member(self.settings.id);
             report.cluster == cluster.0 || seat.is_some_and(|seat| seat.url == self.url)

@@ -81,7 +81,8 @@ impl<S: Application> Builder<S> {
     /// If the directory is empty, bootstraps a new cluster with these voters, given as IDs and URLs. Every initial
     /// member must be given the same list, including itself. Do not update the list after later membership changes.
     ///
-    /// An initial member does not participate in raft until another member has confirmed that it has not run before.
+    /// An initial member does not participate in raft until another member has confirmed that the cluster has no record
+    /// of it running before.
     pub fn bootstrap<I, U>(mut self, members: impl IntoIterator<Item = (I, U)>) -> Self
     where
         I: Into<MemberId>,
@@ -124,12 +125,13 @@ impl<S: Application> Builder<S> {
 
     /// Recovers from permanent quorum loss, using this member's old directory. This bootstraps a new cluster, so give
     /// the member an empty directory, a new [`cluster_name`](Builder::cluster_name) and a
-    /// [`bootstrap`](Builder::bootstrap) list that contains only itself. Then add learners. The old directory is kept,
-    /// with a marker file that prevents it from being started or recovered again.
+    /// [`bootstrap`](Builder::bootstrap) list that contains only itself. Once it is running, add the other members as
+    /// learners. The old directory is kept, with a marker file that prevents it from being started or recovered again.
     ///
     /// The recovered state includes every command in this member's log, even those that were never acknowledged.
-    /// **Acknowledged commands that only the lost members had are lost.** Leave any other survivors running, because
-    /// startup then fails if one of them has a newer log or if the survivors still form a majority.
+    /// **Acknowledged commands that were stored only on the lost members are lost.** Leave any other surviving members
+    /// running, so that this member can query them. Its startup fails if one of them has a newer log, or if the
+    /// survivors still form a majority.
     ///
     /// If the members' states had [diverged](Builder::compare_states_every), choose a member whose state you have
     /// verified.
@@ -138,15 +140,16 @@ impl<S: Application> Builder<S> {
     /// a copy of that storage first, and do not delete it along with the old directory.
     ///
     /// Keep this member's URL unchanged. A member of the old cluster shuts down permanently as soon as it reaches this
-    /// member at that URL. Members running a release without this method do not, so make sure that they stay down.
+    /// member at that URL. Members running an older release that predates this method do not shut down, so make sure
+    /// that they stay stopped.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
         self.settings.first_state = FirstState::Survivor(old_dir.into());
         self
     }
 
     /// Bootstraps the cluster from the current contents of an [`OnDisk`](crate::OnDisk) state that previously belonged
-    /// to another cluster. This requires an empty directory and a new [`cluster_name`](Builder::cluster_name). It is
-    /// not needed for any other state.
+    /// to another cluster. This requires an empty directory and a new [`cluster_name`](Builder::cluster_name). You do
+    /// not need this option for an in-memory state, or for storage that has never belonged to a cluster.
     pub fn adopt_state(mut self) -> Self {
         self.settings.first_state = FirstState::Adopted;
         self
@@ -154,8 +157,8 @@ impl<S: Application> Builder<S> {
 
     /// Assigns new URLs to members while the cluster is down. Start every member with the same list, and leave
     /// [`bootstrap`](Builder::bootstrap) unchanged. Each member then records its new URL in the cluster. You can remove
-    /// the list once [`Replica::members`] shows the new URLs on every member, except that members that swap URLs need
-    /// it permanently.
+    /// the list once [`Replica::members`] shows the new URLs on every member. If members swap URLs with each other,
+    /// however, the list must stay permanently.
     pub fn addresses<I, U>(mut self, members: impl IntoIterator<Item = (I, U)>) -> Self
     where
         I: Into<MemberId>,
@@ -211,7 +214,7 @@ impl<S: Application> Builder<S> {
 
     /// Sets the timeout for requests to the replica, and for joining a cluster at startup. Defaults to 10 s.
     ///
-    /// A member that cannot apply anything for this long, or for 7 s if that is longer, is reported as
+    /// A member that cannot apply any command for this long (but at least 7 s) is reported as
     /// [stuck](crate::Trouble::Stuck) until it catches up. Choose a timeout that is longer than a snapshot takes, or
     /// retry after [transient](crate::Error::is_transient) errors.
     pub fn timeout(mut self, timeout: Duration) -> Self {
@@ -247,8 +250,8 @@ impl<S: Application> Builder<S> {
     }
 
     /// Sets the maximum total size of the [`catch_up_commands`](Self::catch_up_commands). Defaults to 64 MiB. While a
-    /// follower is catching up, the leader's in-memory log may grow to eight times this size. In a container, use 1/32
-    /// of the memory limit.
+    /// follower is catching up, the leader's in-memory log may grow to eight times this size. In a container, set this
+    /// to 1/32 of the memory limit.
     pub fn catch_up_bytes(mut self, bytes: u64) -> Self {
         self.settings.catch_up_bytes = bytes;
         self
@@ -266,15 +269,15 @@ impl<S: Application> Builder<S> {
     ///
     /// When states differ, all members log an error and set the `replica_states_differ` metric. A member whose hash
     /// differs from that of most others reports [`Trouble::Diverged`](crate::Trouble::Diverged) but keeps serving
-    /// requests. In a tie, all sides report it. An outvoted member transfers leadership and stops sending snapshots
-    /// until it restarts or the others are removed.
+    /// requests. It also gives up leadership, and sends no snapshots until it restarts or the members that disagree
+    /// with it are removed. In a tie, the members on all sides report `Diverged`.
     ///
-    /// **The majority is not necessarily right.** A bug in `restore` affects every member that restarts. A snapshot
-    /// also spreads the leader's state, which can make the difference disappear. Each member that detects a difference
-    /// therefore saves its state as `diverged.backup` in its directory, pausing commands while it does so. Until you
-    /// delete that file, [`backup`](Replica::backup) refuses to overwrite existing files.
+    /// **The majority is not necessarily right.** A bug in `restore` affects every member that restarts. In addition, a
+    /// snapshot copies the leader's state to other members, which can make the difference disappear. Each member that
+    /// detects a difference therefore saves its state as `diverged.backup` in its directory, pausing commands while it
+    /// does so. Until you delete that file, [`backup`](Replica::backup) refuses to overwrite existing files.
     ///
-    /// If hashing is slow, the interval is extended to 20 times the duration of a hash.
+    /// If hashing is slow, the interval is extended to 20 times the time that it takes to compute the hash.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {
         self.settings.compare_states_every = interval;
         self
@@ -314,11 +317,11 @@ impl<S: Application> Builder<S> {
     }
 
     /// Starts the member, and returns once it has applied all commands that its log marks as committed. This does not
-    /// wait for a leader; requests to the replica do.
+    /// wait for a leader to be elected. Instead, requests to the replica wait for one.
     ///
-    /// On an initial member, `state` is the state before the first command. It is saved, and takes precedence over the
-    /// `state` passed on later restarts and by members that join later. Initial members with different states reject
-    /// each other. For a state that persists itself, pass it exactly as it was opened.
+    /// On an initial member, `state` is the state before the first command. The cluster saves this initial state, and
+    /// uses it instead of the `state` that is passed on a restart or by a member that joins later. Initial members with
+    /// different states reject each other. If the state persists itself, pass it exactly as it was opened.
     pub async fn start(self, state: S) -> Result<Replica<S>, StartError> {
         let url = self.settings.check()?;
         let runtime = RaftRuntime::start(self.network.uses_sockets())

@@ -45,8 +45,8 @@ pub trait Codec: Sized + Send + 'static {
     const IS_SERDE: bool = false;
 
     /// Enables the check for unknown fields in a custom implementation that wraps serde. Each command must then be
-    /// exactly one MessagePack value with named fields, as [`encode`](Codec::encode) produces for `Serialize` types. A
-    /// command in any other format is rejected when it is proposed.
+    /// encoded as exactly one MessagePack value with named fields, which is the format that [`encode`](Codec::encode)
+    /// produces for `Serialize` types. A command in any other format is rejected when it is proposed.
     #[cfg(feature = "serde")]
     const CHECKS_FIELDS: bool = Self::IS_SERDE;
 

@@ -87,7 +87,7 @@ pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError
     }
 }
 
-/// Converts an error into a startup error, depending on whether it indicates damage.
+/// Converts an error into `StartError::Damaged` if `damage` is set, and into `StartError::Failed` otherwise.
 pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError {
     match damage {
         Some(_) => StartError::Damaged(without_advice(error)),
@@ -111,15 +111,15 @@ pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, St
         .map_err(|error| StartError::Damaged(format!("the state's own disk is damaged: {error}")))
 }
 
-/// Returns the index of the last command that the application committed on its own.
+/// Returns the index of the last command that the application made durable itself, without a commit from the replica.
 pub(crate) fn applied_index<S: Application>(state: &S) -> Result<u64, StartError> {
     state
         .stored_index()
         .map_err(StartError::io("read the applied index of the state"))
 }
 
-/// Restores the state from the snapshot that the log starts from, unless the application's storage has already reached
-/// it.
+/// Restores the state from the snapshot that the log starts from, unless the application's storage is already at or
+/// past that snapshot's index.
 pub(crate) fn load<S: Application>(
     snapshots: &Snapshots,
     log: &DurableLog,
@@ -188,8 +188,8 @@ pub(crate) fn keep_down(settings: &Settings, note: Tombstone, reason: &str) {
     }
 }
 
-/// Saves the [`Beginning`] of a restored or recovered cluster to a file, or reloads it from that file. This is needed
-/// because snapshots sent by earlier releases omit it.
+/// Saves the bootstrap record ([`Beginning`]) of a restored or recovered cluster to a file, or reloads it from that
+/// file. The file is needed because snapshots sent by earlier releases do not include the record.
 pub(crate) fn keep_beginning(
     settings: &Settings,
     cluster: ClusterId,
@@ -215,7 +215,8 @@ pub(crate) fn keep_beginning(
     Ok(())
 }
 
-/// Marks the directory that this member was recovered from as replaced, if it still exists.
+/// If the old directory that this member was recovered from still exists, writes a marker file to it so that it cannot
+/// be started again.
 pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
     let old = Settings {
         dir: old_dir.into(),

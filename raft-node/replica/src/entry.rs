@@ -20,13 +20,13 @@ const STARTED: u8 = 3;
 /// The decoded payload of an entry.
 pub(crate) enum Request<'a> {
     Command(Option<Token>, &'a [u8]),
-    /// Announces that a member has a log in this cluster. The number is random, and the first one to be committed
-    /// becomes the cluster's history ID.
+    /// Announces that a member has a log in this cluster. The `u64` is a random number, and the first one to be
+    /// committed becomes the cluster's history ID.
     Started(MemberId, u64, Option<Mark>),
 }
 
-/// A point in the log at which members act on their state. It is encoded as an extra byte in a `Started` entry, which
-/// earlier releases ignore.
+/// A marker in the log that tells members to hash or back up their state at that index. It is encoded as an extra byte
+/// in a `Started` entry, and earlier releases ignore that byte.
 #[derive(Clone, Copy)]
 pub(crate) enum Mark {
     /// Each member hashes its state.

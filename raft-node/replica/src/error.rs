@@ -190,14 +190,15 @@ pub enum StartError {
     /// Another replica is using the directory.
     #[error("{} is in use by another replica", .0.display())]
     InUse(PathBuf),
-    /// The directory belongs to another member, or to a different cluster than the members that responded.
+    /// The directory belongs to another member, or to a different cluster than the one that the responding peers belong
+    /// to.
     #[error("{0}")]
     Mismatch(String),
     /// The member's cluster was replaced by a [recovery](crate::Builder::recover_from).
     #[error("{0}")]
     Replaced(String),
-    /// The directory is empty, or older than the cluster expects. The member has forgotten votes and commands, so
-    /// starting it could make the cluster lose data.
+    /// The directory is empty, or older than the cluster expects. The member has lost votes and commands that it had
+    /// stored, so starting it could make the cluster lose data.
     #[error("{0}. If its volume is only not mounted, mount it. {REPLACE}")]
     LostData(String),
     /// A file is corrupt or missing, or the application's storage is inconsistent with the log.

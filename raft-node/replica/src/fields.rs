@@ -1,9 +1,9 @@
 //! Detection of command fields that this version of the application does not know. Serde silently ignores such fields,
 //! which would make this member apply a different command than the others.
 //!
-//! Only marked commands are checked, so entries written by earlier releases decode as before. A command is marked by
-//! encoding the length of its outermost map or array in 32 bits even though it fits in 16. Every MessagePack decoder
-//! accepts this, including the one in older members.
+//! The proposer marks a command to enable this check. Unmarked commands are not checked, so entries written by earlier
+//! releases decode as before. The mark consists of encoding the length of the command's outermost map or array in 32
+//! bits, even though it fits in 16. Every MessagePack decoder accepts this, including the one in older members.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -17,11 +17,12 @@ use crate::codec::{Codec, decode_all, invalid};
 
 const MAP32: u8 = 0xdf;
 const ARRAY32: u8 = 0xdd;
-/// Maximum number of distinct fields to probe in one command. Each probe decodes the entire command.
+/// Maximum number of distinct fields in one command that `Search::is_skipped` probes. Each probe decodes the entire
+/// command.
 const PROBES_MAX: usize = 64;
 
-/// Fails if a custom codec enables the check but does not produce MessagePack, because marking would corrupt its
-/// output.
+/// Fails if a custom codec enables the check for unknown fields but does not produce MessagePack. Marking a command in
+/// any other format would corrupt it.
 pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
     let is_one_value =
         |mut rest: &[u8]| rmpv::decode::read_value_ref(&mut rest).is_ok() && rest.is_empty();
@@ -33,8 +34,8 @@ pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks the command that starts at `start`, unless its own type loses fields in a round trip. `read` is the decoded
-/// command.
+/// Marks the encoded command at `data[start..]`, so that members check it for unknown fields. `read` is the decoded
+/// command. The command stays unmarked if even this version loses fields when it decodes and re-encodes it.
 pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
     let (kind, length, head) = match data[start..] {
         _ if !C::CHECKS_FIELDS => return,
@@ -49,8 +50,8 @@ pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
     }
 }
 
-/// Fails if the marked command `bytes` has a field that is missing from the decoded `read` and is not listed in
-/// `dropped`.
+/// Fails if the encoded command `bytes` is marked and has a field that was lost when it was decoded into `read`. Fields
+/// listed in `dropped` are exempt.
 pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<()> {
     if !C::CHECKS_FIELDS || !matches!(bytes, [MAP32 | ARRAY32, 0, 0, ..]) {
         return Ok(());
@@ -87,8 +88,8 @@ struct Search<'a> {
     sent: &'a Value,
     decodes: fn(&[u8]) -> bool,
     dropped: &'a [String],
-    /// The fields that a probe has shown to be known. Each is identified by a hash of its name and those of its
-    /// ancestors and siblings.
+    /// The fields that a probe has shown the command type to recognize. Each field is identified by a hash of its own
+    /// name and the names of its ancestors and siblings.
     known: HashSet<u64>,
     /// The path from `sent` to the current value.
     positions: Vec<usize>,
@@ -135,9 +136,9 @@ impl Search<'_> {
         found
     }
 
-    /// Probes whether the type really ignores the current field. A known field can also be missing after re-encoding,
-    /// because it has an alias or is omitted when empty. Unlike an ignored field, it rejects a probe value that matches
-    /// no type.
+    /// Tests whether the command type really ignores the current field. A field that the type recognizes can also be
+    /// missing after re-encoding, because it has an alias or is omitted when empty. To tell the two cases apart, this
+    /// replaces the field's value with one that no type accepts. Decoding then succeeds only if the field is ignored.
     fn is_skipped(&mut self, kind: u64) -> bool {
         if self.known.len() >= PROBES_MAX || !self.known.insert(kind) {
             return false;

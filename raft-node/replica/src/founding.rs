@@ -2,7 +2,8 @@
 //! all get that state.
 //!
 //! Invariants: bootstrap is complete once the log has its first snapshot, and is repeated if the log is still empty.
-//! Application storage that belongs to a cluster is only ever overwritten by its own backup.
+//! If the application's storage already belongs to a cluster, it is only ever overwritten by a backup of that same
+//! storage.
 
 mod survivor;
 
@@ -69,7 +70,7 @@ pub(crate) fn prepare<S: Application>(
         beginning.replaced = old.membership.beginning.replaced;
         beginning.replaced.push(old.cluster);
     }
-    // Continue from the old index, because tokens and the state may refer to indexes.
+    // Continue counting from the old cluster's log index, because tokens and the state may refer to log indexes.
     let base = old.index.max(directory::applied_index(&*state)?);
     let bookmark = Bookmark {
         cluster: place.cluster.0,
@@ -103,7 +104,8 @@ impl<S: Application> InitialState<S> {
         log.repair()
             .map_err(|error| directory::refused(settings, error))?;
         if !is_resumed {
-            // Commit only once, because a second commit could change the bytes that members compare.
+            // Commit only once, because a second commit could change the snapshot bytes that the initial members
+            // compare with each other.
             state.commit_with(&bookmark.to_bytes()).map_err(unsaved())?;
         }
         let beginning = &mut bookmark.membership.beginning;
@@ -135,7 +137,8 @@ fn founded(
     })
 }
 
-/// Fails if the new cluster would reuse an old cluster's ID, because old members would mistake it for their own.
+/// Fails if the new cluster would reuse an old cluster's ID, because members of the old cluster would mistake the new
+/// cluster for their own.
 fn check_name(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
     match old.cluster == new.0 || old.membership.beginning.replaced.contains(&new.0) {
         true => Err(StartError::Settings(
@@ -167,11 +170,11 @@ fn restore<S: Application>(
     Ok((state, backup.bookmark))
 }
 
-/// Returns a fingerprint that is the same for equal initial states. If the fingerprint could miss a difference, this
-/// also returns the snapshot's checksum.
+/// Returns a fingerprint that is the same for equal initial states, together with the checksum of the state's snapshot.
+/// The checksum is 0 if the application provides a hash.
 ///
-/// If the application provides no hash, the fingerprint is derived from how often each byte value occurs, so it does
-/// not depend on `HashMap` iteration order.
+/// If the application provides no hash, the fingerprint is derived from how often each byte value occurs in the
+/// snapshot. It then does not depend on `HashMap` iteration order, but it can miss a difference.
 pub(crate) fn fingerprint<S: Application>(state: &S, index: u64) -> io::Result<(u64, u32)> {
     let mut tally = Tally {
         counts: [0; 256],

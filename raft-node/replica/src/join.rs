@@ -1,4 +1,4 @@
-//! Internals shared with the server: the building blocks of [`NodeTransport`](crate::NodeTransport), and the
+//! Internals shared with the `node-bin` server: the building blocks of [`NodeTransport`](crate::NodeTransport), and the
 //! split-brain guards. This module may change in any release.
 
 pub mod founder;

@@ -41,18 +41,19 @@ pub(crate) struct Machine<S: Application> {
     shared: Arc<Shared<S>>,
     peers: Peers<S>,
     bookmark: Bookmark,
-    /// An accepted membership change and the resulting membership. It takes effect when raft replies, at which point
-    /// its commit is durable.
+    /// An accepted membership change and the resulting membership. The change takes effect when raft returns the new
+    /// configuration. By then, the fact that the change is committed has been made durable.
     changing: Option<(MemberId, Change, Membership)>,
     saved: Saved,
     dropped_fields: Vec<String>,
-    /// Index of the last command that the application had committed on its own before startup.
+    /// Index of the last command that the application had made durable itself before startup, without a commit from the
+    /// replica.
     ahead: u64,
     next_hash: Instant,
 }
 
-/// Unwinds the apply thread, which shuts the member down. The node reports the message, so this avoids `panic!`, which
-/// would print it too.
+/// Unwinds the apply thread, which shuts the member down. This avoids `panic!`, because the node already reports the
+/// reason and a panic would print it a second time.
 fn give_up(reason: impl Display) -> ! {
     if cfg!(panic = "abort") {
         // The process aborts here and may have no tracing subscriber, so put the reason in the panic as well.
@@ -131,7 +132,8 @@ impl<S: Application> Machine<S> {
         self.bookmark.index < self.ahead
     }
 
-    /// Hashes the state. Hashing is limited to a tenth of the elapsed time, even during log replay.
+    /// Hashes the state. The hash is skipped if needed to keep hashing below a tenth of the elapsed time, even during
+    /// log replay.
     fn hash_state(&mut self) -> io::Result<()> {
         let (index, begun) = (self.bookmark.index, Instant::now());
         if self.is_ahead() || begun < self.next_hash {
@@ -153,9 +155,10 @@ impl<S: Application> Machine<S> {
         Ok(())
     }
 
-    /// Publishes the bookmark's membership to the handles and the transport.
+    /// Publishes the bookmark's membership to the `Replica` handles and the transport.
     ///
-    /// Peers that are not in it are kept, because a joining member knows about peers that are not yet in its log.
+    /// The transport keeps peers that are not in this membership, because a joining member knows about peers that are
+    /// not yet in its log.
     fn show_members(&self) {
         let membership = &self.bookmark.membership;
         self.shared.membership.write().clone_from(membership);

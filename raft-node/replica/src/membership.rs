@@ -19,15 +19,15 @@ const URL_BYTES_MAX: usize = 300;
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// The member's ID. Error messages print the decimal number `id.0`, whereas the ID itself prints in hexadecimal, as
-    /// it does in logs.
+    /// The member's ID. It is displayed in hexadecimal, including in logs. Error messages, however, show the decimal
+    /// number `id.0`.
     pub id: MemberId,
     /// The URL at which other members reach this member.
     pub url: String,
     /// Whether the member is a learner. A learner receives all commands and serves proposals and reads, but does not
     /// vote or count toward a quorum.
     pub is_learner: bool,
-    /// Whether the member has ever run in the cluster. Once it has, it cannot start with an empty directory.
+    /// Whether the member has ever run in the cluster. If so, it can no longer start with an empty directory.
     pub has_started: bool,
 }
 
@@ -87,7 +87,7 @@ pub(crate) enum Change {
     Remove,
 }
 
-/// The context of a configuration change in the log.
+/// The data stored in the `context` field of a raft configuration change.
 #[derive(Clone, PartialEq, Message)]
 struct Context {
     #[prost(string, tag = "1")]
@@ -151,7 +151,7 @@ pub(crate) struct Membership {
 /// How the cluster was bootstrapped. Empty for clusters bootstrapped by an earlier release.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Beginning {
-    /// Fingerprint of the initial state, which is the same for equal states. It is 0 if there was only one initial
+    /// Fingerprint of the initial state. Equal states have the same fingerprint. It is 0 if there was only one initial
     /// member.
     #[prost(fixed64, tag = "1")]
     pub fingerprint: u64,

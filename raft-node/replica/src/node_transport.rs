@@ -51,8 +51,9 @@ impl<R: Send + 'static> NodeTransport<R> {
     /// Starts a transport with no peers on the current runtime. It rejects messages until its node is running.
     ///
     /// `check` runs on a blocking thread before a received snapshot is passed to raft. It must fail if the
-    /// [sink](TransportConfig::snapshot_sink) has no valid image for that snapshot. The leader then sends another
-    /// snapshot, whereas a failure in [`StateMachine::install`] would be fatal to the node.
+    /// [sink](TransportConfig::snapshot_sink) does not hold a valid image (the snapshot's body) for that snapshot. If
+    /// `check` fails, the leader simply sends another snapshot. A later failure in [`StateMachine::install`], by
+    /// contrast, is fatal to the node.
     pub fn start<E: fmt::Display>(
         mut config: TransportConfig,
         check: impl Fn(&Snapshot) -> Result<(), E> + Send + Sync + 'static,

@@ -47,7 +47,8 @@ pub(crate) struct Report {
     /// Like [`Membership::history`], but also available while the member replays its log after a restart.
     #[prost(fixed64, tag = "6")]
     pub history: u64,
-    /// The members known to have run, according to the log at startup. Later ones are recorded in `membership`.
+    /// The members known to have run, according to the log at startup. Members that started later are recorded in
+    /// `membership`.
     #[prost(uint64, repeated, tag = "7")]
     pub started: Vec<u64>,
     /// Index of the member's last log entry.

@@ -100,9 +100,9 @@ impl<S: Application> Replica<S> {
 
     /// Creates a token for [`propose_once`](Replica::propose_once). Use a new token for each command.
     ///
-    /// A token's age is based on this member's commit index. If the member lags by [`TOKENS_KEPT`](crate::TOKENS_KEPT)
-    /// tokens, its new tokens are already expired. To avoid this, call [`read`](Replica::read) once after startup,
-    /// which waits for the member to catch up.
+    /// A token's age is based on this member's commit index. If the cluster has used
+    /// [`TOKENS_KEPT`](crate::TOKENS_KEPT) tokens since that index, the tokens that this member creates are already
+    /// expired. To avoid this, call [`read`](Replica::read) once after startup, which waits for the member to catch up.
     pub fn token(&self) -> Token {
         Token {
             key: rand::random(),
@@ -158,8 +158,9 @@ impl<S: Application> Replica<S> {
     /// Subscribes to this member's view of the leader. When the member shuts down, it sends a final value with no
     /// leader and closes the channel.
     ///
-    /// A partitioned leader takes up to two election timeouts to notice, so two members can both believe that they are
-    /// the leader. Use commands, not leadership, to decide anything that must happen only once.
+    /// A leader takes up to two election timeouts to notice that it is partitioned, so two members can both believe
+    /// that they are the leader. If something must happen only once, decide it with a command instead of relying on
+    /// leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         from_now(&self.running.shared.watches.leadership)
     }
@@ -234,7 +235,7 @@ impl<S: Application> Replica<S> {
 
     async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
         let (node, deadline) = (&self.running.node, self.deadline());
-        // All attempts share one request ID, because the response to any of them is valid.
+        // All attempts use the same request ID, so that a response to any attempt completes the call.
         let request = self.running.shared.request_id();
         let data = entry::command(request, token, &command);
         let data = data.map_err(|error| ErrorKind::InvalidCommand(error.to_string()))?;
@@ -342,8 +343,8 @@ impl<S: Application> Replica<S> {
                 return Err(ErrorKind::Timeout.into());
             }
             let is_free = waiting.get_or_insert_with(|| shared.state_is_free.subscribe());
-            // Also poll, because only commands wake readers, and the command may have finished just before we
-            // subscribed.
+            // Wait with a timeout rather than relying on the notification. Only commands notify readers, and the
+            // command may have finished just before we subscribed.
             let _ = timeout_at(
                 deadline.min(Instant::now() + RETRY_PAUSE),
                 is_free.changed(),
@@ -408,8 +409,8 @@ impl<S: Application> Replica<S> {
         Instant::now() + self.running.settings.timeout
     }
 
-    /// Returns the time after which an idempotent request is presumed lost. Raft does not report proposals that a
-    /// leader dropped.
+    /// Returns the time after which an attempt at an idempotent request is presumed lost. A timeout is needed because
+    /// raft does not report proposals that a leader dropped.
     fn end_of_try(&self, deadline: Instant) -> Instant {
         deadline.min(Instant::now() + self.running.settings.election_timeout * 2)
     }

@@ -55,8 +55,8 @@ pub(crate) struct Settings {
     pub has_tls: bool,
     pub timeout: Duration,
     pub election_timeout: Duration,
-    /// How long a sync may take while the other members are faster. The election timeout is used instead if it is
-    /// longer.
+    /// How long a WAL sync may take before the disk is reported as stalled, provided that the other members are
+    /// committing faster. The election timeout is used instead if it is longer.
     pub disk_stall_max: Duration,
     pub snapshot_commands: u64,
     pub snapshot_bytes: u64,
@@ -165,7 +165,7 @@ impl Settings {
     pub(crate) fn log(&self, recorder: &SharedRecorder) -> DurableLogOptions {
         DurableLogOptions {
             segment_bytes: self.segment_bytes,
-            // The state is only kept for the newest snapshot, so older segments are useless.
+            // The application's state is stored only for the newest snapshot, so older WAL segments cannot be replayed.
             segments_max: 1,
             snapshots_max: 1,
             recorder: recorder.clone(),
@@ -187,8 +187,8 @@ impl Settings {
             catch_up_entries: self.catch_up_commands,
             catch_up_bytes: self.catch_up_bytes,
             disk_stall_max: self.disk_stall_max.max(self.election_timeout),
-            // This also limits how long the application may pause. A short request timeout must not turn such a pause
-            // into a fault.
+            // The node also reports a fault if the application is blocked for this long. Never go below the node's
+            // default, so that a short request timeout does not turn a normal pause into a fault.
             request_timeout: usual.request_timeout.max(self.timeout),
             recorder: recorder.clone(),
             ..usual

@@ -38,12 +38,12 @@ pub(crate) struct StartupState {
     pub history: u64,
     /// The members known to have run. Even an uncommitted entry proves this.
     pub started: Vec<u64>,
-    /// Whether the log contains nothing but the bootstrap of a multi-member cluster. A wiped member's log looks the
-    /// same.
+    /// Whether the log contains nothing but the bootstrap of a multi-member cluster. Such a member cannot tell whether
+    /// it is new or has been wiped and bootstrapped again.
     pub is_blank: bool,
     /// The other members' URLs according to the log.
     pub urls: Vec<String>,
-    /// Whether this is the only member that the log has ever had.
+    /// Whether the log shows that this member bootstrapped a single-member cluster and never added another member.
     pub has_founded_alone: bool,
     pub beginning: Beginning,
     /// The number of voters in the bookmark.
@@ -68,7 +68,7 @@ pub(crate) enum HashAgreement {
     Outvoted,
 }
 
-/// A backup request that is waiting for its mark to be applied.
+/// A backup request that is waiting for its `Mark::Backup` entry to be applied.
 pub(crate) struct BackupWish {
     pub path: PathBuf,
     pub reply: oneshot::Sender<Backup>,
@@ -157,14 +157,14 @@ impl<S: Application> Shared<S> {
         self.membership.read().clone()
     }
 
-    /// Returns whether this member has always been the only one. Once there have been others, they can add members that
-    /// it does not know yet.
+    /// Returns whether this member has always been the cluster's only member. If not, an unknown peer may be
+    /// legitimate, because the other members could have added it.
     pub(crate) fn is_alone(&self) -> bool {
         self.past.has_founded_alone && self.membership.read().version <= 1
     }
 
-    /// Returns whether incoming messages are passed to raft. Any peer that contacts a sole member belongs to an older
-    /// cluster, and must not become its leader.
+    /// Returns whether incoming messages are passed to raft. A cluster's only member ignores all messages, because
+    /// their sender must belong to an older cluster and must not become this member's leader.
     pub(crate) fn hears(&self) -> bool {
         self.takes_part.load(Relaxed) && !self.is_alone()
     }

@@ -1,8 +1,8 @@
 //! Snapshot files, named `<index>.snap.db`. Each consists of a magic number, the length-prefixed bookmark, the state,
 //! and a checksum over all of these.
 //!
-//! Local snapshots, received snapshots and backups all use this format. `raft-node` removes a file after the next
-//! snapshot, and removes temporary files at startup.
+//! Local snapshots, received snapshots and backups all use this format. `raft-node` removes a snapshot file once a
+//! newer snapshot exists, and removes temporary files at startup.
 //!
 //! Invariants: a file gets its final name only once it is complete and durable. The application only reads files whose
 //! checksum has been verified.
@@ -192,8 +192,8 @@ impl SnapshotWriter for Received {
         self.temporary.write_all(chunk)
     }
 
-    /// Verifies the file before raft sees the snapshot, because once the WAL records it, this member cannot start
-    /// without it.
+    /// Verifies the file before raft sees the snapshot. Once the WAL has recorded the snapshot, this member cannot
+    /// start without a valid file.
     fn commit(self: Box<Self>) -> io::Result<u64> {
         let checked = self
             .snapshots

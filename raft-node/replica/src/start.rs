@@ -66,7 +66,8 @@ pub(crate) async fn start<S: Application>(
     let client = Client::over(opened.connector.clone(), opened.settings.report_timeout());
     let logged = opened.log.as_ref().map(|log| log.metadata().cluster_id);
     let place = match boot::place(&opened.settings, opened.url.as_str(), logged, &client).await {
-        // Write a marker, because the new cluster may be down the next time this member starts.
+        // Write a marker file, because the cluster that replaced this one may be unreachable the next time this member
+        // starts.
         Err(StartError::Replaced(reason)) if logged.is_some() => {
             return blocking(move || {
                 directory::keep_down(&opened.settings, directory::Tombstone::Replaced, &reason);
@@ -91,7 +92,8 @@ pub(crate) async fn start<S: Application>(
         {
             return refusal;
         }
-        // Poll for a replacement cluster, because its members never contact the members of the old one.
+        // Keep checking whether a recovery has replaced this cluster. This requires polling, because members of the new
+        // cluster never contact members of the old one.
         loop {
             tokio::time::sleep(settings.election_timeout * 3).await;
             let unconnected = member
@@ -182,7 +184,8 @@ impl<S: Application> Opened<S> {
         let is_continued = settings.first_state != FirstState::Given;
         let is_empty = self.log.as_ref().is_none_or(DurableLog::is_empty);
         if self.log.is_none() && founding::is_resumed(self.stored.as_ref(), cluster) {
-            // The log is created before the first commit, so it must have been lost.
+            // The application's storage has a commit, and the log is always created before the first commit, so the log
+            // must have been lost.
             return Err(directory::no_log(&settings));
         } else if is_empty && place.founders.is_empty() && settings.is_founder() {
             return Err(boot::not_continued(&settings));

@@ -53,9 +53,10 @@ pub trait Replicated: Send + Sync + Sized + 'static {
 
     /// Writes the entire state to `to`, which is a buffered file.
     ///
-    /// This blocks commands, and any [`read`](crate::Replica::read) that has to see one of them, but not
-    /// [`read_local`](crate::Replica::read_local). To limit the impact, members take snapshots one at a time, and a
-    /// leader transfers leadership first. Provide a [view](Replicated::snapshot_view) to avoid blocking altogether.
+    /// While this runs, commands are blocked, and so is any [`read`](crate::Replica::read) that has to wait for a
+    /// blocked command. [`read_local`](crate::Replica::read_local) is not blocked. To limit the impact, members take
+    /// snapshots one at a time, and a leader transfers leadership first. Provide a [view](Replicated::snapshot_view) to
+    /// avoid blocking altogether.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
 
     /// Restores the state from a snapshot written by any member. `from` is a buffered file whose checksum has been
@@ -101,8 +102,8 @@ pub type View = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 ///
 /// The state behaves like one long-running transaction: commands modify it, and [`commit`](Persistent::commit) makes
 /// them durable. After a crash, it must roll back to the last commit, and the replica then replays the later commands
-/// from its log. The replica commits wherever it would otherwise take a snapshot, and also at shutdown. An error from
-/// `apply`, `commit` or `restore` shuts this member down.
+/// from its log. The replica calls `commit` whenever it would take a snapshot of an in-memory state, and also at
+/// shutdown. An error from `apply`, `commit` or `restore` shuts this member down.
 ///
 /// See `examples/sqlite.rs` for an SQLite implementation.
 ///
@@ -176,8 +177,8 @@ pub trait Persistent: Send + Sync + 'static {
     /// [`snapshot`](Persistent::snapshot) would write now. It runs on another thread while commands continue. Defaults
     /// to `None`.
     ///
-    /// Several views can exist at once. A backup's view can outlive a `restore` or a shutdown, in which case it must
-    /// either keep its original contents or fail.
+    /// Several views can exist at once. A view that is being used for a backup can outlive a `restore` or a shutdown.
+    /// In that case, it must either keep its original contents or fail.
     fn snapshot_view(&self) -> Option<View> {
         None
     }
@@ -187,12 +188,12 @@ pub trait Persistent: Send + Sync + 'static {
         let _ = index;
     }
 
-    /// Returns the index of the last durable command, for a state that commits each command together with its
-    /// [index](Persistent::before_apply). This is called at startup, and commands up to the returned index are not
-    /// replayed. Defaults to 0.
+    /// Returns the index of the last durable command. Implement this if the state makes each command durable as it is
+    /// applied, together with the command's [index](Persistent::before_apply). This is called at startup, and commands
+    /// up to the returned index are not replayed. Defaults to 0.
     ///
-    /// The outputs of those commands are lost. After a crash, a retry on this member with one of their tokens fails
-    /// with [`OutputLost`](crate::ErrorKind::OutputLost).
+    /// The outputs of commands that are not replayed are lost. After a crash, retrying such a command with the same
+    /// token on this member fails with [`OutputLost`](crate::ErrorKind::OutputLost).
     fn applied_index(&self) -> io::Result<u64> {
         Ok(0)
     }

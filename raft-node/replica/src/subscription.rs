@@ -48,8 +48,8 @@ pub enum Gap {
 }
 
 impl<C: Codec> Subscription<C> {
-    /// Returns the next command and its log index. After a gap, every call returns that same gap. This method is cancel
-    /// safe.
+    /// Returns the next command and its log index. Once this has returned a `Gap` error, every later call returns the
+    /// same error. This method is cancel safe.
     pub async fn next(&mut self) -> Result<(u64, C), Gap> {
         match self.items.recv().await {
             // Decoding should not fail, because the member has already decoded the same bytes.

@@ -53,8 +53,8 @@ pub(crate) struct Running<S: Application> {
 }
 
 impl<S: Application> Running<S> {
-    /// Serves the other members until this one shuts down. `refused` resolves if a startup check fails on a report that
-    /// arrives after startup.
+    /// Serves requests from the other members until this member shuts down. The `refused` future resolves if a status
+    /// report that arrives after startup fails one of the startup checks.
     pub(crate) async fn supervise(
         self: Arc<Self>,
         listener: Listener,
@@ -132,7 +132,8 @@ impl<S: Application> Running<S> {
         let (settings, reason) = (self.settings.clone(), lost.clone());
         let noted =
             tokio::task::spawn_blocking(move || directory::keep_down(&settings, note, &reason));
-        // Stop now: no further command may be acknowledged, however long writing the marker takes.
+        // Stop the node without waiting for the marker file to be written, because no further command may be
+        // acknowledged.
         self.node.stop().await;
         // Fails only if the runtime is shutting down.
         let _ = noted.await;
@@ -162,8 +163,8 @@ impl<S: Application> Running<S> {
         reports
     }
 
-    /// Records this member's URL from `addresses` in the membership, as soon as the cluster is available and no other
-    /// member has that URL.
+    /// If the `addresses` setting gives this member a new URL, records that URL in the membership. This waits until the
+    /// cluster is available and no other member has that URL.
     async fn record_address(&self) {
         let (id, pause) = (self.shared.id, self.settings.election_timeout);
         let Some(change) = self.shared.addresses.get(&id).cloned().map(Change::Move) else {
@@ -218,7 +219,8 @@ impl<S: Application> Running<S> {
             };
             let (disk, needed) = (self.snapshots.disk.clone(), path.clone());
             let exists = tokio::task::spawn_blocking(move || disk.exists(&needed)).await;
-            // Recheck the index, because the node removes a snapshot only after its status shows a newer one.
+            // The file may simply have been superseded. The node removes a snapshot only after its status shows a newer
+            // one, so check that the index is still current.
             if matches!(exists, Ok(Ok(false))) && self.node.status().snapshot_index == index {
                 let reason = format!(
                     "{} was deleted or moved while the member ran; if it was moved, move it back before the next start",
@@ -245,7 +247,8 @@ impl<S: Application> Running<S> {
                     .wait_for(|now| now.leader.is_some())
                     .await,
             );
-            // The log must first contain an entry from a leader. Otherwise, this member would look wiped after a crash.
+            // Before announcing, make sure that the log contains an entry from a leader. Otherwise, after a crash, this
+            // member would be mistaken for one whose directory was wiped.
             if self.node.read_index().await.is_err() {
                 sleep(pause / 10).await;
                 continue;

@@ -26,9 +26,9 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// An in-process cluster of real members with an in-memory network and in-memory disks. Member IDs start at 1.
 ///
-/// The election timeout is 200 ms and a snapshot is taken every 20 commands, so that even short tests exercise both. A
-/// member that is more than 5 commands behind a snapshot receives that snapshot. Members use threads and real time, so
-/// do not pause tokio's clock.
+/// The election timeout is 200 ms and a snapshot is taken every 20 commands, so that even short tests exercise
+/// elections and snapshots. A member that is more than 5 commands behind a snapshot receives that snapshot. Members use
+/// threads and real time, so do not pause tokio's clock.
 ///
 /// The methods panic if a member does not exist, fails to start, or is not ready within a minute.
 ///
@@ -219,8 +219,9 @@ impl<S: Application> Cluster<S> {
     /// Checks that all running members have the same state, which detects a nondeterministic `apply`. This waits until
     /// they have applied the same entries, so heal all partitions and stop proposing first.
     ///
-    /// States are compared by their [hashes](crate::Replicated::state_hash). If there are none, the bytes of their
-    /// snapshots are compared regardless of order, which does not detect values that have only swapped places.
+    /// States are compared by their [hashes](crate::Replicated::state_hash). If the state provides no hash, this
+    /// compares how often each byte value occurs in the members' snapshots, which does not detect values that have only
+    /// swapped places.
     pub async fn compare_states(&self) -> Result<(), String> {
         let deadline = Instant::now() + TIMEOUT;
         self.leader().await;

@@ -26,10 +26,10 @@ const OUTPUT_BYTES_MAX: usize = 32 << 20;
 /// Identifies a command, so that it is applied only once no matter how often it is
 /// [proposed](crate::Replica::propose_once).
 ///
-/// A token from [`Replica::token`](crate::Replica::token) records when it was created. It is rejected once the cluster
-/// may have [forgotten](TOKENS_KEPT) it, so its command is never applied twice. A token created from a number, such as
-/// a client's request ID, has no age. If it is retried after the cluster has forgotten it, the command is applied
-/// again.
+/// A token from [`Replica::token`](crate::Replica::token) records when it was created. It is rejected once it is so old
+/// that the cluster may have [forgotten](TOKENS_KEPT) it, so its command is never applied twice. A token created from a
+/// number, such as a client's request ID, does not record when it was created. If such a token is retried after the
+/// cluster has forgotten it, the command is applied again.
 ///
 /// A token can be converted to and from a string, so you can send it to a client or store it in a file.
 ///
@@ -180,8 +180,8 @@ impl Tokens {
     fn seen(&self, token: Token) -> TokenStatus<'_> {
         match self.numbers.get(&token.key) {
             Some(number) => TokenStatus::Before(self.used[number - self.first].output.as_deref()),
-            // A command's index is always greater than its token's `born`, so a token born at or after the horizon
-            // cannot have been forgotten.
+            // A command's index is always greater than its token's `born` index. A token with `born >= horizon`
+            // therefore cannot be one of the forgotten tokens.
             None if token.born < self.horizon => TokenStatus::Unknown,
             None => TokenStatus::Never,
         }

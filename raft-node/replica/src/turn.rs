@@ -1,5 +1,6 @@
-//! The snapshot slot, or "turn", which staggers blocking snapshots across members. The apply thread requests the slot
-//! and the supervisor grants it.
+//! The snapshot slot (`Turn`): a member's permission to write a snapshot that blocks commands. Members take the slot
+//! one at a time, so that they do not all block at once. The apply thread requests the slot, and the supervisor task
+//! grants it.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -8,10 +9,11 @@ use std::{
 
 use tokio::sync::watch;
 
-/// Snapshots faster than this are written immediately, because negotiating a slot would take just as long.
+/// If the last snapshot took less than this many milliseconds, the next one is written immediately, because negotiating
+/// a slot with the other members would take just as long.
 pub(crate) const SLOW_MS: u64 = 100;
 
-/// A member's progress toward its next snapshot. Other members read this from its report.
+/// A member's progress in acquiring the slot for its next snapshot. Other members read this from its status report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub(crate) enum Stage {
     Idle = 0,

@@ -59,8 +59,9 @@ impl DurableLog {
     /// uncommitted entries, then commits entries that remove all other members.
     ///
     /// Entries that never reached this member are lost, even if they were acknowledged to a client. If this member was
-    /// killed, entries committed during its last tick may be lost too, because the commit index is only written with
-    /// the next entry, within one tick, or at shutdown. The sole voter of a cluster loses nothing.
+    /// killed, entries committed during its last tick may be lost too. This is because a new commit index is not
+    /// written immediately, but with the next entry, within one tick, or at shutdown. A member that was already the
+    /// only voter loses nothing.
     ///
     /// Entries up to `applied`, the state machine's applied index, are treated as committed. `context` describes this
     /// member as in [`bootstrap`](DurableLog::bootstrap), and is used only if the member is not yet a voter. etcd:

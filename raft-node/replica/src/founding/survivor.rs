@@ -124,7 +124,8 @@ impl Survivor {
     ) -> Result<(Box<S>, Bookmark), StartError> {
         let (mut state, mut bookmark, _) =
             directory::load(&self.snapshots, &self.log, state, stored)?;
-        // Check before applying any command, because the application may commit it immediately.
+        // Check the cluster name before applying any command, because the application may make the command durable
+        // immediately.
         super::check_name(&bookmark, new)?;
         let (first, ahead) = (bookmark.index, directory::applied_index(&*state)?);
         for entry in self

@@ -1,9 +1,9 @@
 //! A split-brain guard: a member that bootstrapped a single-member cluster watches for signs that the cluster already
 //! exists.
 //!
-//! A wiped member whose settings list only itself cannot know about members that were added later. However, those
-//! members try to open streams to it ten times per second, using its cluster ID. The `stranger` callback returns such a
-//! member.
+//! Suppose that a member's settings list only itself, and that its data directory is wiped. It then cannot know about
+//! members that were added to the cluster later. However, those members try to open streams to it ten times per second,
+//! using the same cluster ID. The `stranger` callback returns the ID of such a member if one has connected.
 
 use std::{future::pending, time::Duration};
 
@@ -32,7 +32,8 @@ pub async fn watch(
     stranger: impl Fn() -> Option<MemberId>,
 ) -> MemberId {
     let begun = Instant::now();
-    // Stop once the cluster has grown, because other members can then add peers that this one does not know yet.
+    // Stop watching once the cluster has more members, because they can legitimately add peers that this member does
+    // not know yet.
     while is_alone() {
         if let Some(stranger) = stranger() {
             return stranger;

@@ -1,8 +1,8 @@
 //! Self-fencing: a marker file prevents a member from restarting once its data is known to be inconsistent with the
 //! cluster.
 //!
-//! Without it, a wiped member would bootstrap a second cluster (split brain) on every start, and the real cluster might
-//! not reach it in time. All functions block.
+//! Without the marker, a wiped member would bootstrap a second cluster (split brain) on every start, and the real
+//! cluster might not reach it in time to stop it. All functions in this module block.
 //!
 //! Invariant: a marker applies to one member ID, so it does not block a member that was re-added under a new ID.
 
@@ -29,7 +29,8 @@ pub fn path(dir: &Path, id: MemberId, extension: &str) -> PathBuf {
 /// Writes a marker durably. The text is only informational, for the operator.
 pub fn write(disk: &dyn Disk, path: &Path, text: &str) -> io::Result<()> {
     let file = disk.create(path)?;
-    // Sync the directory even if the write fails: only the file's existence matters, and that needs less space.
+    // Sync the directory even if the write fails. Only the file's existence matters, and an empty file may still fit on
+    // a full disk.
     let written = file
         .write_at(text.as_bytes(), 0)
         .and_then(|()| file.sync_data());

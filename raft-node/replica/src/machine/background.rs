@@ -43,8 +43,8 @@ impl Writing {
         let write = move || {
             let written = snapshots.write(&head, is_kept, |to| {
                 view(&mut Cancellable(to, &flag))?;
-                // Check for cancellation again, because the view may have ignored the error and left the file
-                // incomplete.
+                // Check for cancellation again, because the application's view may have ignored the cancellation error
+                // and left the file incomplete.
                 Cancellable(to, &flag).flush()
             });
             let _ = done.send(written);

@@ -26,13 +26,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Number of consecutive snapshot failures to tolerate for causes other than a full disk. If exceeded, the member shuts
 /// down, because its log would grow indefinitely without snapshots.
 const FAILURES_MAX: u32 = 30;
-/// Maximum bytes of commands applied while a snapshot is overdue. If exceeded, commands wait for the snapshot.
+/// Maximum number of command bytes to apply while raft is waiting for a snapshot. If exceeded, commands are blocked
+/// until the snapshot is complete.
 const OVERDUE_BYTES_MAX: usize = 256 << 20;
-/// How long commands wait while a view is written for another member. This lets a small state be sent on the first
-/// attempt.
+/// How long to block commands while a snapshot for another member is written in the background. A small state is
+/// written within this time, so it can be sent on raft's first attempt.
 const SEND_WAIT: Duration = Duration::from_millis(50);
-/// How long log compaction is deferred for a file that was written in the background, while waiting for raft to request
-/// it again.
+/// How long to defer log compaction after a snapshot for another member has been written in the background. This gives
+/// raft time to request the snapshot again, so that it can be sent.
 const UNSENT_MAX: Duration = Duration::from_secs(10);
 
 /// Tracks how much of the state is saved, and the snapshots that hold it.
@@ -43,13 +44,13 @@ pub(crate) struct Saved {
     writing: Option<Writing>,
     /// A durable snapshot that has not been passed to raft yet.
     ready: Option<Snapshot>,
-    /// When `newest` was completed for another member. Cleared once it is sent.
+    /// The time at which `newest` was completed, if it was written for another member and has not been sent yet.
     unsent: Option<Instant>,
-    /// Bytes applied since raft requested a snapshot. Cleared once raft receives one.
+    /// Number of bytes applied since raft requested a snapshot. Cleared once raft receives the snapshot.
     pub(super) overdue: Option<usize>,
     /// Index of the last commit of an `OnDisk` state.
     committed: u64,
-    /// Whether saving a diverged state has failed since startup.
+    /// Whether an attempt to write `diverged.backup` has failed since startup.
     cannot_keep: bool,
     failures: u32,
     retry_at: Option<Instant>,
@@ -131,8 +132,9 @@ impl<S: Application> Machine<S> {
     /// Returns the newest snapshot file if it has the current membership, and otherwise writes a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
         let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
-        // An outvoted leader is about to transfer leadership. In a tie it still sends, because no member has a better
-        // claim and the cluster may need the recipient.
+        // A leader whose state hash differs from the majority's is about to transfer leadership, so it sends no
+        // snapshot. In a tie, the leader still sends one, because no other state is more likely to be correct and the
+        // cluster may need the recipient.
         if *self.shared.standing.borrow() == HashAgreement::Outvoted {
             return Err(not_yet(
                 "the state of this member differs from that of most others",
@@ -145,7 +147,8 @@ impl<S: Application> Machine<S> {
             } else if self.is_ahead() {
                 return Err(not_yet("the log is still being replayed"));
             }
-            // If the file needed for a restart is corrupt, replace that too.
+            // If the snapshot file is corrupt, also force a new local snapshot, because a restart may depend on that
+            // file.
             let unfit = self.saved.newest.take();
             if unfit.is_some_and(|(_, file)| file.is_damaged())
                 && let Some(node) = self.shared.node()
@@ -173,7 +176,8 @@ impl<S: Application> Machine<S> {
         newest.filter(|(snapshot, file)| members(snapshot) == now && !file.is_damaged())
     }
 
-    /// Writes a backup, or hands the requester a view to write it from.
+    /// Writes a backup. If the state provides a view, returns the view to the requester instead, which then writes the
+    /// backup itself.
     pub(super) fn back_up(&mut self, BackupWish { path, reply }: BackupWish) {
         self.commit_or_give_up();
         let head = self.bookmark.head();
@@ -185,9 +189,9 @@ impl<S: Application> Machine<S> {
         });
     }
 
-    /// Saves the state once it is known to differ from another member's. It may be the last correct copy, and a
-    /// snapshot could overwrite it. A failed attempt is not retried until the next restart, because each attempt blocks
-    /// commands.
+    /// Saves the state as `diverged.backup` once it is known to differ from another member's. This member may hold the
+    /// last correct copy, and a snapshot from the leader could overwrite it. A failed attempt is not retried until the
+    /// next restart, because each attempt blocks commands.
     pub(super) fn keep_if_different(&mut self) {
         if self.shared.different.lock().is_empty() || self.is_ahead() || self.saved.cannot_keep {
             return;
@@ -291,7 +295,7 @@ impl<S: Application> Machine<S> {
     }
 
     fn begin_writing(&mut self, is_kept: bool, view: View) -> Result<(), SnapshotError> {
-        // The state may not offer a view every time, so release any snapshot slot requested earlier.
+        // An earlier attempt may have had no view and requested a slot for a blocking snapshot. Release that slot.
         self.shared.turn.reset();
         match Writing::start(&self.saved.snapshots, &self.bookmark, is_kept, view) {
             Ok(writing) => self.saved.writing = Some(writing),
@@ -349,7 +353,8 @@ impl<S: Application> Machine<S> {
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
         );
-        // Only kept snapshots are guaranteed to be retried, and a successful retry is what clears the fault.
+        // Report a full disk only for local snapshots (`is_kept`). Only a successful retry clears the fault, and a
+        // snapshot for another member may never be retried.
         if is_kept {
             self.report_full_disk(is_full);
         }

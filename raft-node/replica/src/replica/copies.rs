@@ -35,8 +35,8 @@ impl<S: Application> Replica<S> {
     /// entry.
     ///
     /// This requires a quorum. The timeout no longer applies once the state is being written. The file is durable on
-    /// return. An existing file is replaced only when the new one is complete, which may still happen if this future is
-    /// dropped.
+    /// return. An existing file is replaced only when the new one is complete. The backup may still complete and
+    /// replace the file if this future is dropped.
     ///
     /// Unless the state provides a [view](crate::Replicated::snapshot_view), commands on this member are blocked during
     /// the backup, so run it on a follower. If members have [diverged](crate::Builder::compare_states_every), this
@@ -67,7 +67,7 @@ impl<S: Application> Replica<S> {
                 },
             );
         }
-        // The apply thread removes the request from `backups` when it reaches the mark.
+        // The apply thread removes the request from `backups` when it applies the proposed entry.
         while shared.backups.lock().contains_key(&request) {
             let tried = async {
                 self.await_leader(deadline).await?;

@@ -49,7 +49,7 @@ impl<S: Application> Replica<S> {
     }
 
     /// Permanently removes a member, unless the responsive voters would no longer form a majority. The member [shuts
-    /// down](Replica::ended) when it learns of its removal, which may be at its next start.
+    /// down](Replica::ended) when it learns of its removal, which may not happen until it next starts.
     pub async fn remove(&self, id: impl Into<MemberId>) -> Result<(), Error> {
         self.change(id.into(), Change::Remove).await
     }
@@ -97,8 +97,8 @@ impl<S: Application> Replica<S> {
             .ok_or(Error::new(ErrorKind::Timeout, true))
     }
 
-    /// Transfers leadership if this member is the leader, which saves the cluster an election timeout. A voter whose
-    /// state has diverged from the majority is chosen only if no other voter responds.
+    /// Transfers leadership if this member is the leader, so that the cluster does not have to wait for an election
+    /// timeout. A voter whose state has diverged from the majority is chosen only if no other voter responds.
     pub(super) async fn step_down(&self) {
         let running = &self.running;
         let mut excluded = Vec::from_iter(
@@ -144,7 +144,8 @@ impl<S: Application> Replica<S> {
             }
             match &error.kind {
                 ErrorKind::Refused(_) => refusal = Some(error.kind.clone()),
-                // The deadline merely interrupted the last check, so report the previous refusal instead.
+                // The last attempt merely ran into the deadline, so report why the previous attempt was rejected
+                // instead.
                 ErrorKind::Timeout if !error.may_still_apply => {
                     error.kind = refusal.take().unwrap_or(error.kind)
                 }

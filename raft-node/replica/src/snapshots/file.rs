@@ -129,8 +129,8 @@ impl SnapshotFile {
 pub(crate) struct Reader {
     file: Arc<SnapshotFile>,
     at: u64,
-    /// Offset up to which the checksum has been computed. Bytes that are re-read after a seek are verified only by the
-    /// recipient.
+    /// Offset up to which the checksum has been computed. Bytes that are re-read after a seek are not verified again
+    /// here, only by the member that receives the snapshot.
     summed: u64,
     checksum: u32,
 }

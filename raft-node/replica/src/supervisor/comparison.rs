@@ -1,5 +1,5 @@
-//! Divergence detection. The leader commits a mark, each member hashes its state at that mark, and the members then
-//! exchange their hashes.
+//! Divergence detection. The leader commits a special log entry, called a mark. Each member hashes its state when it
+//! applies the mark, and the members then exchange their hashes.
 //!
 //! Invariants: hashes are only compared at the same index. A mismatch proves that states differ, but not which one is
 //! correct, because a faulty `restore` or a snapshot can produce an incorrect majority. A comparison therefore never
@@ -36,8 +36,8 @@ impl<S: Application> Running<S> {
         gauge.set(0);
         let mut last = Comparison::default();
         loop {
-            // Space the marks far enough apart that every member hashes at each one. Otherwise, members might never
-            // hash at the same mark.
+            // Members rate-limit hashing, so space the `Mark::Compare` entries far enough apart that no member skips
+            // one. Otherwise, members might never have hashes for the same index.
             let half = (self.settings.compare_states_every / 2).max(*shared.hash_pause.lock());
             sleep(half).await;
             if !shared.offers_hash.load(Relaxed) {
@@ -63,7 +63,8 @@ impl<S: Application> Running<S> {
             let was_known =
                 !mem::replace(&mut *shared.different.lock(), different.clone()).is_empty();
             if !was_known && !different.is_empty() {
-                // The apply thread saves the state at the next mark.
+                // Propose another `Mark::Compare` entry, because the apply thread saves the diverged state when it
+                // applies the next one.
                 self.propose_mark().await;
             }
             if standing == HashAgreement::Outvoted && self.node.status().leader == Some(shared.id) {
@@ -111,8 +112,8 @@ impl Comparison {
         }
     }
 
-    /// Returns whether this result should replace `last`. A member that is down must not turn a majority into a tie or
-    /// clear a known difference.
+    /// Returns whether this result should replace `last`. A missing response from a member that is down must not turn a
+    /// majority into a tie, or clear a known difference.
     fn overrules(&self, last: &Comparison) -> bool {
         let known = last.different();
         let is_news = self.different().iter().any(|id| !known.contains(id));
@@ -121,8 +122,8 @@ impl Comparison {
     }
 }
 
-/// Picks the best comparison, preferring one that shows a difference, then the one with the most members, then the
-/// newest.
+/// Compares hashes at each index that this member has hashed, and returns the most informative result. A result that
+/// shows a difference is preferred, then the one with the most members, then the newest.
 fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
     let at = |own: &Hash| {
         let hash = |report: &Report| {
@@ -137,7 +138,8 @@ fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
             others: reports.iter().filter_map(hash).collect(),
         }
     };
-    // A member that stopped long ago must not hide a later difference.
+    // Rank differences first. Otherwise, an old index that includes a member that stopped long ago could hide a later
+    // difference.
     let rank = |found: &Comparison| {
         (
             !found.different().is_empty(),

@@ -1,9 +1,9 @@
 //! Snapshot staggering: members write blocking snapshots one at a time. The leader goes last, after transferring
 //! leadership.
 //!
-//! A member publishes its claim on the snapshot slot before it checks the other members' claims, so two members that
-//! can reach each other never write at the same time. This only affects latency, not correctness: a member that does
-//! not get the slot in time writes its snapshot anyway.
+//! The right to write a snapshot is called the snapshot slot. A member publishes its claim on the slot before it checks
+//! the other members' claims, so two members that can reach each other never write at the same time. This only affects
+//! latency, not correctness: a member that does not get the slot in time writes its snapshot anyway.
 
 use std::time::Duration;
 
@@ -61,7 +61,8 @@ impl<S: Application> Running<S> {
 
     /// Transfers leadership to a voter that reports no fault. If that fails, this member remains the leader.
     pub(super) async fn hand_over(&self, reports: &[Report], cause: &str) {
-        // When nothing is being committed, all members are unhealthy, so that fault disqualifies no one.
+        // If the cluster is not committing anything, every member reports a fault, so do not exclude members for being
+        // unhealthy.
         let is_blocked = self.node.health().borrow().trouble() == Some(Trouble::NoCommits);
         let able = reports
             .iter()

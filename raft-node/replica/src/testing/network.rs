@@ -17,7 +17,7 @@ use transport_http::net::{
     memory::{CONNECTION_BYTES_MAX, MemoryListener, MemoryNetwork},
 };
 
-/// Clones share the same network.
+/// An in-memory network. Clones refer to the same network.
 #[derive(Clone, Default)]
 pub(super) struct Network {
     memory: MemoryNetwork,
