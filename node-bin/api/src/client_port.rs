@@ -6,8 +6,8 @@
 //! time of a put by 20% compared with hyper's server.
 //!
 //! Invariant: [`serve`] joins all connection and stream tasks, and they finish within the shutdown timeout. A
-//! connection with no open request is closed when its slot is needed for a new connection, or if its first request does
-//! not arrive in time.
+//! connection with no open request is closed if the connection limit has been reached and a new client is waiting. A
+//! connection is also closed if its first request does not arrive in time.
 
 mod answer;
 mod authority;
@@ -88,13 +88,16 @@ const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a client that never sent a request has to close its connection after being asked to.
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
-/// The same grace period for an idle connection that is being evicted. It is short because a new connection is waiting.
+/// How long an idle client has to close its connection when it is evicted. This is short because a new connection is
+/// waiting to take its place.
 const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
 /// Maximum size of an HTTP/2 request's headers, in bytes. It has to leave room for auth tokens in the metadata.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
-/// Flood protection: the per-connection limit on streams that the client resets before they are started, and on streams
-/// that are reset because the client violated the protocol. If either count exceeds it, the connection is closed. h2's
-/// defaults of 20 and 1024 are too low: a normal client can cancel more than 20 RPCs at once, and the second count
+/// Flood protection: a connection is closed if either of two counts exceeds this limit. The first counts streams that
+/// the client resets before the server has started them. The second counts streams that the server resets because the
+/// client violated the protocol.
+///
+/// h2's defaults of 20 and 1024 are too low: a normal client can cancel more than 20 RPCs at once, and the second count
 /// accumulates over the connection's lifetime.
 const ABORTED_CALLS_MAX: usize = 10_000;
 /// Interval between TCP keepalive probes on idle connections.
@@ -348,7 +351,8 @@ impl<B: ServerBackend> Port<B> {
         E: Into<EarlyEnd>,
     {
         let mut connection = pin!(connection);
-        // Polling a token takes its lock. A child token keeps connections from contending for the same lock.
+        // Polling a cancellation token takes its lock. Each connection uses its own child token, so that connections do
+        // not contend for one lock.
         let stop = self.stop.child_token();
         let (deadline, late) = tokio::select! {
             biased;
@@ -400,7 +404,8 @@ impl<B: ServerBackend> Port<B> {
         }
     }
 
-    /// Passes the request to the router, with the [`ClientInfo`] and the connection's budget account in its extensions.
+    /// Passes the request to the router, after adding the [`ClientInfo`] and the connection's memory budget account to
+    /// the request's extensions.
     async fn http(
         &self,
         mut request: Request<axum::body::Body>,

@@ -54,11 +54,11 @@ pub struct ClientUrls {
     pub console: Option<Router>,
     /// The connection limits.
     pub shares: ConnectionShares,
-    /// Required for https URLs.
+    /// The TLS configuration, which is required for https URLs.
     pub tls: Option<Tls>,
     /// Tracks the listener and request tasks.
     pub tasks: TaskTracker,
-    /// Cancel this to stop those tasks.
+    /// When cancelled, stops the listener and request tasks.
     pub stop: CancellationToken,
     /// Whether this member bootstrapped its cluster and has been its only member ever since.
     pub founded_alone: bool,
@@ -76,9 +76,9 @@ impl ClientUrls {
         }
     }
 
-    /// Serves `--listen-client-urls` and `--listen-client-http-urls` once this member has published its attributes,
-    /// because its data may be stale until then. A member that cannot become ready starts serving earlier, so that an
-    /// operator can query its status and take a backup.
+    /// Serves `--listen-client-urls` and `--listen-client-http-urls`. Serving starts once this member has published its
+    /// attributes to the cluster, because the member's data may be stale until then. A member that cannot become ready
+    /// starts serving earlier, so that an operator can query its status and take a backup.
     pub async fn serve_clients(
         self: Arc<Self>,
         clients: Vec<ClientListener>,
@@ -158,7 +158,8 @@ impl ClientUrls {
     /// Propagates changes in the member's health to the services. Runs until the future is dropped.
     pub async fn show_health(self: Arc<Self>) {
         let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
-        // By the time the member is reported as behind, it has already been lagging for an election timeout.
+        // Subtract an election timeout from the grace period, because the member has already been lagging for that long
+        // by the time it is reported as behind.
         let config = &self.member.config;
         let patience = config
             .request_timeout()
@@ -169,8 +170,8 @@ impl ClientUrls {
             self.services.set_health(*ready.borrow_and_update(), now);
             let is_stalled = now.behind() == Some(Trouble::DiskStalled);
             stalled_since = is_stalled.then(|| stalled_since.unwrap_or_else(Instant::now));
-            // Keep streams open during a disk stall that is shorter than the request timeout. A stuck member gets no
-            // grace period, because it has already waited that long.
+            // Keep streams open during a disk stall that is shorter than the request timeout. `Trouble::Stuck` gets no
+            // such grace period, because it is only reported after a full request timeout.
             let until = stalled_since.map(|since| since + patience);
             let until = until.filter(|until| Instant::now() < *until);
             let behind = now.behind().filter(|_| until.is_none());

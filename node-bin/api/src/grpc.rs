@@ -1,8 +1,8 @@
 //! The gRPC API of the client port.
 //!
 //! The `methods` module dispatches RPCs and explains how to add one. The `call` module takes each RPC from request to
-//! response. The RPCs themselves are implemented in modules named after etcd's services, which reach the running member
-//! through [`member::backend`](node_member::backend).
+//! response. The handlers are in modules named after etcd's services, and they access the running member through
+//! [`member::backend`](node_member::backend).
 //!
 //! Invariant: every error that also exists in etcd has the same message and status code as in etcd.
 

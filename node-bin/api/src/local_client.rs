@@ -3,7 +3,8 @@
 //! Each request runs as one of the member's tasks and goes through [`Services::call`], just like a request from the
 //! network.
 //!
-//! Invariant: the member's `stop` joins these tasks, and a client never keeps any part of a stopped member alive.
+//! Invariant: stopping the member waits for these tasks to finish, and a client never keeps any part of a stopped
+//! member alive.
 
 use std::{
     future::poll_fn,
@@ -60,7 +61,7 @@ pub struct LocalClient {
 }
 
 impl LocalClient {
-    /// Creates an unauthenticated client. Cancel `stop` before waiting for `tasks`.
+    /// Creates an unauthenticated client. To shut down, the caller must cancel `stop` before it waits for `tasks`.
     pub fn new(
         services: &Arc<Services<RunningMember>>,
         tasks: TaskTracker,
@@ -248,8 +249,8 @@ impl LocalClient {
         path: &'static str,
         mut requests: RequestMessages,
     ) -> Result<Reply, ServerError> {
-        // Shutdown cancels the token before it waits for the tasks, so if the token is not cancelled yet, shutdown will
-        // wait for this task.
+        // Shutdown cancels `stop` before it waits for the tasks. If `stop` is not cancelled yet, shutdown is therefore
+        // certain to wait for this task.
         if self.stop.is_cancelled() {
             return Err(ServerError::Stopped);
         }

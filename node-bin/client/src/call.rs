@@ -111,9 +111,9 @@ impl Requests {
 pub struct Responses {
     /// `None` once the stream has ended.
     body: Option<RecvStream>,
-    /// The bytes that [`begun`](Self::begun) read ahead.
+    /// The first bytes of the body, if [`begun`](Self::begun) has read them ahead.
     first: Option<Bytes>,
-    /// The bytes received so far of the next message, including its prefix.
+    /// The part of the next message that has been received so far, including its prefix.
     received: BytesMut,
     bytes_max: usize,
     pub(crate) slot: StreamSlot,
@@ -179,8 +179,9 @@ impl Responses {
         outcome.unwrap_or_else(missing).map(|()| None)
     }
 
-    /// Waits for the first bytes of the body or the end of the stream. This is needed because, over TLS, etcd sends a
-    /// rejection after the response headers. This method is cancel-safe.
+    /// Waits for the first bytes of the body or the end of the stream. The headers alone do not show that the RPC was
+    /// accepted, because over TLS, etcd sends the headers first and the rejection afterwards. This method is
+    /// cancel-safe.
     pub(crate) async fn begun(&mut self) -> Result<()> {
         self.first = self.next_bytes().await?;
         Ok(())

@@ -1,7 +1,7 @@
 //! The client's request path: authentication, member selection, failover, and retries where they are safe.
 //!
-//! Invariant: as long as some member can serve a request, it does not fail because of another member, unless that other
-//! member may already have applied it.
+//! Invariant: a faulty member does not make a request fail as long as another member can serve it. The exception is a
+//! write that the faulty member may already have applied.
 
 use std::{fmt, mem, sync::Arc, time::Duration};
 
@@ -27,7 +27,8 @@ use crate::{
 };
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
-/// The require-leader header. A member that has no leader rejects requests that carry it, and closes such streams.
+/// The require-leader header. A member that has no leader rejects requests that carry this header, and closes streams
+/// that were opened with it.
 pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
     HeaderName::from_static("hasleader"),
     HeaderValue::from_static("true"),
@@ -36,8 +37,8 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 /// How long [`Client::wait_out`] keeps retrying. This is long enough for several elections.
 const LEADER_CHANGE_MAX: Duration = Duration::from_secs(30);
-/// How long to wait for a rejection after the headers of a stream that may legitimately stay idle. etcd sends the
-/// headers and the rejection back to back.
+/// How long to wait for a possible rejection after the response headers arrive, on a stream that may legitimately stay
+/// idle. When etcd rejects a stream, it sends the rejection immediately after the headers.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
@@ -87,8 +88,8 @@ struct Shared {
     token: Mutex<Option<Option<HeaderValue>>>,
 }
 
-/// A guard that fails over if an attempt is cancelled while the member is silent. Keepalive pings take much longer to
-/// detect a hung member than applications typically wait.
+/// A guard that makes the client fail over if an attempt is cancelled while the member is silent. Keepalive pings are
+/// not enough, because applications typically give up long before a ping detects a hung member.
 struct PendingAttempt<'a> {
     members: &'a Members,
     connection: &'a Arc<Connection>,
@@ -162,8 +163,9 @@ impl Client {
         }
     }
 
-    /// Returns a clone that stops retrying once `retry_timeout` has elapsed. Combined with a long request timeout, this
-    /// waits for a member that is working on the request, but not for one that is down.
+    /// Returns a clone that stops retrying once `retry_timeout` has elapsed. With a short `retry_timeout` and a long
+    /// request timeout, the client waits for a member that is working on the request, but gives up quickly on one that
+    /// is down.
     #[doc(alias = "retry_timeout")]
     pub fn with_patience(&self, retry_timeout: Duration) -> Client {
         Client {
@@ -219,7 +221,8 @@ impl Client {
     }
 
     /// Starts a server-streaming RPC, such as a snapshot download. The timeout applies only until a member accepts the
-    /// request: until the first response or, for a stream that may stay idle, until the response headers.
+    /// request. A request counts as accepted when the first response arrives or, if the stream may stay idle, when the
+    /// response headers arrive.
     ///
     /// # Errors
     /// Same as [`call`](Self::call).
@@ -239,9 +242,9 @@ impl Client {
         Ok(self.exchange(path, first, Flow::Duplex).await?.0)
     }
 
-    /// Retries an idempotent operation on transient errors, because a leader change can lose its proposal. It gives up
-    /// if no member is reachable, so that a wrong endpoint or certificate is reported as quickly as for any other
-    /// request.
+    /// Retries an idempotent operation on transient errors, because its proposal can be lost in a leader change.
+    /// Retrying stops if no member is reachable, so that a wrong endpoint or certificate is reported as quickly as for
+    /// any other request.
     pub(crate) async fn wait_out<T, F>(&self, call: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -279,7 +282,7 @@ impl Client {
         }
     }
 
-    /// Discards the token and returns true if the error calls for re-authentication and a user is configured. The next
+    /// If the error calls for re-authentication and a user is configured, discards the token and returns true. The next
     /// request then authenticates again.
     pub(crate) async fn forget_old_token(&self, text: &str) -> bool {
         let is_old =
@@ -369,8 +372,8 @@ impl Client {
         } = &*self.shared;
         let mut headers = self.metadata.clone();
         headers.extend(token.map(|token| (TOKEN, token)));
-        // Don't require a leader if there is no other member to try, or on a bidirectional stream, which every long
-        // election would then close.
+        // Don't require a leader if there is no other member to try. Don't require one on a bidirectional stream
+        // either, because every long election would then close the stream.
         if policy.needs_leader && flow != Flow::Duplex && self.has_other_members() {
             headers.extend([HAS_LEADER]);
         }

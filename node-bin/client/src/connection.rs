@@ -1,7 +1,8 @@
 //! An HTTP/2 connection to one member.
 //!
-//! Invariants: a connection is established only once the member has responded on it, and is closed if the member stops
-//! responding while a request is open. Unread streams cannot exhaust the connection's flow-control window.
+//! Invariants: a connection counts as established only once the member has responded on it. It is closed if the member
+//! stops responding while a request is open. Streams that the application does not read cannot exhaust the connection's
+//! flow-control window.
 
 use std::{
     io::ErrorKind,
@@ -36,8 +37,8 @@ use crate::{Config, Error, Result};
 const STREAM_WINDOW_MAX: u32 = 2 << 20;
 /// Maximum number of streams per connection. Their windows together fit in the largest HTTP/2 connection window.
 const STREAMS_MAX: usize = 1000;
-/// h2 closes a connection once its unread small frames exceed this budget. It is set high because flow control already
-/// bounds them.
+/// h2 closes a connection once its unread small frames use more memory than this. The limit is high because flow
+/// control already bounds those frames.
 const SMALL_FRAMES_BYTES: usize = 1 << 30;
 /// How many times per keepalive interval the connection is checked for activity.
 const SILENCE_STEPS: u32 = 10;
@@ -46,10 +47,11 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
-    /// Cancelled when the client has failed over because the member was unresponsive. Watches then move as well.
+    /// Cancelled when the client has failed over because the member was unresponsive. The watches on this connection
+    /// then move to another member as well.
     pub(crate) abandoned: CancellationToken,
-    /// Set when this member is found to have no leader while another member has one. A panic leaves it unset, so
-    /// [`Call`](crate::Call) stays unwind safe.
+    /// Set when this member is found to have no leader while another member has one. A panic during that check leaves
+    /// the cell unset, so [`Call`](crate::Call) stays unwind safe.
     pub(crate) cut_off: AssertUnwindSafe<OnceCell<()>>,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
@@ -66,7 +68,7 @@ pub(crate) struct StreamSlot {
 struct State {
     /// Number of times that any RPC on this connection has received data.
     heard: AtomicU64,
-    /// Each open RPC holds a clone, so the reference count tracks their number.
+    /// Each open RPC holds a clone of this `Arc`, so its reference count tracks the number of open RPCs.
     calls: Arc<()>,
     /// The reason the connection was closed.
     ended: OnceLock<String>,
@@ -108,8 +110,8 @@ impl Connection {
             .initial_window_size(config.response_window.clamp(1, STREAM_WINDOW_MAX))
             .initial_connection_window_size(i32::MAX as u32)
             .data_frame_budget(SMALL_FRAMES_BYTES)
-            // h2 counts every frame that arrives for a cancelled stream, and by default closes the connection after
-            // 1024.
+            // Disable this limit. h2 counts every frame that arrives for a cancelled stream, and by default closes the
+            // connection after 1024 of them.
             .max_local_error_reset_streams(None)
             .enable_push(false)
             .handshake(io);
@@ -193,7 +195,7 @@ impl Connection {
     ) -> Result<(ResponseFuture, SendStream<Bytes>)> {
         let scheme = if self.url.is_https() { "https" } else { "http" };
         let request = |host| Request::post(format!("{scheme}://{host}{path}")).body(());
-        // Only a Unix socket path can be an invalid authority.
+        // The authority can be invalid only if it is a Unix socket path, so fall back to `localhost`.
         let request = request(self.url.authority()).or_else(|_| request("localhost"));
         let mut request =
             request.map_err(|error| Error::status(Code::Internal, error.to_string()))?;
@@ -208,8 +210,9 @@ impl Connection {
         opened.map_err(|error| self.unsent(&error))
     }
 
-    /// Classifies the error of an open RPC. A member indicates which streams it has not processed (RFC 9113, section
-    /// 8.7), and h2 reports the GOAWAY only to those streams, so they count as never sent.
+    /// Converts the h2 error of an open RPC to a client error. A GOAWAY or `REFUSED_STREAM` error means that the member
+    /// has not processed the request (RFC 9113, section 8.7), so the request counts as never sent. h2 reports a GOAWAY
+    /// only to the streams that the member has not processed.
     pub(crate) fn failure(&self, error: &h2::Error) -> Error {
         let is_refused = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
         if error.is_remote() && is_refused {

@@ -2,7 +2,7 @@
 //! interoperate with other etcd clients.
 //!
 //! Invariant: a contender holds the lock only after a read has shown that its key exists and is the oldest, and only
-//! while its lease is certain not to have expired.
+//! for as long as its lease cannot have expired.
 
 use std::{
     collections::VecDeque,
@@ -95,8 +95,8 @@ impl Client {
         Ok(self.contender(lease, entry))
     }
 
-    /// Grants a lease that is revoked on drop. A put that is still in flight is then either rejected or has its key
-    /// deleted.
+    /// Grants a lease that is revoked on drop. If the put of the contender's key is still in flight at that point,
+    /// either the put is rejected or the revocation deletes the key.
     async fn contender_lease(&self, ttl: i64) -> Result<Lease> {
         // Retrying is harmless: a lease whose grant response was lost has no keys and simply expires.
         let lease = self.wait_out(|| self.lease(ttl)).await?;
@@ -125,9 +125,9 @@ impl Client {
 }
 
 impl Contender {
-    /// Returns the contender's key, which exists even while it is waiting. Once [`turn`](Self::turn) has returned, a
-    /// write that compares the key's create revision with `rev` is applied only while the lock is held.
-    /// [`Txn::if_held`](crate::Txn::if_held) is safe to use at any time.
+    /// Returns the contender's key, which exists even while the contender is waiting. Once [`turn`](Self::turn) has
+    /// returned, you can fence a write by comparing the key's create revision with `rev`: the write is then applied
+    /// only while the lock is held. [`Txn::if_held`](crate::Txn::if_held) is safe to use even before that.
     pub fn key(&self) -> &LeaderKey {
         &self.own
     }
@@ -198,10 +198,12 @@ impl Contender {
     /// Resolves when the lock may have been lost, because the lease has ended or the key is gone. This method is
     /// cancel-safe.
     ///
-    /// If the lease cannot be renewed, this resolves before the lease expires in the cluster. If another client deletes
-    /// the key or revokes the lease, it resolves only afterwards, by which time the next contender may already hold the
-    /// lock. Detection is usually immediate, but takes 5 s plus the client's timeout if the member hangs, and the rest
-    /// of the lease's TTL if no member responds. Use [`Txn::if_held`](crate::Txn::if_held) to fence writes.
+    /// If the lease cannot be renewed, this resolves before the lease expires in the cluster.
+    ///
+    /// If another client deletes the key or revokes the lease, this resolves only afterwards, by which time the next
+    /// contender may already hold the lock. Such a loss is usually detected immediately. If the member hangs, detection
+    /// takes 5 s plus the client's timeout. If no member responds, it takes the rest of the lease's TTL. Use
+    /// [`Txn::if_held`](crate::Txn::if_held) to fence writes.
     pub async fn lost(&self) {
         let gone = async {
             let mut backoff = Backoff::new();
@@ -215,7 +217,8 @@ impl Contender {
         }
     }
 
-    /// Returns false if the key is gone. Otherwise waits until it should be checked again.
+    /// Returns false if the contender's key is gone. Otherwise waits until the key should be checked again, and returns
+    /// true.
     async fn watch_own_key(&self) -> Result<bool> {
         let key = self.own.key.clone();
         let found = match self.client.call(range(key.clone())).await {
@@ -239,8 +242,8 @@ impl Contender {
         watched.unwrap_or(Ok(())).map(|()| true)
     }
 
-    /// Checks whether the key is still attached to the lease. Once the key is gone, this works even for a user who has
-    /// lost permission to read it.
+    /// Checks whether the contender's key is still attached to the lease. Unlike a read, this can detect that the key
+    /// is gone even if the user has lost permission to read it.
     async fn find_key_in_lease(&self) -> Result<bool> {
         let request = LeaseTimeToLiveRequest {
             id: self.lease.id(),
@@ -324,7 +327,8 @@ impl Observer {
     /// is no candidate, this waits for one. This method is cancel-safe.
     ///
     /// # Errors
-    /// Same as [`Watch::next`], except that after a compaction or a restore it re-reads the leader instead of failing.
+    /// Same as [`Watch::next`], except that after a compaction or a restore, this method re-reads the leader instead of
+    /// failing.
     pub async fn next(&mut self) -> Result<(ResponseHeader, KeyValue)> {
         loop {
             let (header, winner) = self.read().await?;

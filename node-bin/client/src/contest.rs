@@ -1,8 +1,9 @@
 //! etcd's lock and election protocol, shared by the server's services and `etcdctl` (etcd: client/v3/concurrency).
 //!
-//! Each contender creates a key under the lock or election name and attaches it to a lease. The contender with the
-//! oldest key owns the name, and every other contender waits until all older keys have been deleted. This module only
-//! builds the requests and interprets the responses; the caller sends them.
+//! Each contender creates a key under the name of the lock or election, and attaches the key to a lease. The contender
+//! with the oldest key owns the name, which means that it holds the lock or is the leader. Every other contender waits
+//! until all older keys have been deleted. This module only builds the requests and interprets the responses; the
+//! caller sends them.
 //!
 //! Invariant: a contender owns the name only at revisions at which its own key exists.
 
@@ -29,7 +30,7 @@ pub struct Entry {
     pub header: Option<ResponseHeader>,
     /// Previous value of the key, if it existed.
     pub found: Option<Bytes>,
-    /// Whether the contender already owns the name.
+    /// Whether the contender already holds the lock or is the leader.
     pub is_owner: bool,
 }
 
@@ -79,7 +80,7 @@ impl Entry {
 
 /// A contender's position in the queue. The contender checks it again after each wait.
 pub enum Place {
-    /// The contender owns the name as of this header's revision.
+    /// The contender holds the lock or is the leader, as of this header's revision.
     First(Option<ResponseHeader>),
     /// The contender must wait until this watch reports a deletion or ends.
     Behind(WatchCreateRequest),
@@ -111,7 +112,7 @@ impl Place {
     }
 }
 
-/// Builds a request that reads the key of the name's current owner.
+/// Builds a request that reads the key of the current lock holder or election leader.
 pub fn owner(name: &[u8]) -> RangeRequest {
     RangeRequest {
         // '0' is the byte that follows '/'.
@@ -123,7 +124,7 @@ pub fn owner(name: &[u8]) -> RangeRequest {
     }
 }
 
-/// Builds a comparison that is true if no key under the name is older than `own`.
+/// Builds a comparison that is true if no contender for the same lock or election has a key older than `own`.
 pub(crate) fn none_older(own: &LeaderKey) -> Compare {
     let all = owner(&own.name);
     Compare {
@@ -133,8 +134,9 @@ pub(crate) fn none_older(own: &LeaderKey) -> Compare {
     }
 }
 
-/// Builds the watch for an observer whose read of the [`owner`] returned `header`. It watches the leader's key or, if
-/// there is no leader, all keys under the name, because any of them may become the leader.
+/// Builds the watch request for an election observer. `header` comes from the observer's read of the [`owner`]. The
+/// watch covers the leader's key. If there is no leader, it covers all keys under the election's name, because any of
+/// them may become the leader.
 pub fn observation(
     name: &[u8],
     leader: Option<&KeyValue>,

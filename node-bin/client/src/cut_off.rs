@@ -12,8 +12,8 @@ use crate::{Client, client::HAS_LEADER, connection::Connection};
 
 /// Interval between checks, and the timeout of each check.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The RPC used as a probe. Every member serves it without authentication, and rejects it if a leader is required but
-/// absent.
+/// The RPC used as a probe. Every member serves it without authentication. If the request has the require-leader
+/// header, a member that has no leader rejects it.
 const PROBE: &str = "/grpc.health.v1.Health/Check";
 
 /// Resolves when the connection's member is found to be partitioned. Concurrent callers share a single check.
@@ -25,7 +25,7 @@ pub(crate) async fn detect(client: Client, connection: Arc<Connection>) {
 
 async fn check(client: &Client, connection: &Arc<Connection>) {
     let any = (client.with_timeout(INTERVAL)).with_metadata([HAS_LEADER].into_iter().collect());
-    // Use a separate connection, because the watches may have used up all the streams on theirs.
+    // Use a separate connection, because the watches may have used up all the streams on the existing one.
     let own = any.with_endpoints(&[connection.url.to_string()]);
     let own = own.map(|own| own.with_patience(Duration::ZERO));
     let mut other_has_leader = false;

@@ -47,8 +47,8 @@ pub enum Error {
     /// The RPC was interrupted before it completed. A write may or may not have been applied.
     #[error("the connection to the member was closed: {0}")]
     Broken(String),
-    /// The request timed out. A write may or may not have been applied. The source is the last attempt's error, such as
-    /// a rejected certificate, which is also appended to the message.
+    /// The request timed out. A write may or may not have been applied. The error's source is the failure of the last
+    /// attempt, such as a rejected certificate. That failure is also appended to the error message.
     #[error("context deadline exceeded{}", .0.as_ref().map(|last| format!(": {last}")).unwrap_or_default())]
     Timeout(#[source] Option<Box<Error>>),
     /// The lease of a lock or an election candidate has ended, or its key has been deleted.

@@ -3,8 +3,8 @@
 //! During a graceful shutdown, etcd rejects new streams for 7 s but continues to serve open ones. For a client with a
 //! single endpoint, an open stream is the only way to keep a short lease alive through that period.
 //!
-//! Invariant: every outstanding request on the stream corresponds to a renewal in the queue, so a response is never
-//! credited to a later renewal.
+//! Invariant: every outstanding request on the stream corresponds to a renewal in the queue, so the response to an
+//! earlier renewal is never mistaken for the response to a later one.
 
 use std::{collections::VecDeque, time::Duration};
 

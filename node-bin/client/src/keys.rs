@@ -11,7 +11,7 @@ use crate::{Client, Lease, Result, Watch};
 
 /// These methods return the same errors as [`Client::call`].
 impl Client {
-    /// Returns a handle for operations on one key, which may be borrowed: `client.key(&name).get()`.
+    /// Returns a handle for operations on one key. The key can be passed by reference: `client.key(&name).get()`.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Key<'_> {
         Key {
             client: self,

@@ -1,7 +1,7 @@
 //! Leases that are kept alive in the background.
 //!
-//! Invariant: the TTL is counted from the moment a renewal was sent, so the client considers a lease ended no later
-//! than it expires in the cluster.
+//! Invariant: the TTL is counted from the moment a renewal was sent, so the client never considers a lease alive after
+//! it has expired in the cluster.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -42,7 +42,8 @@ pub struct Lease {
     end: watch::Receiver<Instant>,
     _renewals: AbortOnDropHandle<()>,
     revokes_on_drop: AtomicBool,
-    /// Kept because the lease may be dropped on a thread outside the runtime.
+    /// The runtime for the background revocation. It is stored because the lease may be dropped on a thread outside the
+    /// runtime.
     runtime: Handle,
 }
 
@@ -86,8 +87,8 @@ impl Client {
         for_renewal(self, ttl).call(request).await
     }
 
-    /// Like [`renew`](Self::renew), but for repeated renewals. If the client has a single endpoint, they share one
-    /// stream.
+    /// Like [`renew`](Self::renew), but for repeated renewals. If the client has a single endpoint, the renewals share
+    /// one stream.
     #[doc(hidden)]
     pub async fn renew_on(
         &self,
@@ -118,8 +119,9 @@ impl Lease {
     /// Whether the lease may have ended, because it could not be renewed in time or a renewal found that it no longer
     /// exists. Once true, this stays true.
     ///
-    /// This becomes true before the lease expires in the cluster. A revocation by another client is only noticed at the
-    /// next renewal, which takes up to a third of the TTL, or the full TTL if no member responds.
+    /// If renewals fail, this becomes true before the lease expires in the cluster. If another client revokes the
+    /// lease, this client only notices at the next renewal. That takes up to a third of the TTL, or the full TTL if no
+    /// member responds.
     pub fn has_ended(&self) -> bool {
         *self.end.borrow() <= Instant::now()
     }
@@ -156,7 +158,8 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         if *self.revokes_on_drop.get_mut() {
-            // By then the lease will have expired anyway, unless a new leader has extended it.
+            // Stop retrying after this limit. By then the lease will have expired anyway, unless a new leader has
+            // extended it.
             let limit = time_to_live(self.ttl).max(self.client.timeout.min(REVOKE_ATTEMPT_MAX));
             let revocation = keep_revoking(self.client.clone(), self.id, self.ttl);
             self.runtime
@@ -200,7 +203,8 @@ async fn revoke(client: &Client, id: i64) -> Result<()> {
 
 async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {
     let mut stream = KeepAliveStream::default();
-    // With a single endpoint, renew early to get the stream open, but not so early that a briefly held lock needs it.
+    // With a single endpoint, send the first renewal early, to open the keep-alive stream. Still wait a little, so that
+    // a briefly held lock never has to open one.
     let mut pause = Lease::interval(ttl) / if client.has_other_members() { 1 } else { 8 };
     loop {
         let (until, mut backoff) = (*end.borrow(), Backoff::new());

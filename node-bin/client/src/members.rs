@@ -87,7 +87,8 @@ impl Members {
         }
     }
 
-    /// [Fails over](Self::leave) from an unresponsive member. If there is another member, watches move too.
+    /// [Fails over](Self::leave) from an unresponsive member. If there is another member, the connection's watches also
+    /// move to it.
     pub(crate) fn abandon(&self, connection: &Arc<Connection>) {
         self.leave(connection);
         if self.count() > 1 {

@@ -1,7 +1,7 @@
 //! Key namespacing: adds a prefix to every key in a request and strips it from every key in a response (etcd:
 //! client/v3/namespace).
 //!
-//! Invariant: no key-value request can reach a key outside the prefix, and no response mentions one.
+//! Invariant: no key-value request can reach a key outside the prefix, and no response contains such a key.
 
 use bytes::Bytes;
 use kvstore_pb::{

@@ -1,6 +1,6 @@
 //! Paginated listing, and the list-and-watch pattern built on it.
 //!
-//! Invariant: all pages of a list are read at the same revision, and the watch starts at the next one.
+//! Invariant: all pages of a list are read at the same revision, and the watch starts at the revision after that.
 
 use kvstore_pb::{
     etcdserverpb::{RangeRequest, WatchCreateRequest},

@@ -99,8 +99,7 @@ impl RetryPolicy {
     pub(crate) fn repeats_after(self, error: &Error, has_others: bool) -> bool {
         match error {
             Error::Connect { .. } => true,
-            // A member checks for both of these conditions before it processes the request, so even a write can be
-            // retried.
+            // A member returns these two errors before it processes the request, so even a write can be retried.
             _ if error.says(FOR_LEARNER) => has_others,
             _ if error.says(NO_LEADER) => true,
             _ => self.is_idempotent && error.is_transient(),

@@ -71,7 +71,7 @@ impl Txn {
         self.require(equal(copied(key), CompareTarget::Value, value))
     }
 
-    /// Requires that the key has not been modified or deleted since `read` was read.
+    /// Requires that the key has not been modified or deleted since the read that returned this key-value pair.
     pub fn if_unchanged(self, read: &KeyValue) -> Txn {
         let revision = TargetUnion::ModRevision(read.mod_revision);
         self.require(equal(read.key.clone(), CompareTarget::Mod, revision))

@@ -41,17 +41,17 @@ const STEADY: Duration = Duration::from_secs(1);
 /// [transient](Error::is_transient). Cancellation by the member is always such an error.
 ///
 /// # After a restore
-/// A watch fails with [`Error::Diverged`] if it resumes on a cluster with a different ID, or with a lower revision than
-/// it has already seen. It cannot detect a restore if the restored cluster has the same ID and has already reached that
-/// revision again, or if a proxy keeps the stream open. In those cases it misses events. Restore with `--bump-revision`
-/// and `--mark-compacted` to make every watch fail instead.
+/// A watch fails with [`Error::Diverged`] if it resumes on a cluster that has a different ID, or a lower revision than
+/// the watch has already seen. The watch cannot detect a restore if the restored cluster has the same ID and has
+/// already reached that revision again, or if a proxy keeps the stream open. In those cases, the watch misses events.
+/// Restore with `--bump-revision` and `--mark-compacted` to make every watch fail instead.
 #[must_use = "the watch ends when this is dropped"]
 pub struct Watch {
     client: Client,
     /// The request to resume with. It starts at the first revision that has not been returned yet.
     request: WatchCreateRequest,
-    /// The attempt in progress. It runs as a task because it holds the client's locks, and the caller may stop polling
-    /// at any time.
+    /// The attempt to open a stream, if one is in progress. It runs as a separate task because it holds the client's
+    /// locks, and would otherwise block other requests if the caller stopped polling the watch.
     opening: Option<AbortOnDropHandle<Result<(OpenWatch, WatchResponse)>>>,
     open: Option<OpenWatch>,
     /// The member's response to the most recent create request, or its `canceled` response.
@@ -60,11 +60,12 @@ pub struct Watch {
     returns_canceled: bool,
     /// Whether the `Stream` has ended.
     has_failed: bool,
-    /// Set after the first attempt.
+    /// The backoff between attempts to open a stream. `None` before the first attempt.
     backoff: Option<Backoff>,
     /// The header with the highest revision so far.
     seen: Option<ResponseHeader>,
-    /// The message for `Error::Diverged`. It is stored because the evidence disappears once the cluster catches up.
+    /// The message for `Error::Diverged`. It is stored because the divergence can no longer be detected once the
+    /// cluster's revision catches up.
     divergence: Option<String>,
     resumes_as_go: bool,
 }
@@ -184,8 +185,8 @@ impl Watch {
         }
     }
 
-    /// Closes the stream to the member, releasing any buffered responses. The next call resumes where the watch left
-    /// off.
+    /// Closes the stream to the member, releasing any buffered responses. The watch resumes where it left off when it
+    /// is next polled.
     pub fn pause(&mut self) {
         (self.opening, self.open) = (None, None);
     }
@@ -235,7 +236,8 @@ impl Watch {
             let Some(open) = &mut self.open else {
                 continue;
             };
-            // It is safe to recreate this future on each poll: it holds no state, and h2 and the task keep the waker.
+            // It is safe to recreate this future on each poll. It holds no state, and the waker stays registered with
+            // h2 and with the `cut_off` task.
             let next = pin!(open.next()).poll(cx);
             let Poll::Ready(next) = next else {
                 if self.resumes_as_go || open.abandoned.poll_unpin(cx).is_pending() {
@@ -375,8 +377,8 @@ impl OpenWatch {
     }
 }
 
-/// Fails if the cluster that returned `now` cannot share its history with the one that returned `seen`. The check reads
-/// the watched `key`, because the user is known to have permission for it.
+/// Fails if the cluster that returned the header `now` cannot be a continuation of the cluster that returned `seen`. If
+/// the check needs a read, it reads the watched `key`, because the user is known to have permission for that key.
 async fn check_history(
     client: &Client,
     key: Bytes,

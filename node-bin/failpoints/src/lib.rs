@@ -1,8 +1,8 @@
 //! Failpoints for the `node-bin` server, with the same names and control protocol as etcd's gofail. Tests set them
 //! through the `GOFAIL_FAILPOINTS` environment variable, or over HTTP at the address in `GOFAIL_HTTP`.
 //!
-//! Invariant: when a failpoint terminates the process, in-flight responses to failpoint requests are sent first, and no
-//! shutdown code writes any more data.
+//! Invariant: before a failpoint terminates the process, in-flight responses from the failpoint HTTP endpoint are sent.
+//! No shutdown code gets to write any more data.
 
 #![forbid(unsafe_code)]
 
@@ -150,7 +150,8 @@ impl failpoint::Failpoints for Failpoints {
 }
 
 impl Failpoints {
-    /// Evaluates a failpoint's terms. Sleeping and failing are left to the caller.
+    /// Evaluates a failpoint's terms. If the resulting action is to sleep or to return an error, the caller must carry
+    /// it out.
     fn run(&self, name: &'static str) -> Action {
         let mut terms = self.points[name].lock();
         let action = terms.as_mut().map_or(Action::Nothing, Terms::next);

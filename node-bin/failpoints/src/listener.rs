@@ -64,7 +64,7 @@ impl Drop for Listener {
     fn drop(&mut self) {
         self.stop = None;
         if let Some(thread) = self.thread.take() {
-            // A panic has already been logged.
+            // If the thread panicked, the panic has already been logged.
             let _ = thread.join();
         }
     }
@@ -86,7 +86,7 @@ async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::R
     }
 }
 
-/// Serves one request. A `panic` action waits until the response has been sent.
+/// Serves one request. If a failpoint's `panic` action triggers meanwhile, it waits until the response has been sent.
 async fn serve(stream: TcpStream, failpoints: &'static Failpoints) {
     let answering = OnceLock::new();
     let service = service_fn(|request: Request<Incoming>| {

@@ -36,9 +36,9 @@ struct Term {
 
 #[derive(Debug)]
 enum Condition {
-    /// Met with this probability.
+    /// The condition is met with this probability.
     Chance(f64),
-    /// Met this many more times.
+    /// The condition is met this many more times.
     Times(u64),
 }
 

@@ -8,7 +8,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use super::{Field, Kind, Message, generated::api};
 
-/// Length at which the output is truncated. The last value may run past it, for example because of escape sequences.
+/// Length at which the output is truncated. The last value may exceed this limit, for example because of escape
+/// sequences.
 const TEXT_MAX: usize = 4096;
 /// Marks truncated output.
 const CUT: &str = "...";
@@ -75,7 +76,7 @@ fn fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> 
 
 /// Whether a field holds user data or a secret.
 fn is_secret(name: &str) -> bool {
-    // `Val` and `PrevValue` belong to v2 requests.
+    // `Val` and `PrevValue` are fields of etcd v2 requests.
     ["value", "Val", "PrevValue"].contains(&name)
         || name.ends_with("assword")
         || name.ends_with("token")

@@ -27,7 +27,7 @@ use crate::grpc::{
 /// Fixed memory overhead per request, in addition to its headers and body: its future and its h2 stream.
 const CALL_BYTES: usize = 4 << 10;
 
-/// The admission state of a request that has arrived.
+/// What admission control tracks for a request that has arrived, including the memory charged for it.
 pub(super) struct Arrival {
     share: Share,
     intake: Option<Intake>,
@@ -45,8 +45,8 @@ impl Arrival {
         }
     }
 
-    /// Whether to shed the request because the budget has no room for it to wait. Rejections are counted in the
-    /// metrics.
+    /// Whether to reject the request because the memory budget has no room for another waiting request. Rejections are
+    /// counted in the metrics.
     fn is_refused(&self) -> bool {
         let account = self.share.account();
         let is_refused = !account.may_wait(self.traffic == Traffic::Urgent);
@@ -56,8 +56,8 @@ impl Arrival {
         is_refused
     }
 
-    /// Charges the budget for data that the client has sent ahead. Returns true if the request must be shed as a
-    /// result.
+    /// Charges the memory budget for request data that has arrived but that the handler has not read yet. Returns true
+    /// if the request must be rejected as a result.
     fn overflows(&self, cx: &mut Context<'_>) -> bool {
         self.intake.as_ref().is_some_and(|intake| intake.fill(cx)) && self.is_refused()
     }
@@ -105,7 +105,7 @@ pub(super) async fn answer(
         headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     let mut stream = reply.send_response(head, false)?;
-    // Release the request's permit: a stream that is merely open does not count as in flight.
+    // Release the request's memory permit, because a stream that is merely open does not count as in flight.
     arrival.share.resize(0);
     if let ResponseBody::Message(message) = body {
         let piece = Piece::new(message, arrival.share.account());
@@ -131,8 +131,8 @@ pub(super) async fn answer(
     Ok(())
 }
 
-/// A response whose headers have been sent. It does not reserve flow-control capacity itself; h2 does that for the
-/// chunks it has queued.
+/// A response whose headers have been sent and whose body is still being sent. It does not need to reserve flow-control
+/// capacity, because h2 reserves capacity for the chunks in its own queue.
 struct Sending {
     arrival: Arrival,
     body: Outgoing,

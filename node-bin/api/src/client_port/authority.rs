@@ -32,7 +32,7 @@ enum FirstAuthority {
 
 /// Tracks the position in a connection's sequence of frames.
 pub(super) struct Frames {
-    /// Number of bytes to skip.
+    /// Number of upcoming bytes that can be passed on without inspection.
     skipped: usize,
     authority: FirstAuthority,
 }
@@ -69,8 +69,8 @@ impl Frames {
                 let Some(payload) = rest.get_mut(..length) else {
                     return checked;
                 };
-                // `:authority` is always in this frame, because it precedes the regular headers, which may spill over
-                // into CONTINUATION frames.
+                // `:authority` is always in this frame, because it precedes the regular headers. Only those may spill
+                // over into CONTINUATION frames.
                 let replaced =
                     headers(flags, payload).is_some_and(hpack::replace_invalid_authority);
                 if replaced {

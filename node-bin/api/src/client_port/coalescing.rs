@@ -4,8 +4,8 @@
 //! sends them together at the end of each poll of the connection. The only output that may be delayed further is a ping
 //! acknowledgement, which can wait for the next response.
 //!
-//! Invariant: after a poll, the buffer holds at most such an acknowledgement, unless the socket is full. The buffer
-//! never exceeds `GATHERED_BYTES_MAX` plus one frame.
+//! Invariant: after a poll, the buffer is empty or holds only a delayed ping acknowledgement, unless the socket is
+//! full. The buffer never exceeds `GATHERED_BYTES_MAX` plus one frame.
 
 use std::{
     io, mem,
@@ -25,12 +25,13 @@ use tokio::{
 /// How many bytes a connection buffers and sends before yielding to other tasks on the thread. With 64 KiB, event
 /// throughput to 1000 watchers would drop by a sixth.
 const GATHERED_BYTES_MAX: usize = 240 << 10;
-/// The same limit under memory pressure. It is lower because a slow client's buffer is always full.
+/// Replaces `GATHERED_BYTES_MAX` under memory pressure. The limit is lower because a slow client's buffer is always
+/// full.
 const PRESSED_BYTES_MAX: usize = 32 << 10;
 
 /// Frames are copied in chunks of this size, because glibc 2.36 uses `rep movsb` for longer copies. On AMD processors,
-/// that can be 20 times slower if the destination's page offset is a few bytes greater than the source's, as it is
-/// here.
+/// that instruction can be 20 times slower if the destination's page offset is a few bytes greater than the source's,
+/// which is the case here.
 const COPIED_BYTES: usize = 2 << 10;
 
 /// Size of the data frames into which h2 splits a large response. A frame of this size is probably followed by more.
@@ -42,7 +43,7 @@ const PONG_DELAY_MAX: Duration = Duration::from_millis(100);
 const PONG: [u8; 5] = [0, 0, 8, 6, 1];
 /// Total length of a ping acknowledgement frame.
 const PONG_BYTES: usize = 17;
-/// Offset of the type in a frame header, followed by the frame types sent during the handshake.
+/// Offset of the type field in a frame header. The next two constants are the frame types sent during the handshake.
 const TYPE_AT: usize = 3;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
@@ -95,7 +96,7 @@ pub(super) fn coalesce<T>(io: T) -> (CoalescingIo<T>, Output<T>) {
 }
 
 impl<T: AsyncWrite + Unpin> Output<T> {
-    /// Call this before the connection is polled.
+    /// Prepares the buffer for the next poll of the connection. Call this before each poll.
     pub(super) fn begin_turn(&self, is_under_pressure: bool) {
         let output = &mut *self.shared.lock();
         output.has_written = false;
@@ -125,15 +126,16 @@ impl<T: AsyncWrite + Unpin> Output<T> {
         }
         self.pong_timer.take_if(|timer| timer.is_elapsed());
         if !output.unsent.is_empty() {
-            // A client may ping right after the handshake and wait for the acknowledgement before its first request.
+            // Handshake frames do not count as a response, because a client may ping right after the handshake and wait
+            // for the acknowledgement before it sends its first request.
             let is_handshake = matches!(
                 output.unsent.get(TYPE_AT),
                 Some(&(SETTINGS | WINDOW_UPDATE))
             );
             output.is_responding = !output.is_pong() && !is_handshake;
         }
-        // An I/O error surfaces on the connection's next read or write. A full socket wakes the task once it is
-        // writable again.
+        // An I/O error is ignored here, because the connection's next read or write reports it. If the socket is full,
+        // the task is woken when the socket becomes writable again.
         if output.poll_send(cx).is_ready() && mem::take(&mut output.has_more) {
             cx.waker().wake_by_ref();
         }

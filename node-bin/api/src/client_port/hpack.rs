@@ -152,7 +152,8 @@ impl Text {
 /// Decodes a Huffman-coded ASCII string.
 fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    // For the current character: the code so far, its length, and the first code of that length.
+    // These track the character being decoded: the bits read so far, their count, and the first Huffman code of that
+    // length.
     let (mut code, mut length, mut first) = (0, 0, 0);
     let bits = bytes.iter().flat_map(|byte| {
         (0..8)

@@ -1,6 +1,7 @@
 //! Serves an HTTP/1.1 connection with hyper, including a WebSocket that it may be upgraded to.
 //!
-//! Invariant: both run in the connection's task, so they share its connection slot, budget account and timeouts.
+//! Invariant: the HTTP connection and its WebSocket run in the same task, so they count once against the connection
+//! limit, and share a memory budget account and timeouts.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -17,9 +18,9 @@ use crate::{grpc::caller::ClientInfo, http::gateway};
 
 /// Timeout for reading a request's headers, which is also the idle timeout.
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);
-/// Maximum size of one socket read. hyper reads request bodies ahead, outside the in-flight budget, and doubles its
-/// buffer whenever a read fills it. Capping reads keeps that buffer at 64 KiB. hyper's own buffer limit is not used
-/// because it would also limit the header size.
+/// Maximum size of one socket read. hyper reads request bodies ahead into a buffer that is not charged to the in-flight
+/// budget, and doubles that buffer whenever a read fills it. Capping the size of reads keeps the buffer at 64 KiB.
+/// hyper's own buffer limit is not used because it would also limit the header size.
 const READ_BYTES_MAX: u64 = 60 << 10;
 
 impl<B: ServerBackend> Port<B> {
@@ -52,7 +53,8 @@ impl<B: ServerBackend> Port<B> {
         });
         let io = StallGuard::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
         let connection = http1::Builder::new()
-            // Without vectored writes, hyper may copy a chunk and release its permit before it reaches the socket.
+            // Without vectored writes, hyper may copy a response chunk and drop the original, which would release the
+            // chunk's memory permit before the data reaches the socket.
             .writev(true)
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_DEADLINE)
@@ -69,8 +71,8 @@ impl<B: ServerBackend> Port<B> {
         slot.permit.activate();
         let io = TokioIo::new(upgrade.await?);
         let session = websocket::serve(io, |body| respond(call.map(|()| body)));
-        // Boxed so that it does not inflate every connection's future. It needs no shutdown callback, because shutdown
-        // already ends streaming RPCs.
+        // The WebSocket session is boxed so that it does not inflate every connection's future. It needs no shutdown
+        // callback, because shutdown already ends streaming RPCs.
         self.drive(Box::pin(session), &slot, |_| ()).await
     }
 }

@@ -4,8 +4,8 @@
 //! written with a separate system call. Instead, all ready RPCs run first, and the connection then writes their
 //! responses together.
 //!
-//! Invariant: a slow RPC does not block the others. Streaming responses get their own tasks, as do new RPCs on a
-//! connection that already has many open, so that they can use all cores.
+//! Invariant: a slow RPC does not block the others. Streaming responses get their own tasks. So do new RPCs on a
+//! connection that already has many RPCs open, which lets a busy connection use all cores.
 
 use std::{
     future::Future,
@@ -50,11 +50,11 @@ pub(super) struct Http2<T, S, C> {
     keepalive: Option<Keepalive>,
     is_closing: bool,
     start: S,
-    /// Panics are caught so that, as with a separate task, they only affect the RPC that panicked.
+    /// The RPCs that run inside this task. Panics are caught so that one RPC's panic does not affect the others.
     calls: FuturesUnordered<CatchUnwind<AssertUnwindSafe<C>>>,
     tasks: TaskTracker,
     wakeup: Arc<ConnectionWaker>,
-    /// Wakes `wakeup`.
+    /// The `Waker` for `wakeup`, which is passed to h2 when the connection is polled.
     waker: Waker,
 }
 
@@ -194,8 +194,8 @@ where
     }
 }
 
-/// Wakes the task when its connection has work to do. While the task is running, it only sets a flag, which avoids a
-/// redundant poll after every response.
+/// Wakes the connection's task when the connection has work to do. If the task is already running, the waker only sets
+/// a flag, which avoids a redundant poll after every response.
 #[derive(Default)]
 struct ConnectionWaker {
     is_woken: AtomicBool,

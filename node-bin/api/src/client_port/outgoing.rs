@@ -2,7 +2,7 @@
 //! and its next chunk is produced only when the client has consumed the previous one.
 //!
 //! h2 and hyper drop a buffer once they have written its last byte, or when its stream or connection closes. Each chunk
-//! ([`Piece`]) therefore owns its permit.
+//! ([`Piece`]) owns its memory permit, so the permit is released at that same moment.
 //!
 //! Invariant: the next chunk is requested only when less than a quarter of a chunk remains unwritten.
 
@@ -33,9 +33,10 @@ const FRAME_BYTES: usize = 256;
 pub(super) struct Piece {
     bytes: Bytes,
     share: Share,
-    /// The progress of the chunk's response, and how much this chunk adds to its unwritten bytes.
+    /// The progress tracker of the response that this chunk belongs to, and the number of bytes that this chunk adds to
+    /// the tracker's `unwritten` count.
     progress: Option<(Arc<Progress>, usize)>,
-    /// The connection's write count at the time the chunk was queued.
+    /// The number of writes that the connection had made when this chunk was queued.
     queued_at: u64,
 }
 
@@ -49,7 +50,8 @@ impl Piece {
         }
     }
 
-    /// Whether the connection has so little unsent data that it cannot hold up other clients, even if it is never read.
+    /// Whether the connection has so little unsent data that it cannot make other clients wait for memory, even if its
+    /// own client never reads that data.
     pub(super) fn is_quiet(&self) -> bool {
         self.share.account().is_quiet(Kind::Answer)
     }
@@ -85,10 +87,10 @@ impl Drop for Piece {
 }
 
 struct Progress {
-    /// The connection's write count when this response last made progress or started waiting.
+    /// The number of writes that the connection had made when this response last made progress or started waiting.
     moved_at: AtomicU64,
     unwritten: AtomicUsize,
-    /// Registered only while the sender is waiting for a chunk to be written.
+    /// The waker of the sending task. It is registered only while that task is waiting for a chunk to be written.
     sender: AtomicWaker,
     /// Keeps the connection from counting as idle until the last chunk has been written.
     _open: OpenRequest,
@@ -100,8 +102,8 @@ pub(super) struct Outgoing {
     account: Account,
     progress: Arc<Progress>,
     stall: Stall,
-    /// Whether a chunk has been requested. The body must then be polled until it yields the chunk, because it may be
-    /// granted a permit in the meantime.
+    /// Whether the body has been asked for a chunk and has not yielded it yet. If so, it must be polled until it does,
+    /// because it may be granted a memory permit in the meantime.
     is_pulling: bool,
 }
 
@@ -127,7 +129,7 @@ impl Outgoing {
 
     /// Starts tracking a chunk as part of this response.
     pub(super) fn follow(&self, mut piece: Piece) -> Piece {
-        // Apply a minimum weight, because a small chunk may keep a large buffer alive.
+        // Count every chunk as at least `SMALL_BYTES`, because a small chunk may keep a large buffer alive.
         let weight = piece.remaining().max(SMALL_BYTES);
         piece.queued_at = self.account.transfer().writes.load(Relaxed);
         if self.progress.unwritten.fetch_add(weight, SeqCst) == 0 {
@@ -149,8 +151,9 @@ impl Outgoing {
 
     /// Ready when the client has not read anything for several seconds while other clients are waiting for memory.
     ///
-    /// h2 serves a connection's streams round-robin, so writes on sibling streams count as progress. That stops once a
-    /// newer chunk overtakes this response, which shows that this stream's own flow-control window is closed.
+    /// h2 serves a connection's streams round-robin, so writes on the connection's other streams also count as progress
+    /// for this response. They stop counting once h2 writes a chunk that was queued after this response last made
+    /// progress, because that shows that this stream's own flow-control window is closed.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
             let (transfer, own) = (

@@ -21,7 +21,7 @@ pub enum Security {
     Plain,
     /// Only `https`.
     Tls(Tls),
-    /// Both on the same address.
+    /// Both `http` and `https` on the same address.
     Either(Tls),
 }
 

@@ -71,7 +71,8 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     };
     let closed = async {
         let reason = reason.into();
-        // If the client initiated the close, this fails, and the flush sends the library's reply instead.
+        // If the client initiated the close, `close` fails, and the flush below sends the library's automatic reply
+        // instead.
         let _ = socket.close(Some(CloseFrame { code, reason })).await;
         let _ = socket.flush().await;
         socket.get_mut().shutdown().await?;
@@ -92,7 +93,7 @@ async fn receive(
             break;
         }
         if message.is_text() || message.is_binary() {
-            // This fails for a unary request that has already received its message.
+            // Sending fails if the RPC is unary and has already received its one message.
             let _ = documents.send(Ok(message.into_data())).await;
         }
     }
@@ -110,7 +111,7 @@ async fn send(
         let Ok(frame) = frame else {
             return Ok(CloseCode::Error);
         };
-        // The chunk holds its permit until it has been sent.
+        // The chunk holds its memory permit until the chunk has been sent.
         let Ok(mut piece) = frame.into_data() else {
             continue;
         };

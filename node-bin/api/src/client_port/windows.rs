@@ -4,7 +4,8 @@
 //! throughput. h2 can only resize the windows of all streams on a connection together.
 //!
 //! Invariant: a connection's windows are wide only while its next large request would be admitted without waiting. The
-//! number of such connections is limited so that one wide window for each fits in a quarter of the in-flight budget.
+//! number of connections with wide windows is limited, so that one wide window per connection adds up to at most a
+//! quarter of the in-flight memory budget.
 
 use std::{pin::Pin, sync::Arc, task::Context, time::Duration};
 
@@ -18,8 +19,8 @@ use tokio::{
 
 use super::outgoing::Piece;
 
-/// A narrow window is the budget divided by this number. A quarter of the budget is set aside for waiting requests, so
-/// about 1000 can wait at once.
+/// The size of a narrow window is the in-flight memory budget divided by this number. A quarter of the budget is set
+/// aside for waiting requests, so about 1000 requests can wait at once.
 const STREAMS: usize = 4096;
 /// Minimum and maximum size of a narrow window.
 const NARROW_BYTES: (usize, usize) = (32 << 10, 1 << 20);
@@ -29,9 +30,9 @@ const WIDE_BYTES: u32 = 2 << 20;
 const WIDE_TIME: Duration = Duration::from_secs(10);
 /// Maximum window size that HTTP/2 allows.
 const WINDOW_MAX: usize = i32::MAX as usize;
-/// h2 charges up to 256 bytes for each unread small frame, and closes the connection when the total reaches this limit.
-/// RPCs consume their frames whenever they run, so the limit only has to cover one poll of the connection. It allows
-/// for 260,000 lease renewals.
+/// Limit on the memory for unread small frames. h2 counts up to 256 bytes for each such frame, and closes the
+/// connection when the total reaches this limit. RPCs consume their frames whenever they run, so the limit only has to
+/// cover the frames read in one poll of the connection. It is enough for 260,000 lease renewals.
 const SMALL_FRAMES_BYTES: usize = 64 << 20;
 
 /// Creates the semaphore that limits how many connections may have wide windows, given the size of the budget.
@@ -45,7 +46,7 @@ pub(super) struct Windows {
     permits: Arc<Semaphore>,
     /// Held while the windows are wide.
     wide: Option<OwnedSemaphorePermit>,
-    /// A timer that restarts with every large request.
+    /// Fires when the windows should become narrow again. Every large request restarts it.
     idle: Option<Pin<Box<Sleep>>>,
 }
 
@@ -53,8 +54,8 @@ impl Windows {
     /// Sets the initial window sizes, given the size of the budget.
     pub(super) fn new(options: &mut Builder, budget: usize, permits: Arc<Semaphore>) -> Windows {
         let narrow = (budget / STREAMS).clamp(NARROW_BYTES.0, NARROW_BYTES.1) as u32;
-        // Make the connection window larger than what requests can hold before they are shed, so that waiting requests
-        // never block the others.
+        // Make the connection-level window larger than the data that waiting requests can buffer before they are
+        // rejected. That way, waiting requests never block the connection's other requests.
         let connection = budget.saturating_mul(2).min(WINDOW_MAX);
         options
             .initial_window_size(narrow)
@@ -88,8 +89,8 @@ impl Windows {
             },
             _ => return,
         };
-        // h2 rejects this until the client has acknowledged the previous change. That acknowledgement wakes the
-        // connection, so we will try again.
+        // h2 rejects a new window size until the client has acknowledged the previous one. That acknowledgement wakes
+        // the connection, so we will try again.
         if connection.set_initial_window_size(bytes).is_ok() {
             self.wide = wide;
         }

@@ -1,7 +1,8 @@
 //! The Auth service: users, roles, permissions and login (etcd: v3rpc/auth.go).
 //!
-//! Changes go through the Raft log. Reads are linearizable reads from the local store. etcd sends reads through the log
-//! as well, but members older than 3.4.45 crash on an `AuthStatus` entry.
+//! Changes go through the Raft log, while queries are served as linearizable reads from the local store. Upstream etcd
+//! sends queries through the log too. This module does not, because members older than 3.4.45 crash on an `AuthStatus`
+//! entry.
 //!
 //! Invariant: only hashed passwords are written to the Raft log, unless the cluster has 3.4 members, which need the
 //! plaintext.
@@ -90,8 +91,8 @@ impl<B: ServerBackend> Call<'_, B> {
         completed!(self.backend, response, AuthUserChangePassword)
     }
 
-    /// Returns the client's identity, which must be an administrator. This is checked before hashing so that
-    /// unauthorized clients cannot trigger expensive hash computations.
+    /// Returns the client's identity, or fails if the client is not an administrator. Call this before hashing a
+    /// password, so that unauthorized clients cannot trigger expensive hash computations.
     async fn administrator(&self) -> Result<Identity> {
         self.authorize(Operation::Administration).await
     }

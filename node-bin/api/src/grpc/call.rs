@@ -4,7 +4,7 @@
 //! The steps run in the same order as in etcd (etcd: v3rpc/grpc.go, v3rpc/interceptor.go). Requests and responses are
 //! protobuf messages, so the JSON gateway can use this module too.
 //!
-//! Invariant: an RPC that fails a check is recorded like any other.
+//! Invariant: an RPC that fails a check still appears in the metrics and logs like any other RPC.
 
 use std::{
     any::{Any, TypeId},
@@ -69,7 +69,8 @@ impl<B: ServerBackend> Call<'_, B> {
             let served = pin!(service(request));
             let response = match caller.deadline().map(|deadline| (Instant::now(), deadline)) {
                 None => served.await?,
-                // Check for an expired deadline explicitly. Timers are so coarse that the handler would finish first.
+                // Check for an expired deadline explicitly, because timers are so coarse that the handler would finish
+                // before the timer fired.
                 Some((now, deadline)) if deadline <= now => {
                     return Err(ServerError::DeadlineExceeded);
                 }
@@ -87,7 +88,7 @@ impl<B: ServerBackend> Call<'_, B> {
             };
             let summary = response.summary();
             let message = if response.is_large() {
-                // The response is also dropped on the offload thread, because that takes as long as encoding it.
+                // The response is also dropped on the offload thread, because freeing it takes as long as encoding it.
                 let encoding = self.backend.offload().compute(move || response.encode());
                 Box::pin(encoding).await?
             } else {
@@ -124,7 +125,8 @@ impl<B: ServerBackend> Call<'_, B> {
         })
     }
 
-    /// Runs an RPC that waits for changes to the store, failing it if the member is or falls behind the cluster.
+    /// Runs an RPC that waits for changes to the store. The RPC fails if the member is already behind the cluster, or
+    /// falls behind while the RPC is waiting.
     pub(super) async fn while_following<A>(
         &self,
         rule: WhenBehind,

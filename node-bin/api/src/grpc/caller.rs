@@ -28,7 +28,8 @@ static REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
 static CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 /// Metadata key for the auth token. Older clients use `authorization`.
 static TOKEN: HeaderName = HeaderName::from_static("token");
-/// Metadata key that etcd's JSON gateway adds. On such a request, the certificate belongs to the gateway, not the user.
+/// Metadata key that etcd's JSON gateway adds. If a request has this key, its client certificate identifies the gateway
+/// rather than the user.
 static GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 /// Metadata key for the request timeout.
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -58,8 +59,8 @@ pub struct Caller {
     /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
     account: Option<Account>,
-    /// Whether admission control counts every write, without the usual exemption for a connection's first few small
-    /// ones.
+    /// Whether every write is subject to admission control. If false, a connection may have a few small writes in
+    /// flight that are exempt.
     pub(crate) always_counts_writes: bool,
 }
 
@@ -87,7 +88,7 @@ impl Caller {
     pub(crate) fn local(token: Option<HeaderValue>) -> Caller {
         Caller {
             client: ClientInfo {
-                // Only used in the slow request log.
+                // This placeholder address is only used in the slow request log.
                 remote: (Ipv4Addr::UNSPECIFIED, 0).into(),
                 is_secure: false,
                 common_name: None,
@@ -103,7 +104,7 @@ impl Caller {
         }
     }
 
-    /// Charges the RPC to this budget account, unless it already has one.
+    /// Sets the memory budget account to which the RPC is charged, unless the RPC already has an account.
     pub(crate) fn count_on(&mut self, account: &Account) {
         self.account.get_or_insert_with(|| account.clone());
     }

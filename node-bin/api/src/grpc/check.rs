@@ -1,8 +1,8 @@
 //! Stateless validation of KV requests (etcd: v3rpc/key.go).
 //!
-//! Invariant: whichever branches it takes, a valid transaction writes each key at most once, and never deletes a key
-//! before a put that keeps the key's value or lease. Every member's protobuf decoder can read it. Members rely on this
-//! when they apply the transaction.
+//! Invariant: whichever branches it takes, a valid transaction writes each key at most once. It never deletes a key and
+//! then puts it with `ignore_value` or `ignore_lease`, and every member's protobuf decoder can read it. Members rely on
+//! these properties when they apply the transaction.
 
 mod duplicate_keys;
 mod parts;
@@ -52,7 +52,7 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), ApplyError> {
 }
 
 /// Maximum nesting depth of transactions, including the outermost. Protobuf decoders commonly allow 100 levels of
-/// nested messages, and a log entry with this depth has 99.
+/// nested messages, and the log entry for a transaction of this depth has 99 levels.
 pub const NESTING_MAX: usize = 48;
 
 /// Validates a transaction and everything in it. `ops_max` is the value of `--max-txn-ops`.
@@ -94,10 +94,12 @@ fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), A
     Ok(())
 }
 
-/// Rejects a put with `ignore_value` or `ignore_lease` whose key is deleted by an earlier open-ended range, in this
-/// list or in a nested transaction. etcd accepts such requests and then crashes when it applies them.
+/// Rejects a put with `ignore_value` or `ignore_lease` if an earlier deletion of an open-ended range covers its key.
+/// Both `ops` and the transactions nested in it are checked. Upstream etcd accepts such requests and then crashes when
+/// it applies them.
 ///
-/// `deleted_from` is the lowest start key of any such range so far. Returns its new value after these operations.
+/// `deleted_from` is the lowest start key of any open-ended range deleted before `ops`. Returns the lowest such key
+/// after `ops`.
 fn kept_keys<'a>(
     ops: &'a [RequestOp],
     deleted_from: Option<&'a [u8]>,

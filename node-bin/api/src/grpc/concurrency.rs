@@ -48,13 +48,13 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(Entry::read(name, lease, response))
     }
 
-    /// Waits until the client wins an election. Fails if its key is gone.
+    /// Waits until the client wins an election. Fails if the client's candidate key has been deleted.
     pub async fn win_contest(&self, own: &LeaderKey) -> Result<()> {
         self.wait_for_turn(own, "election").await.map(drop)
     }
 
-    /// Waits until all older contenders are gone, and returns the header of the read that confirmed this. If the
-    /// client's key is gone, it fails with an error prefixed by `service`.
+    /// Waits until the keys of all older contenders have been deleted, and returns the header of the read that
+    /// confirmed this. If the client's own key has been deleted, returns an error whose message starts with `service`.
     ///
     /// If the client stops waiting or an error occurs, its key is deleted. If this member shuts down, the key is kept
     /// so that the client can continue waiting on another member.
@@ -170,8 +170,8 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
     }
 }
 
-/// Strips the gRPC status code from an error, as these services do in etcd. `Stopped` keeps its code so that clients
-/// fail over to another member.
+/// Strips the gRPC status code from an error, as etcd's Lock and Election services do. `Stopped` keeps its code so that
+/// clients fail over to another member.
 pub(crate) fn uncoded(error: ServerError) -> ServerError {
     match error {
         ServerError::Stopped => error,

@@ -1,7 +1,7 @@
 //! The Election service (etcd: server/etcdserver/api/v3election/election.go).
 //!
-//! The candidate with the oldest key is the leader, and the key's value is the value it has proclaimed. A leader is not
-//! notified when its lease expires.
+//! The candidate with the oldest key is the leader, and that key holds the value that the leader has proclaimed. A
+//! leader is not notified when its lease expires.
 //!
 //! Invariant: errors have the same messages as in etcd and, as in etcd, the status code `Unknown`.
 

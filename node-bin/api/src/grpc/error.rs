@@ -134,8 +134,8 @@ impl ServerError {
             WatchCanceled | Canceled => Code::Cancelled,
             DeadlineExceeded => Code::DeadlineExceeded,
             Grpc(code, _) => *code,
-            // etcd's error table has more specific codes for the first two, but its server returns the client-side
-            // error values for them, which carry no code.
+            // etcd's error table has more specific codes for the first two variants. However, etcd's server returns the
+            // client-side versions of those errors, which carry no code, so clients see `Unknown`.
             NotEnoughStartedMembers | TooManyRequests | TimeoutLeaderTransfer | Other(_) => {
                 Code::Unknown
             }

@@ -1,6 +1,7 @@
 //! gRPC message framing. Each message has a five-byte prefix that holds a compression flag and the message length.
 //!
-//! Invariant: memory for a declared length is allocated only after the in-flight budget has granted it.
+//! Invariant: the buffer for a message is allocated only after the in-flight memory budget has granted the length that
+//! the message's prefix declares.
 
 use std::{
     panic::{RefUnwindSafe, UnwindSafe},
@@ -30,7 +31,8 @@ pub const PREFIX_BYTES: usize = 5;
 /// How long a client may pause in the middle of a message, or before sending the request of a unary RPC.
 const FRAME_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Maximum size of a message that is reassembled without a permit of its own. The RPC's fixed overhead covers it.
+/// Maximum size of a message that is reassembled without a memory permit of its own. The fixed amount that is charged
+/// for every RPC covers a message of this size.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 const CUT_SHORT: &str = "the request ended within a message";
@@ -90,7 +92,8 @@ pub struct FrameReader<B> {
     piece: Bytes,
     /// The reassembly buffer for a message that spans chunks. When it is not empty, it is read instead of `piece`.
     joined: BytesMut,
-    /// The permit for a large message, held from the arrival of its prefix until the next message is requested.
+    /// The memory permit for a large message, held from the arrival of the message's prefix until the next message is
+    /// requested.
     permit: Option<Box<RequestPermit>>,
     /// Whether the message that `permit` covers has been returned.
     is_permit_used: bool,
@@ -99,14 +102,15 @@ pub struct FrameReader<B> {
 }
 
 enum Source<B> {
-    /// An arbitrary body. Large messages are charged to the account, if there is one.
+    /// Any HTTP body. Large messages are charged to the memory budget account, if there is one.
     Body(B, Option<Account>),
-    /// A body from the client port. If it is compressed, decompressed messages are charged to the account.
+    /// A body from the client port. If it is compressed, decompressed messages are charged to the memory budget
+    /// account.
     Port(Received, Option<Account>),
 }
 
-// Published versions of `FrameReader` are unwind safe, and it must stay so. It shares only counters and lock-protected
-// buffers with the client port.
+// `FrameReader` is unwind safe in published versions of this crate, and must remain so for compatibility. These impls
+// are justified because `Source` shares only counters and lock-protected buffers with the client port.
 impl<B: UnwindSafe> UnwindSafe for Source<B> {}
 impl<B: RefUnwindSafe> RefUnwindSafe for Source<B> {}
 impl UnwindSafe for RequestPermit {}

@@ -1,6 +1,7 @@
 //! Decompression of gzip-encoded requests. Responses are never compressed, which gRPC permits.
 //!
-//! Invariant: a message never decompresses to more than [`length`] reported, so its memory can be reserved in advance.
+//! Invariant: a decompressed message is never larger than the size that [`length`] returned for it, so its memory can
+//! be reserved in advance.
 
 use std::{
     fmt::Display,

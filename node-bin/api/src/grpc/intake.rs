@@ -2,11 +2,11 @@
 //! makes large requests wait for memory.
 //!
 //! A stream's flow-control window is replenished only when its handler reads more, so a waiting RPC holds at most one
-//! window of data. The connection-level window cannot be used for backpressure: gRPC libraries spread it across all
-//! their streams, so waiting RPCs would exhaust it and no request would ever arrive in full.
+//! window of data. The connection-level window cannot be used for backpressure. gRPC libraries spread that window
+//! across all their streams, so waiting RPCs would exhaust it and no request would ever arrive in full.
 //!
-//! Invariant: once an RPC's task has run, h2 buffers none of its data. The data has been moved here and charged to the
-//! budget.
+//! Invariant: after an RPC's task has been polled, h2 no longer buffers any data for that RPC. The data has been moved
+//! into this module's buffer and charged to the budget.
 
 use std::{
     future::poll_fn,
@@ -108,16 +108,16 @@ pub(crate) struct Intake(Arc<Mutex<Inbox>>);
 
 struct Inbox {
     stream: RecvStream,
-    /// Data that the handler has not read yet. It is kept in a single buffer because h2 needs 20 times a small
-    /// message's size to store it, and closes a connection that has too many.
+    /// Data that the handler has not read yet. It is moved out of h2 into a single buffer, because h2 needs 20 times a
+    /// small message's size to store it, and closes a connection that has too many unread small messages.
     ahead: BytesMut,
-    /// Length of the chunk most recently returned to the handler. It is released when the handler asks for the next
-    /// one.
+    /// Length of the chunk most recently returned to the handler. That chunk's memory and flow-control capacity are
+    /// released when the handler asks for the next chunk.
     lent: usize,
     /// The permit that covers `ahead` and `lent`.
     share: Share,
     end: Option<Result<(), h2::Error>>,
-    /// Set while the handler is waiting for data.
+    /// The handler's waker, which is set while the handler is waiting for data.
     reader: Option<Waker>,
 }
 
@@ -160,7 +160,8 @@ impl Inbox {
 }
 
 impl Intake {
-    /// Moves any received data out of h2. Returns true if this added data that the handler is not waiting for.
+    /// Moves any received data from h2 into this buffer. Returns true if new data arrived while the handler was not
+    /// waiting for any.
     pub(crate) fn fill(&self, cx: &mut Context<'_>) -> bool {
         let inbox = &mut *self.0.lock();
         let before = (inbox.ahead.len(), inbox.end.is_some());
@@ -189,7 +190,7 @@ impl Intake {
 /// A memory reservation for one large request. The full amount is reserved up front, so that partially received
 /// requests cannot fill the budget and deadlock.
 pub(crate) struct RequestPermit {
-    /// `None` for a small request, which never waits.
+    /// The pending acquisition of the memory permit. `None` for a small request, which never waits.
     taking: Option<Taking>,
     share: Share,
     stall: Stall,
@@ -198,8 +199,8 @@ pub(crate) struct RequestPermit {
 }
 
 impl RequestPermit {
-    /// Queues for a permit for a request of `length` bytes. The request's copy in Raft is bounded separately, by the
-    /// proposal window.
+    /// Joins the queue for a memory permit for a request of `length` bytes. The permit does not cover Raft's copy of
+    /// the request, because in-flight proposals have their own limit.
     pub(crate) fn new(account: &Account, length: usize) -> RequestPermit {
         let is_large = length > SMALL_BYTES;
         RequestPermit {

@@ -20,11 +20,11 @@ pub(super) struct Interruptions {
     period: Mutex<Period>,
 }
 
-/// The current period, which lasts until the member next falls behind.
+/// The interval from the last time that the member fell behind the cluster (or from startup) until the next time.
 struct Period {
     /// Cancelled when the period ends. A child token of `stop`.
     end: CancellationToken,
-    /// Whether the member is currently behind. `trouble` is the most recent cause.
+    /// Whether the member is currently behind the cluster. The `trouble` field holds the most recent cause.
     is_behind: bool,
     trouble: Trouble,
 }
@@ -56,7 +56,8 @@ impl Interruptions {
         rule: WhenBehind,
     ) -> impl Future<Output = ServerError> + Send + use<> {
         let period = self.period.lock();
-        // Polling a token takes its lock. A child token keeps RPCs from contending for the same lock.
+        // Polling a cancellation token takes its lock. Each RPC uses its own child token, so that RPCs do not contend
+        // for one lock.
         let end = match rule {
             WhenBehind::Continues => self.stop.child_token(),
             WhenBehind::Ends | WhenBehind::Moves => period.end.child_token(),

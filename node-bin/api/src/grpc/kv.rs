@@ -163,8 +163,8 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
-    /// Rejects a write transaction that reads an unavailable revision. If it were proposed, it could succeed on some
-    /// members and fail on others.
+    /// Rejects a write transaction that reads at a revision that is not available. If such a transaction were proposed,
+    /// it could succeed on some members and fail on others.
     async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
         self.backend.try_linearizable().await?;
         let reader = self.backend.reader().clone();

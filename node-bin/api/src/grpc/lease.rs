@@ -44,7 +44,7 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Revokes a lease and deletes its keys.
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
         let _step = self.step(&request);
-        // Any user may revoke a lease that has no keys, but an unauthenticated client may not.
+        // Require an authenticated user. Any user may revoke a lease that has no keys, but an anonymous client may not.
         self.user().await?;
         let response = self.propose(Request::LeaseRevoke(request)).await?;
         completed!(self.backend, response, LeaseRevoke)

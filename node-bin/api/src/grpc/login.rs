@@ -74,7 +74,7 @@ async fn check_password(
     }
 }
 
-/// Proposes the authentication to Raft. JWT tokens do not need this, but etcd proposes them too.
+/// Proposes the authentication to Raft. JWT tokens do not need a proposal, but etcd makes one for them too.
 async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<AuthenticateResponse> {
     let refused = |text: &str| Err(ServerError::Other(text.into()));
     let simple_token = match &*backend.authentication().tokens {

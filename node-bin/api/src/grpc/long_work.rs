@@ -3,7 +3,8 @@
 //! A long computation on those threads delays every other client's requests, so such work is moved to the offload
 //! threads.
 //!
-//! Invariant: the check itself costs no more than handling the largest message that it lets through.
+//! Invariant: deciding whether a message is expensive costs no more than handling the largest message that stays on a
+//! network I/O thread.
 
 use std::any::Any;
 
@@ -134,7 +135,8 @@ impl<A: Message + 'static> UnaryResponse for MaybeEncoded<A> {
 
 /// Maximum size of a Put, Range or Txn request that is handled on a network I/O thread, in bytes.
 const REQUEST_BYTES: usize = 64 << 10;
-/// The same limit for all other requests. It is lower because they can contain lists.
+/// Maximum size of any other request that is handled on a network I/O thread, in bytes. This limit is lower because
+/// those requests can contain lists.
 const RARE_REQUEST_BYTES: usize = 4 << 10;
 /// Maximum number of operations and comparisons in a transaction that is handled on a network I/O thread.
 const TXN_PARTS: usize = 128;
@@ -171,7 +173,7 @@ fn is_flat(mut txn: &[u8]) -> bool {
     false
 }
 
-/// Takes a length-delimited field, returning its key and contents.
+/// Consumes a length-delimited field from `message`, and returns its key (field number and wire type) and contents.
 fn take_field<'a>(message: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
     let key = prost::decode_length_delimiter(&mut *message).ok()?;
     let length = prost::decode_length_delimiter(&mut *message).ok()?;

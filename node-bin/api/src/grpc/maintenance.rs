@@ -80,8 +80,8 @@ impl<B: ServerBackend> Call<'_, B> {
             // Fails only if the client has cancelled the RPC.
             let _ = ended.send(outcome);
         });
-        // Report any obstacle just before the deadline, while the client is still listening. The defragmentation
-        // continues regardless.
+        // If something is blocking the defragmentation, report it just before the deadline, while the client is still
+        // waiting. The defragmentation continues regardless.
         let last_moment = self.caller.deadline().map(|deadline| {
             let left = deadline.saturating_duration_since(Instant::now());
             deadline - ANSWER_TIME.min(left / 4)
@@ -128,7 +128,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let commit = self.backend.reader().begin_flush();
         let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
         let stored = self.until_stored(Duration::ZERO, is_done).await;
-        // etcd's client would retry the request forever after `Unavailable`.
+        // Use `FailedPrecondition`, because etcd's client would retry the request forever after `Unavailable`.
         stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))
     }
 
@@ -191,7 +191,7 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 }
 
-/// Sizes are signed on the wire.
+/// Converts a size to the signed integer type that etcd's API uses.
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

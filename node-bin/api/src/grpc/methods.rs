@@ -79,8 +79,8 @@ macro_rules! serve {
         let function = |request| call.$function(request);
         call.unary($method, $requests, function).await
     }};
-    // Lock and election errors carry no status code. These are also the only unary RPCs that fail when the member falls
-    // behind.
+    // Errors from the Lock and Election services carry no status code. These services also have the only unary RPCs
+    // that fail when the member falls behind the cluster.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
         let call = Call::new($services, $caller);
         let function = async |request| {
@@ -293,7 +293,7 @@ impl<B: ServerBackend> Services<B> {
             let has_read = Box::pin(account.has_read_answers()).await;
             has_read.map_err(|error| counted(error.into()))?;
         }
-        // These hold the request's memory permit until the RPC completes.
+        // These variables hold the request's memory permit until the RPC completes.
         let (_source, _share);
         if method.flow == Flow::Unary {
             let message = requests.only().await.map_err(counted)?;

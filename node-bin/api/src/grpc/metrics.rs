@@ -157,7 +157,7 @@ pub struct MethodMetrics {
     /// Counts reads that took longer than `--warning-apply-duration`. Slow writes are counted by the store.
     pub slow_reads: Counter,
     seconds: Option<Histogram>,
-    /// The latencies of requests that go through the Raft log, and of reads.
+    /// The latency histograms: the first for requests that go through the Raft log, and the second for reads.
     requests: [Option<RequestSeconds>; 2],
 }
 
@@ -237,7 +237,7 @@ impl MethodMetrics {
 /// The metrics of all methods.
 pub struct GrpcMetrics {
     methods: Vec<Arc<MethodMetrics>>,
-    /// Present only with extensive metrics.
+    /// The watch latency histograms, which exist only if extensive metrics are enabled.
     pub watch: Option<WatchSeconds>,
 }
 

@@ -1,7 +1,8 @@
 //! Authorization: checks a client's RBAC permissions.
 //!
-//! Each handler is responsible for its own check. [`Call::propose`] does it for requests that go through the Raft log.
-//! Other handlers call [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv` does.
+//! Each handler is responsible for checking permissions. For requests that go through the Raft log, [`Call::propose`]
+//! performs the check. Other handlers call [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv`
+//! does.
 
 use kvstore::{ApplyError, Operation, auth::Identity};
 use node_member::backend::{ServerBackend, try_identify};
@@ -48,8 +49,8 @@ impl<B: ServerBackend> Call<'_, B> {
             Err(error @ ApplyError::UserEmpty) => return Err(error.into()),
             Err(_) => {}
         }
-        // The permission may have just been granted, or the alarm cleared, through another member. Catch up with all
-        // committed entries and check again.
+        // This member's state may be stale: the permission may have just been granted, or an alarm cleared, through
+        // another member. Catch up with all committed entries and check again.
         Box::pin(self.backend.try_linearizable()).await?;
         let user = self.identify().await?;
         reader.permit(&user, &operation)?;

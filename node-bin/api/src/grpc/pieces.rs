@@ -1,7 +1,7 @@
 //! Chunked responses: a single large message that is read from the store and sent incrementally.
 //!
-//! Invariant: a chunk is read only on demand, only while holding a read permit and a memory permit for its connection,
-//! and only on a thread that may block on disk I/O.
+//! Invariant: a chunk is read only on demand, and only on a thread that may block on disk I/O. During the read, the
+//! connection holds both a permit to read from the store and a memory permit for the chunk.
 
 use std::pin::pin;
 
@@ -26,7 +26,7 @@ pub(crate) enum Answered<A> {
     Pieces(Box<Pieces>),
 }
 
-/// What a unary method returns.
+/// A value that a unary handler can return, and that can be converted to an `Answered`.
 pub(super) trait IntoAnswered {
     type Whole: UnaryResponse;
 
@@ -126,7 +126,8 @@ impl Pieces {
         let mut turn = account.take(Kind::Read, PIECE_BYTES).await?;
         let bytes = account.piece_bytes();
         let most = self.answer.piece_bytes_max(bytes);
-        // This permit is only needed until we return, when the client port starts charging for the chunk.
+        // This permit is only needed until this function returns. After that, the client port charges the memory budget
+        // for the chunk.
         let mut _permit = account.try_take(Kind::Answer, most);
         if _permit.is_none() {
             // Release the read permit, so that waiting for memory does not block other clients' reads.
@@ -159,7 +160,7 @@ impl Pieces {
 }
 
 /// Builds the error for a request that modified the store but whose response could not be produced. Clients retry after
-/// most errors, so this has to be one that they do not retry.
+/// most errors, which would repeat the write, so this returns an error that they do not retry.
 pub(super) fn applied_but(error: ServerError) -> ServerError {
     match error {
         // etcd likewise applies a request even if its response is too large.

@@ -37,7 +37,8 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         Ok(self.try_propose_as(user, request).await?)
     }
 
-    /// Like [`propose_as`](Self::propose_as), but returns a typed error for every cause.
+    /// Like [`propose_as`](Self::propose_as), but returns a more detailed error type that distinguishes every cause of
+    /// failure.
     pub(super) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
         let bytes = match self.caller.always_counts_writes {
             true => size(&request).max(QUIET_PROPOSAL_BYTES),
@@ -99,13 +100,15 @@ fn size(request: &Request) -> usize {
     }
 }
 
-/// How often a proposal whose RPC was cancelled checks whether Raft is holding back proposals. This is shorter than an
-/// election.
+/// After an RPC is cancelled, how often its pending proposal checks whether the member is holding proposals back from
+/// Raft, as it does when there is no leader. The interval is shorter than an election.
 const HELD_CHECK: Duration = Duration::from_millis(20);
 
-/// A proposal that keeps running after its RPC is cancelled, provided that Raft has accepted it. If cancellation
-/// released the permit, clients that give up early could fill Raft's queues. While Raft is holding back proposals,
-/// dropping this withdraws the proposal instead.
+/// A proposal that keeps running, and keeps its permit, after its RPC is cancelled. If cancellation released the
+/// permit, clients that give up early could fill Raft's queues.
+///
+/// This applies only to a proposal that Raft has accepted. While the member is holding proposals back from Raft, for
+/// example because there is no leader, dropping this value withdraws the proposal.
 struct PendingProposal<'a, B: ServerBackend>(
     &'a Services<B>,
     Option<BoxFuture<'static, ProposalResult>>,

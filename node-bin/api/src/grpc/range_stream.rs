@@ -74,8 +74,8 @@ impl<B: ServerBackend> Call<'_, B> {
             responses
                 .send(&RangeStreamResponse { range_response })
                 .await?;
-            // The client port now charges for this part. After the yield, it polls us again once it has room for
-            // another.
+            // Release the memory permit, because the client port now charges the budget for this part. After the yield,
+            // the client port polls this handler again once it has room for another part.
             drop(permit);
             tokio::task::yield_now().await;
         }
@@ -134,8 +134,8 @@ impl Parts {
         self.next.clone()
     }
 
-    /// Turns a response from the store into the next part. After the last part, returns a request that counts any keys
-    /// beyond the limit.
+    /// Turns a response from the store into the next part. If this is the last part and the client's limit left some
+    /// keys unsent, returns a request that counts those keys.
     fn take(&mut self, response: &mut RangeResponse) -> Option<RangeRequest> {
         let request = self.next.take()?;
         if self.revision == 0 {

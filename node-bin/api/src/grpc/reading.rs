@@ -24,18 +24,18 @@ use super::{
 
 /// Maximum size of a message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
-/// One RPC may use the entire budget for sorting, or this much if the budget is smaller. It is enough for over a
-/// million keys.
+/// Lower bound on the memory that one RPC may use for sorting. An RPC may use the entire in-flight budget or this
+/// amount, whichever is larger. This amount is enough to sort over a million keys.
 const SORT_BYTES_MIN: usize = 128 << 20;
 
-/// Maximum size of a response that is encoded in one step: 1 MiB, which takes about 1 ms, or less under memory
-/// pressure.
+/// Maximum size of a response that is encoded in one step. This is normally 1 MiB, which takes about 1 ms to encode,
+/// and is smaller under memory pressure.
 pub(super) fn at_once_bytes(account: &Account) -> usize {
     4 * account.piece_bytes()
 }
 
-/// Returns a permit to encode a response in one step, if one is available without waiting. A small response may use the
-/// budget's headroom.
+/// Returns a memory permit to encode a response in one step, if one is available without waiting. A small response does
+/// not have to queue for its permit while the budget has headroom.
 fn permit_at_once(account: &Account, length: usize) -> Option<Share> {
     if length <= SMALL_BYTES && account.may_answer() {
         return Some(account.charge(Kind::Answer, length));

@@ -31,11 +31,12 @@ use super::{
     metrics::{Flow, MethodMetrics},
 };
 
-/// How many bytes of a request are kept for logging. This covers the keys of all but large transactions.
+/// How many bytes of a request are kept for logging. This is enough to include the keys of any request except a large
+/// transaction.
 const SHOWN_BYTES: usize = 2048;
 
-/// Rate limiters for the three kinds of slow request log line. Under overload every request is slow, and logging them
-/// all would take a quarter of the time of the thread that serves clients.
+/// Rate limiters for the three kinds of log line about slow requests. Under overload every request is slow, and the
+/// thread that serves clients would spend a quarter of its time logging them all.
 static TRACES: Sampler = Sampler::new();
 static SLOW_READS: Sampler = Sampler::new();
 static SLOW_CALLS: Sampler = Sampler::new();
@@ -45,7 +46,8 @@ static SLOW_CALLS: Sampler = Sampler::new();
 pub struct SlowAfter {
     /// The threshold for all RPCs: `--warning-unary-request-duration`.
     pub call: Duration,
-    /// The threshold for reads, which are also counted in the slow apply metric: `--warning-apply-duration`.
+    /// The threshold for reads: `--warning-apply-duration`. A read that exceeds it is also counted in the slow apply
+    /// metric.
     pub read: Duration,
 }
 
@@ -66,7 +68,7 @@ pub struct Record {
     /// The start of the encoded request. It shares the message's buffer, which the decoded request keeps alive anyway.
     request: Bytes,
     request_bytes: usize,
-    /// For reads, which do not go through the Raft log, the prefix that etcd uses when logging them.
+    /// If the request is a read, the prefix that etcd uses when logging it. Reads do not go through the Raft log.
     read: Option<&'static str>,
     /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,

@@ -60,8 +60,8 @@ fn with_headers(body: ResponseBody) -> Response<ResponseBody> {
     response
 }
 
-/// Builds a body from a message's chunks, followed by the trailers. After an error, the trailers follow a truncated
-/// message.
+/// Builds a body from a message's chunks, followed by the trailers. If reading a chunk fails, the message is cut short
+/// and the trailers report the error.
 fn in_pieces(pieces: Pieces) -> ResponseBody {
     let frames = stream::unfold(Some(pieces.framed().boxed()), |pieces| async move {
         let mut pieces = pieces?;

@@ -65,9 +65,9 @@ pub struct Services<B> {
     pub(super) withdrawals: Mutex<JoinSet<()>>,
     /// The status that the health service reports.
     pub is_serving: watch::Sender<bool>,
-    /// Set with `--quota-prefix`, before clients are served.
+    /// The per-prefix quotas. If `--quota-prefix` is given, they are set before the member starts serving clients.
     pub prefix_limits: OnceLock<Arc<PrefixLimits>>,
-    /// Set with `--enable-distributed-tracing`.
+    /// The tracer, if `--enable-distributed-tracing` is set.
     pub(super) tracer: Option<Tracer>,
 }
 
@@ -122,8 +122,8 @@ impl<B: ServerBackend> Services<B> {
         })
     }
 
-    /// Closes client streams because this fault is keeping the member behind the cluster. Pass `None` to accept new
-    /// streams again.
+    /// Closes client streams because the fault in `behind` is keeping the member from catching up with the cluster.
+    /// Pass `None` to accept new streams again.
     pub(crate) fn send_streams_away(&self, behind: Option<Trouble>) {
         self.interruptions.set_behind(behind);
     }

@@ -67,7 +67,7 @@ struct Reading {
     image: Image,
     at: u64,
     sum: Context,
-    /// The next response without its blob.
+    /// The fields of the next response, except for `blob`.
     fields: SnapshotResponse,
 }
 
@@ -94,8 +94,8 @@ impl Reading {
         Ok((self, piece))
     }
 
-    /// Appends one response, reading the file directly into the output buffer, because copying would cost as much as
-    /// hashing.
+    /// Appends one response to `piece`. The file is read directly into that buffer, because an extra copy would cost as
+    /// much as hashing the data.
     fn append(&mut self, length: usize, piece: &mut BytesMut) -> io::Result<()> {
         let field = key_len(BLOB_FIELD) + encoded_len_varint(length as u64) + length;
         let encode = |piece: &mut BytesMut| {

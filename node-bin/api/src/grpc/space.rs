@@ -43,7 +43,8 @@ impl<B: ServerBackend> Call<'_, B> {
         let alarm = AlarmType::Nospace;
         let is_raised = |raised: &AlarmMember| (raised.member_id, raised.alarm()) == (own.0, alarm);
         if !reader.alarms().iter().any(is_raised)
-            // The client does not need to know if this fails; the next request over the quota will try again.
+            // If raising the alarm fails, the client is not told. The next request that exceeds the quota will try
+            // again.
             && let Err(error) = Box::pin(self.backend.raise(alarm, own)).await
         {
             tracing::warn!(%error, "failed to raise alarm");

@@ -14,8 +14,8 @@ use super::{error::Result, services::Call};
 const POLL: Duration = Duration::from_millis(5);
 /// Maximum time to wait for a single database commit.
 const COMMIT_MAX: Duration = Duration::from_secs(30);
-/// How long an RPC that frees space waits while the disk is full. If the WAL can release any space, it does so within
-/// this time.
+/// How long an RPC that frees space, such as a defragmentation, waits while the disk is full. This is long enough for
+/// the WAL to release any space that it can.
 pub(super) const SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<B: ServerBackend> Call<'_, B> {

@@ -75,7 +75,7 @@ impl<A: Message> Responses<A> {
     /// Sends a response, waiting if the client is slow to read.
     ///
     /// # Errors
-    /// Returns `Canceled` if the RPC has ended, which only a task that outlives the RPC can observe.
+    /// Returns `Canceled` if the RPC has ended. Only a task that outlives the RPC can see this error.
     pub async fn send(&self, response: &A) -> Result<()> {
         self.send_all(std::iter::once(response)).await
     }
@@ -190,15 +190,15 @@ impl ReplyStream {
         self.outbox.account.get_or_init(|| account);
     }
 
-    /// Allows a large response to be split across several items. Use this only if the body forwards the bytes
-    /// unchanged.
+    /// Allows a large response to be split across several `Next::Messages` items. Use this only if the HTTP body
+    /// forwards the bytes unchanged.
     pub(super) fn allow_pieces(&self) {
         self.outbox.may_split.store(true, Relaxed);
     }
 
     /// Polls the handler until it has sent something or finished.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Next> {
-        // Responses sent during this poll need no wake-up.
+        // Unregister the waker, because responses that the handler sends during this poll are picked up below.
         self.outbox.body.take();
         if let Some(service) = &mut self.service
             && let Poll::Ready(outcome) = service.as_mut().poll(context)

@@ -26,8 +26,8 @@ use super::{
 
 /// Maximum number of messages to send before checking for client requests again.
 const MESSAGES_PER_TURN: usize = 256;
-/// Maximum jitter added to each stream's progress interval, as a fraction of it, to spread progress notifications over
-/// time.
+/// Maximum jitter added to each stream's progress notification interval, as a fraction of the interval. The jitter
+/// keeps streams from all sending their notifications at once.
 const PROGRESS_SPREAD: f64 = 0.1;
 
 impl<B: ServerBackend> Call<'_, B> {
@@ -74,8 +74,8 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
-    /// Checks that the user may read these keys. This happens only when the watcher is created, so it keeps working if
-    /// the permission is revoked later.
+    /// Checks that the user may read these keys. The check runs only when a watcher is created, so an existing watcher
+    /// keeps working if the permission is revoked later.
     fn may_watch(&self, user: Result<Identity>, key: &[u8], range_end: &[u8]) -> Result<()> {
         let (user, auth) = (user?, self.backend.reader().auth());
         let bytes = Bytes::copy_from_slice;

@@ -67,7 +67,8 @@ impl ClientState for RunningMember {
 
     async fn read(&self, serializable: bool) -> Result<(), String> {
         if !serializable {
-            // Only linearizable checks fail on these faults. Local reads still work, and a restart would not help.
+            // Only linearizable health checks fail when the member has a fault such as a full disk. Local reads still
+            // work, and a restart would not help.
             if let Some(trouble) = self.trouble() {
                 return Err(MemberError::from(trouble).to_string());
             }

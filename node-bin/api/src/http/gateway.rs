@@ -113,8 +113,9 @@ async fn handle<B: ServerBackend>(
             ..client
         };
         let mut caller = Caller::new(client, metadata(&head.headers))?;
-        // Over HTTP/1.1, concurrent requests each use their own connection. Without this, any number of writers would
-        // get the exemption for lightly loaded connections and bypass the proposal window.
+        // Over HTTP/1.1, each concurrent request uses its own connection. Admission control normally exempts a few
+        // small writes per connection, so any number of HTTP/1.1 writers could otherwise bypass the limit on in-flight
+        // proposals.
         caller.always_counts_writes =
             head.version < Version::HTTP_2 && Traffic::of(method.path) != Traffic::Urgent;
         if let Some(account) = head.extensions.get::<Account>() {

@@ -1,7 +1,8 @@
 //! Detects keys that a transaction would write twice (etcd: v3rpc/key.go, `checkIntervals`).
 //!
-//! A single pass over all operations records the last put of each key. When a key is put again, the innermost list or
-//! transaction that contains both puts determines whether both could execute.
+//! A single pass over all operations records the last put of each key. When a key is put again, the check finds the
+//! innermost operation list or transaction that contains both puts. If that is a list, both puts could execute. If it
+//! is a transaction, they are in different branches and do not conflict.
 //!
 //! Invariant: the cost is linear in the number of operations, regardless of nesting.
 
@@ -34,9 +35,9 @@ struct Walk<'a> {
 
 /// A list of operations, or a transaction with its two branches.
 struct Enclosing<'a> {
-    /// Number of puts seen before entering it.
+    /// Number of puts seen before the pass entered this list or transaction.
     puts_before: usize,
-    /// False for a transaction, where only one of the two branches executes.
+    /// True for a list of operations. False for a transaction, where only one of the two branches executes.
     is_list: bool,
     /// Keys that the list has deleted so far, including in nested transactions.
     deletions: KeySet<'a>,
@@ -51,7 +52,8 @@ impl<'a> Walk<'a> {
         });
     }
 
-    /// Visits a list in etcd's order: deletions, transactions, puts. Returns the deleted keys.
+    /// Checks a list of operations in the same order as etcd: deletions first, then nested transactions, then puts.
+    /// Returns the deleted keys.
     fn list(&mut self, ops: &'a [RequestOp]) -> Result<KeySet<'a>, ApplyError> {
         self.enter(true);
         let mut deletions = KeySet::default();

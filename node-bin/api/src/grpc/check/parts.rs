@@ -1,11 +1,12 @@
-//! Limits the number of comparisons and operations in a transaction before it is decoded. Each can take as little as
-//! two bytes on the wire but 150 bytes in memory.
+//! Limits the number of comparisons and operations in a transaction before it is decoded. A comparison or operation can
+//! take as little as two bytes on the wire, but takes 150 bytes in memory.
 
 use kvstore::ApplyError;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
-/// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
-/// more in a single level. A request within the default size limit cannot hold this many valid operations.
+/// Maximum number of comparisons and operations in a transaction, including nested ones. The limit is raised if
+/// `--max-txn-ops` allows more than this in a transaction without nesting. A request within the default size limit
+/// cannot hold this many valid operations.
 const PARTS_MAX: usize = 1 << 18;
 
 /// Checks the number of comparisons and operations in an encoded transaction. Malformed input is left for the decoder

@@ -1,7 +1,8 @@
 //! The send buffer of a streaming RPC.
 //!
 //! Invariant: the buffer holds at most `UNSENT_BYTES_MAX` plus one response, or the frames from a single call to
-//! `replace`. An event stream starts a large buffer only after obtaining a memory permit.
+//! `replace`. A stream of events, such as a watch, must obtain a memory permit before it puts a large response into an
+//! empty buffer.
 
 use std::{
     iter::Peekable,
@@ -21,7 +22,7 @@ use crate::grpc::{
     metrics::MethodMetrics,
 };
 
-/// Size of the send buffer, in bytes, at which senders wait.
+/// Senders wait once the send buffer holds this many bytes.
 pub(super) const UNSENT_BYTES_MAX: usize = 64 << 10;
 
 /// A response that encodes itself directly into the send buffer.
@@ -46,12 +47,13 @@ impl<A: Message> Encode for &A {
 pub(super) struct Outbox {
     /// `None` once the RPC has ended.
     unsent: Mutex<Option<Unsent>>,
-    /// Wakes the body. It is not registered while the body itself is polling the handler.
+    /// Wakes the task that polls the response body. No waker is registered while the body itself is polling the
+    /// handler.
     pub(super) body: AtomicWaker,
     /// Wakes senders that wait for space.
     room: Notify,
     pub(super) method: Arc<MethodMetrics>,
-    /// Set if the stream must obtain a memory permit before it encodes a response.
+    /// The memory budget account. It is set if the stream must obtain a permit before it encodes a response.
     pub(super) account: OnceLock<Account>,
     /// Whether the buffer may end in the middle of a message.
     pub(super) may_split: AtomicBool,
@@ -61,16 +63,18 @@ pub(super) struct Outbox {
 pub(super) struct Unsent {
     /// Encoded messages with their prefixes.
     pub(super) frames: BytesMut,
-    /// The permit for these messages, if one was needed. The client port charges for them itself once it takes them.
+    /// The memory permit for these messages, if one was needed. Once the client port takes the messages, it charges the
+    /// budget for them itself.
     share: Option<Share>,
 }
 
 /// How many of the responses fit into the buffer.
 pub(super) enum Appended<'a> {
     All,
-    /// The buffer is full.
+    /// The buffer filled up before all responses were appended.
     Some,
-    /// The next response, which has this length, first needs a permit from the account.
+    /// Nothing was appended, because the next response first needs a memory permit. Holds the account to request it
+    /// from and the response's length.
     None(&'a Account, usize),
 }
 
@@ -92,7 +96,7 @@ impl Outbox {
         self.room.notify_waiters();
     }
 
-    /// Returns the account if starting a buffer with `length` bytes requires a permit.
+    /// Returns the memory budget account if a permit is needed to put `length` bytes into an empty buffer.
     fn must_ask(&self, length: usize) -> Option<&Account> {
         (self.account.get()).filter(|account| length > SMALL_BYTES || !account.may_answer())
     }

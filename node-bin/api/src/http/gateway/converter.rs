@@ -22,7 +22,7 @@ pub(super) struct Converter {
 
 struct Open {
     message: &'static Message,
-    /// Number of bytes in the message's fields that have not been started yet.
+    /// Number of bytes in this message that belong to fields whose conversion has not started yet.
     left: usize,
     before: Option<&'static Field>,
 }

@@ -24,7 +24,7 @@ pub(crate) struct Documents {
 enum LexerState {
     Structure,
     Text,
-    /// Directly after a backslash.
+    /// Inside a string, directly after a backslash.
     Escape,
 }
 

@@ -40,7 +40,7 @@ struct Writer {
     bytes: Vec<u8>,
     /// For each nested message: the position of its length in `bytes`, and the length.
     nested: Vec<(usize, usize)>,
-    /// Encoded size of the lengths known so far.
+    /// Total size of the varint length prefixes of the nested messages that have been completed so far.
     lengths: usize,
 }
 

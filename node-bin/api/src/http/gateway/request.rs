@@ -1,7 +1,7 @@
 //! Reads a request body and converts its JSON documents to protobuf messages.
 //!
-//! Invariant: once a document turns out to be large, no more of it is read until the in-flight budget has granted its
-//! memory.
+//! Invariant: once a document turns out to be large, reading pauses until the in-flight budget has granted memory for
+//! the document.
 
 use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
@@ -19,8 +19,8 @@ use crate::grpc::{
     intake::RequestPermit,
 };
 
-/// Maximum size of a JSON document, as a multiple of the message size limit. Base64 adds a third, and the rest allows
-/// for escapes and whitespace.
+/// Maximum size of a JSON document, as a multiple of the message size limit. Base64 makes the data a third larger, and
+/// the remaining margin allows for escape sequences and whitespace.
 const JSON_FACTOR: usize = 4;
 /// Maximum size of a document that is read without a memory permit.
 const UNCOUNTED_BYTES_MAX: usize = 8 << 10;

@@ -62,7 +62,7 @@ pub(super) fn write_field<'m>(
     values(field, wire_type, bytes, json)
 }
 
-/// Appends the punctuation and field name that separate the value of `before` from the value of `field`.
+/// Appends the punctuation that follows the previous field, `before`, and the name of the next one, `field`.
 pub(super) fn begin_field(before: Option<&Field>, field: &Field, json: &mut Vec<u8>) {
     let goes_on = field.is_repeated && before.is_some_and(|before| before.number == field.number);
     if !goes_on {

@@ -13,11 +13,12 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 /// The GUID that RFC 6455 specifies for computing `Sec-WebSocket-Accept`.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const PROTOCOL_VERSION: &str = "13";
-/// The subprotocol list is the only header that a browser lets a page set, so tokens are passed in it as
-/// `Bearer, TOKEN`.
+/// Marks an auth token in the subprotocol list, as in `Bearer, TOKEN`. Tokens are passed this way because that list is
+/// the only WebSocket header that a browser lets a page set.
 const BEARER: &str = "Bearer";
 
-/// Marks a request whose body is a sequence of WebSocket messages. Such a body stays open after a unary RPC's document.
+/// Marks a request whose body is a sequence of WebSocket messages. Such a body does not end after the first JSON
+/// document, even if the RPC is unary.
 #[derive(Clone, Copy)]
 pub(super) struct OverWebSocket;
 
