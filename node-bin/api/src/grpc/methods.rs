@@ -8,11 +8,11 @@
 //! `kvstore::pb`. The future is dropped if the client cancels the RPC or its deadline expires. A row with
 //! `propose(Kind)` needs no handler: it proposes the request unchanged.
 //!
-//! To add a **streaming** method, implement `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) ->
-//! Result<()>`. A `ServerStream` handler takes `request:
-//! Q` instead of `requests`. Read with `requests.next()` and write with `responses.send(&response)`, which waits if the
-//! client is slow. The stream ends with the handler's result. It is also closed if the server shuts down, or if the
-//! client requires a leader and there is none.
+//! To add a **streaming** method, implement
+//! `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) -> Result<()>`.
+//! A `ServerStream` handler takes `request: Q` instead of `requests`. Read with `requests.next()` and write with
+//! `responses.send(&response)`, which waits if the client is slow. The stream ends with the handler's result. It is
+//! also closed if the server shuts down, or if the client requires a leader and there is none.
 //!
 //! The `call` module handles everything that all methods have in common, such as metrics and the leader check. Each
 //! handler checks the client's permissions itself, using the methods on [`Call`].
