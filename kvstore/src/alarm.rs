@@ -25,7 +25,8 @@ impl Alarms {
     pub(crate) fn load(view: &dyn View) -> Result<Self, BackendError> {
         let mut alarms = Alarms::default();
         view.scan(Bucket::Alarm, WHOLE, &mut |key, _| {
-            // Skip a corrupt row, because no request could clear that alarm. etcd refuses to start in this case.
+            // Skip a corrupt row, because no request could clear that alarm. Upstream etcd, by contrast, refuses to
+            // start.
             match AlarmMember::decode(key) {
                 Ok(alarm) => drop(alarms.active.insert((alarm.alarm, alarm.member_id))),
                 Err(error) => tracing::warn!(?key, %error, "ignoring a damaged alarm row"),

@@ -47,8 +47,8 @@ use crate::{
     version::{Version, storage_version},
 };
 
-/// Maximum number of record bytes that an entry reads inline for a waiting client when deferred reads are enabled.
-/// Reading this much takes about 0.1 ms.
+/// Maximum number of bytes of key-value records that are read while an entry is applied, if deferred reads are enabled
+/// and a client is waiting for the response. Reading this much takes about 0.1 ms.
 const READ_BYTES_MAX: usize = 128 << 10;
 
 /// Given a request ID, returns whether a client of this member is waiting for the response.
@@ -58,7 +58,7 @@ pub(crate) type IsAwaited = dyn Fn(u64) -> bool + Send + Sync;
 #[derive(Clone)]
 pub(crate) struct State {
     pub keyspace: Arc<Keyspace>,
-    /// The same keyspace, as used by responses that are streamed in chunks.
+    /// A second handle to `keyspace`, for responses that are streamed in chunks. The store can revoke this handle.
     pub answered: Arc<SharedKeyspace>,
     pub leases: Arc<RwLock<Leases>>,
     pub auth: Arc<AuthStore>,
@@ -120,7 +120,8 @@ pub struct EntryOutcome {
     pub is_refused: bool,
     /// Number of keys that the entry deleted.
     pub deleted: u32,
-    /// Whether the comparisons succeeded, for the top-level transaction and then for each nested transaction that ran.
+    /// Whether each transaction took its success branch. The top-level transaction comes first, followed by each nested
+    /// transaction that ran.
     pub branches: Vec<bool>,
 }
 
@@ -149,8 +150,8 @@ pub(crate) struct Machine {
     pub clock: Clock,
     /// The outcome of the last entry.
     pub outcome: EntryOutcome,
-    /// Maximum number of record bytes that the current entry reads for its response before deferring the rest. `None`
-    /// means no limit.
+    /// Maximum number of bytes of key-value records to read while the current entry is applied. Further reads are
+    /// deferred. `None` means no limit.
     read_bytes_max: Option<usize>,
     persist_checkpoints: bool,
     /// Whether any data written by a v2 client has been dropped since startup.
@@ -170,7 +171,7 @@ impl Machine {
         let mut auth = AuthStore::load(&*view)?;
         auth.ensure_initialised(&mut batch);
         let membership = Membership::load(&*view)?;
-        // The row may be out of date, because etcd writes the storage version later than the cluster version.
+        // The stored storage version may be out of date, because etcd writes it later than the cluster version.
         let stored = view.get(Bucket::Meta, STORAGE_VERSION)?;
         let due = schema_row(membership.cluster_version());
         if stored != due {
@@ -219,8 +220,8 @@ impl Machine {
         })
     }
 
-    /// Applies a normal entry. If `is_awaited` is given, large reads are deferred, as are all reads for which no client
-    /// is waiting.
+    /// Applies a normal entry. If `is_awaited` is given, large reads are deferred. If it reports that no client is
+    /// waiting for the response, all reads are deferred.
     pub(crate) fn apply(
         &mut self,
         index: u64,

@@ -80,7 +80,8 @@ impl AuthStore {
         self.enabled
     }
 
-    /// Returns the auth revision, which counts changes. Requests authenticated at an older revision are rejected.
+    /// Returns the auth revision, which counts the changes to the auth state. Requests that were authenticated at an
+    /// older auth revision are rejected.
     pub fn revision(&self) -> u64 {
         self.revision
     }

@@ -188,7 +188,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the file size in bytes, up to the last page in use. etcd reports this as the database size.
     fn size(&self) -> u64;
 
-    /// Returns the total size in bytes of the pages that the newest state uses.
+    /// Returns the total size in bytes of the pages that are in use as of the last commit.
     fn size_in_use(&self) -> u64;
 
     /// Runs one step of a defragmentation, which makes at most one commit and changes no rows. Returns `true` when the
@@ -211,7 +211,8 @@ pub trait View: Send + Sync {
         visit: &mut Visit<'_>,
     ) -> Result<(), BackendError>;
 
-    /// Returns the length in bytes of this view's image, a database file that contains only this state.
+    /// Returns the length in bytes of this view's *image*, which is a database file that contains only the data visible
+    /// in the view.
     fn image_len(&self) -> u64;
 
     /// Fills `buffer` from offset `at` of the image. The entire range must be within the image's length. Pages are

@@ -3,8 +3,9 @@
 //! A compaction starts only after the batch that schedules it has been committed, so the rows to delete are already in
 //! the backend. An unfinished compaction is run again after a restart.
 //!
-//! Invariant: compaction never removes a row that a pinned reader needs, and compactions run in revision order. Near
-//! the quota, they use smaller batches or wait for a running backup, so that they do not fill up the file.
+//! Invariant: compactions run in revision order, and never remove a row at a revision that a reader has pinned. When
+//! the database is close to its quota, a compaction uses smaller batches or waits for a running backup, so that its own
+//! commits do not grow the file past the quota.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ use crate::{
 
 /// Retry interval while a reader has pinned an older revision.
 const READER_POLL: Duration = Duration::from_millis(10);
-/// Retry interval while a backup pins the pages that the deletes need.
+/// Retry interval while a backup prevents the reuse of pages that are needed to commit the deletes.
 const ROOM_POLL: Duration = Duration::from_millis(250);
 /// Number of retries before the first warning, and between subsequent warnings.
 const ROOM_POLLS_QUIET: u64 = 20;

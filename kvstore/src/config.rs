@@ -7,9 +7,10 @@ use transport_core::{MemberId, metrics::SharedRecorder};
 use crate::error::FatalError;
 
 /// Default interval between backend commits. Each commit writes at least five pages and syncs a disk that may also hold
-/// the WAL, so a concurrent put takes several times as long as usual. A longer interval would lose nothing in a crash,
-/// because the WAL has the remaining entries. However, operators do restore from the database file alone, so it is kept
-/// at most about a second out of date.
+/// the WAL, so a concurrent put takes several times as long as usual.
+///
+/// A longer interval would lose no data in a crash, because the WAL has the remaining entries. However, operators do
+/// restore from the database file alone, so the file should not be more than about a second out of date.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Default number of pending changes that triggers a commit. Until they are committed, both the changes and their raft
 /// entries stay in memory.
@@ -94,8 +95,8 @@ impl StoreConfig {
         }
     }
 
-    /// Scales the caches and the backlog down in proportion to a memory limit below 2 GiB. With the default sizes, they
-    /// then use at most a ninth of that limit.
+    /// Scales down the caches and the backlog of uncommitted changes in proportion to `memory_bytes`, if that limit is
+    /// below 2 GiB. Starting from the default sizes, they then use at most a ninth of the limit.
     pub fn fit_into(&mut self, memory_bytes: u64) {
         let memory = memory_bytes.clamp(SCARCE_MEMORY_BYTES, AMPLE_MEMORY_BYTES);
         let shrink = |bytes: &mut usize| {

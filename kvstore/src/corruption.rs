@@ -1,7 +1,9 @@
 //! A flag that records whether the database has failed an integrity check.
 //!
-//! [`ApplyError`] and [`FatalError`](crate::FatalError) store their cause only as a string, so the flag is set where
-//! the typed error is still available. Invariant: an I/O error never sets the flag.
+//! [`ApplyError`] and [`FatalError`](crate::FatalError) store their cause only as a string, so the flag must be set
+//! before a backend error is converted to either type.
+//!
+//! Invariant: an I/O error never sets the flag.
 
 use std::{
     fmt::Display,

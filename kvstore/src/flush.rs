@@ -41,7 +41,7 @@ use crate::{
 
 /// Interval between commit attempts while the disk is full.
 const SPACE_POLL: Duration = Duration::from_secs(1);
-/// A full disk is logged once a minute.
+/// Number of failed commit attempts between log messages, so that a full disk is logged once a minute.
 const TRIES_PER_REPORT: u32 = 60;
 
 /// The state shared by a store's background threads.
@@ -107,8 +107,8 @@ impl Background {
         Ok(())
     }
 
-    /// Returns whether a read has detected corruption. Background work that reads all rows would hit it too, which
-    /// would be fatal for the store.
+    /// Returns whether a read has detected corruption. If so, background work that reads all rows would hit the same
+    /// corruption and make the store fail.
     pub(crate) fn is_damaged(&self) -> bool {
         self.keyspace.read_states.load().corruption.is_found()
     }
@@ -126,14 +126,16 @@ impl Background {
         if fit == Fit::Committed || applied == 0 {
             return Ok(fit);
         }
-        // The applied changes cannot wait, but they must not starve the deletes either, so commit the two separately.
+        // The combined batch did not fit. The applied changes cannot wait, but the deletes must also make progress, so
+        // commit the two separately.
         deletes.ops = batch.ops.split_off(applied);
         self.write(batch, None, false)?;
         self.write(deletes, self.quota(), deletes.len() > 1)
     }
 
-    /// Commits a batch if it fits below `limit`. If the disk is full, waits for free space, unless `may_split` says
-    /// that the caller can split the batch. A few deletes may still fit, and free up pages for the next ones.
+    /// Commits a batch if the file stays below `limit`. If the disk is full, this waits for free space. With
+    /// `may_split`, it returns `Fit::TooLarge` instead, so that the caller can split the batch: a few deletes may still
+    /// fit, and free up pages for the next ones.
     fn write(&self, batch: &Batch, limit: Option<u64>, may_split: bool) -> Result<Fit, FatalError> {
         let mut tries = 0u32;
         loop {

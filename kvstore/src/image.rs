@@ -22,7 +22,7 @@ use crate::{
     v2store,
 };
 
-/// Bytes per read.
+/// Number of bytes to read at a time when copying an image.
 const COPY_BYTES: usize = 256 << 10;
 
 /// Builds the raft snapshot message for `view`, with its index, term and configuration. The data field holds the

@@ -59,8 +59,8 @@ impl LeaseTimes {
 }
 
 impl Leases {
-    /// Loads the leases from the `lease` bucket. Keys are attached later, when the `key` bucket is read. TTLs below
-    /// `min_ttl_s` are raised to that minimum, so it must be the same on all members.
+    /// Loads the leases from the `lease` bucket. Keys are attached later, when the `key` bucket is read. Shorter TTLs
+    /// are raised to `min_ttl_s`, which must therefore be the same on all members.
     pub fn load(view: &dyn View, min_ttl_s: i64) -> Result<Leases, BackendError> {
         let mut leases = Leases {
             min_ttl_s,
@@ -145,7 +145,8 @@ impl Leases {
         }
     }
 
-    /// Attaches a key to `lease` and detaches it from its old one. If `lease` is 0 or does not exist, only detaches it.
+    /// Attaches a key to `lease` and detaches it from its previous lease. If `lease` is 0 or does not exist, the key is
+    /// only detached.
     pub(crate) fn set_lease(&mut self, key: &[u8], lease: i64) {
         let old = self.lease_of(key);
         if old == lease {
@@ -157,7 +158,7 @@ impl Leases {
         }
     }
 
-    /// Detaches a key from a lease. Does nothing if it belongs to another lease.
+    /// Detaches a key from a lease. Does nothing if the key is attached to a different lease.
     pub fn detach(&mut self, id: i64, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id)
             && lease.keys.remove(key)

@@ -149,9 +149,9 @@ impl Membership {
 
     /// Merges the membership from a database with the membership from a v2store document at the same entry.
     ///
-    /// The document is authoritative before cluster version 3.6, and the database from then on. Even then, learner
-    /// promotions may be missing from the database (etcd: server/etcdserver/api/membership/cluster.go,
-    /// `SyncLearnerPromotionIfNeeded`).
+    /// Before cluster version 3.6, the document is authoritative. From 3.6, the database is authoritative, except that
+    /// learner promotions may be missing from it and are taken from the document (etcd:
+    /// server/etcdserver/api/membership/cluster.go, `SyncLearnerPromotionIfNeeded`).
     pub fn merge(database: Membership, document: Option<Membership>) -> Membership {
         let Some(document) = document else {
             return database;
@@ -173,7 +173,8 @@ impl Membership {
             ..document
         };
         for (id, member) in &mut merged.members {
-            // If a member was added with a name, the document only has that name once the member has published it.
+            // The database may already hold the name that a member was added with. The document only has a name once
+            // the member has published it.
             let stored = database.members.get(id);
             if let Some(stored) = stored.filter(|_| !member.has_published()) {
                 member.name.clone_from(&stored.name);
@@ -222,7 +223,7 @@ impl Membership {
         }
     }
 
-    /// Adds the changes that turn the rows of `self` into those of `target`.
+    /// Adds to `batch` the changes that turn the backend rows of `self` into those of `target`.
     pub(crate) fn write_difference(&self, target: &Membership, batch: &mut Batch) {
         for id in self
             .members

@@ -1,10 +1,12 @@
 //! Multi-version concurrency control (MVCC; etcd: server/storage/mvcc). Every write is assigned a revision, and every
 //! revision since the last compaction can be read.
 //!
-//! `keyspace` holds the state shared by the apply thread and readers. Its key `index` is a `tree` of `block`s behind a
-//! lock. `view` reads the keys at one revision, and `write` modifies them. `range`, `txn`, `hash` and `compact`
-//! implement etcd's operations on top of these, and `restore` rebuilds the index from a backend. Large reads are
-//! `deferred`: their records are read later and streamed in chunks by `answer`.
+//! - `keyspace` holds the state shared by the apply thread and readers.
+//! - `index` is the in-memory key index. It is a lock-protected `tree`, whose leaves are defined in `block`.
+//! - `view` reads the keys at one revision, and `write` modifies them.
+//! - `range`, `txn`, `hash` and `compact` implement etcd's operations on top of these modules.
+//! - `restore` rebuilds the index from a backend.
+//! - `deferred` postpones large reads, and `answer` later streams their results in chunks.
 //!
 //! Invariant: there is a single writer thread. Readers see each revision atomically, and never wait for a commit.
 

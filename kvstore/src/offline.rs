@@ -40,7 +40,8 @@ use crate::{
 const CACHE_BYTES: usize = 4 << 20;
 /// Length of the SHA-256 at the end of a snapshot file.
 const CHECKSUM_BYTES: usize = 32;
-/// A database file's length is a multiple of this size. A remainder of 32 bytes indicates a trailing checksum.
+/// A database file's length is a multiple of this size. If a file is 32 bytes longer than such a multiple, it ends with
+/// a checksum.
 const SECTOR_BYTES: u64 = 512;
 
 /// An error from an offline operation on a database file.

@@ -1,6 +1,6 @@
 //! Detects whether the database file has been deleted, moved or replaced while the store has it open.
 //!
-//! Invariant: the file is never reported as gone because the store itself replaced it.
+//! Invariant: when the store itself replaces the file, the file is not reported as gone.
 
 use std::{
     io::{self, ErrorKind},

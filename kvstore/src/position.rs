@@ -14,9 +14,9 @@ use crate::{
 
 /// Key of the row with the index of the last entry in the backend.
 pub(crate) const CONSISTENT_INDEX: &str = "consistent_index";
-/// Key of the row with the term of that entry.
+/// Key of the row with the term of the last entry in the backend.
 const TERM: &str = "term";
-/// Key of the row with the raft configuration after that entry.
+/// Key of the row with the raft configuration as of the last entry in the backend.
 const CONF_STATE: &str = "confState";
 
 /// Identifies the last entry whose changes are in the backend or in a batch. The default is the position before the

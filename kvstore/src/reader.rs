@@ -110,7 +110,8 @@ impl Reader {
         self.timed(|| self.range_in(request, |view| view))
     }
 
-    /// Like [`range`](Self::range), but takes microseconds. Returns `None` if it needs disk I/O or a long key scan.
+    /// A fast path for [`range`](Self::range) that finishes within microseconds. Returns `None` if the request needs
+    /// disk I/O or a long key scan.
     pub fn range_in_memory(
         &self,
         request: &RangeRequest,
@@ -136,7 +137,7 @@ impl Reader {
     ) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         if request.range_end.is_empty() {
-            // A single lookup needs no pin. If it races with a compaction, retry with a pinned view.
+            // A single-key lookup does not need to block compaction. If it races with one, retry with a view that does.
             match range(&limited(published.state.keyspace.unpinned_view()), request) {
                 Err(ApplyError::Compacted) => {}
                 other => return other,
@@ -149,7 +150,8 @@ impl Reader {
         )
     }
 
-    /// Fixes the revision of a range without reading any records. Pass the result to [`answer`](Self::answer).
+    /// Determines the revision at which a range will be read, without reading any records. Pass the result to
+    /// [`answer`](Self::answer).
     ///
     /// # Errors
     /// Returns `FutureRevision` or `Compacted` if the requested revision cannot be read.
@@ -258,7 +260,8 @@ impl Reader {
     }
 
     /// Checks whether a transaction could be executed now. Call this before proposing a write transaction that reads at
-    /// a given revision, because etcd versions disagree on how to apply it if that revision has been compacted.
+    /// a given revision, because etcd versions disagree on how to apply such a transaction if that revision has been
+    /// compacted.
     ///
     /// # Errors
     /// Returns `FutureRevision`, `Compacted`, `KeyNotFound` or `LeaseNotFound`, or `Backend` if the store is corrupt.
@@ -313,7 +316,8 @@ impl Reader {
         self.shared.load().state.keyspace.hashes.newest_first()
     }
 
-    /// Returns the hash of the backend's last commit, which can differ between members, and the current revision.
+    /// Returns a hash of the backend as of its last commit, together with the current revision. The hash can differ
+    /// between members.
     pub fn hash(&self) -> Result<(u32, i64), ApplyError> {
         let began = Instant::now();
         let published = self.shared.load();
@@ -471,9 +475,10 @@ impl Reader {
     }
 
     /// Defragments the backend while reads and writes continue, and calls `ended` with the result on a store thread. On
-    /// success, the file contains no row that was compacted before this call. It waits for the last compaction to
-    /// finish, and for any [`Image`] or [`Answer`] that needs such rows. It fails if those readers block it for over a
-    /// minute.
+    /// success, the file contains no row that was compacted before this call.
+    ///
+    /// Defragmentation waits for the last compaction to finish, and for any [`Image`] or [`Answer`] that still needs
+    /// compacted rows. It fails if those readers block it for over a minute.
     pub fn defragment(&self, ended: impl FnOnce(Result<(), FatalError>) + Send + 'static) {
         self.shared.load().backlog.defragment(Box::new(ended));
     }

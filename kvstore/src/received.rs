@@ -86,10 +86,10 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
     Ok(backend.commit(&batch)?)
 }
 
-/// Returns whether the database may contain all entries up to `expected` despite having a lower index. etcd 3.5.3 and
-/// 3.5.4 do not persist the index for entries that write nothing, such as listing the alarms, until a later entry
-/// writes something. No entry is missing, because members apply all of a snapshot's entries before they copy the
-/// database.
+/// Returns whether the database may contain all entries up to `expected` even though its consistent index is lower.
+/// etcd 3.5.3 and 3.5.4 do not persist the index of an entry that writes nothing, such as a request to list the alarms.
+/// The index only catches up with the next write. No entry is missing in that case, because members apply all of a
+/// snapshot's entries before they copy the database.
 fn lags_behind(position: &Position, expected: u64, membership: &Membership) -> bool {
     let version = membership.cluster_version();
     (1..expected).contains(&position.index)

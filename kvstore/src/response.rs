@@ -109,8 +109,8 @@ pub enum Duty {
     },
     /// Delete this user's tokens, or all users' tokens if `None`.
     ForgetTokens(Option<Bytes>),
-    /// Check the new cluster version. A member that runs an older version must stop. If the cluster version was
-    /// lowered, take a raft snapshot immediately.
+    /// The cluster version has changed. The member must stop if its own version is older than the new cluster version.
+    /// If the cluster version was lowered, the member must take a raft snapshot immediately.
     ClusterVersion {
         /// The old version.
         previous: Option<Version>,

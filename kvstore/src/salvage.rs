@@ -1,4 +1,5 @@
-//! Inspects the committed states of a possibly corrupt database file, for `etcdutl repair`.
+//! Inspects a possibly corrupt database file, for `etcdutl repair`. A bbolt file can hold the contents of more than one
+//! commit, each of which is called a *state* here.
 //!
 //! [`survey`] reports the problems in each state. [`Rebuilt`] checks a state against the raft log, applies further
 //! entries to it, and saves the result. It is also used to replay continuous backups.
@@ -42,7 +43,7 @@ use crate::{
     store::Stored,
 };
 
-/// The result of reading one state of a database file.
+/// The result of inspecting one state of a database file, that is, its contents as of one commit.
 pub struct Survey {
     remains: Remains,
     list: u64,
@@ -53,18 +54,19 @@ pub struct Survey {
     small_rows: Batch,
     /// The last put in the `key` bucket.
     last_put: Option<KeyValue>,
-    /// The state's raft log position and membership.
+    /// The raft log position and membership recorded by this commit.
     pub stored: Stored,
-    /// The newest revision in the state.
+    /// The newest MVCC revision as of this commit.
     pub revision: i64,
-    /// The problems found. Empty if the state is intact.
+    /// The problems found. Empty if the commit's contents are intact.
     pub flaws: Vec<Flaw>,
 }
 
-/// A problem found in one state of a database file.
+/// A problem found in the contents of a database file as of one commit.
 #[derive(Clone, Debug)]
 pub enum Flaw {
-    /// No meta page refers to this state. It was found by scanning the pages, and may be stale or partly written.
+    /// Neither of bbolt's meta pages refers to this commit. It was found by scanning the pages, and may be stale or
+    /// partly written.
     Unnamed,
     /// These rows cannot be read.
     Missing(Gap),
@@ -72,16 +74,16 @@ pub enum Flaw {
     Doubtful(Gap),
     /// Changes between these two revisions are missing, although they have not been compacted.
     Skipped(i64, i64),
-    /// The number of malformed rows in the `key` bucket, and the revision that precedes the first one.
+    /// The `key` bucket has malformed rows. Holds their number, and the last revision before the first of them.
     Malformed(u64, i64),
-    /// This bucket is missing from the bucket list.
+    /// This bucket is missing from the file's list of buckets.
     Absent(Bucket),
     /// This bucket could not be parsed, for the given reason.
     Unparsed(Bucket, String),
 }
 
-/// Surveys the states that the meta pages refer to, newest first. If none is readable, it scans the pages for the
-/// newest state that it can find. `progress` is called with the length of each row.
+/// Inspects the commits that the file's meta pages refer to, newest first. If none of them is readable, this scans all
+/// pages for the newest commit that it can find. `progress` is called with the length of each row.
 pub fn survey(remains: &Remains, progress: &mut dyn FnMut(u64)) -> Vec<Survey> {
     let mut lists = remains.lists().to_vec();
     lists.dedup();
@@ -95,7 +97,8 @@ pub fn survey(remains: &Remains, progress: &mut dyn FnMut(u64)) -> Vec<Survey> {
     surveys
 }
 
-/// Scans for the bucket list with the highest consistent index. Returns a nonexistent page number if there is none.
+/// Scans the file for the page that lists the buckets of the commit with the highest consistent index. Returns a
+/// nonexistent page number if there is none.
 fn newest_list(remains: &Remains) -> u64 {
     let mut newest = (0, u64::MAX);
     remains.walk().strays(&mut |page, bucket, key, value| {
@@ -211,7 +214,7 @@ impl Survey {
         }
     }
 
-    /// Returns whether no meta page refers to this state.
+    /// Returns whether this commit was found by scanning the pages, rather than through a meta page.
     pub fn is_unnamed(&self) -> bool {
         matches!(self.flaws.first(), Some(Flaw::Unnamed))
     }
@@ -221,14 +224,15 @@ impl Survey {
         if self.flaws.is_empty() { 0 } else { self.bytes }
     }
 
-    /// Returns the number of leaves and branches without a checksum. A corrupted value in such a page cannot be
+    /// Returns the number of leaf and branch pages without a checksum. A corrupted value in such a page cannot be
     /// detected.
     pub fn unchecked_pages(&self) -> u64 {
         self.walk.unchecked_pages
     }
 
-    /// Returns whether the state's last put can only have been written by an entry after its consistent index. bbolt
-    /// overwrites the pages of the older meta page's state during a commit, and the resulting mix can look intact.
+    /// Returns whether the last put in the `key` bucket can only have been written by an entry after the consistent
+    /// index. This can happen for the older of the two meta pages: bbolt reuses its pages during the next commit, and
+    /// the resulting mix of old and new pages can look intact.
     pub fn is_ahead_of_its_index<'e>(&self, entries: impl Iterator<Item = &'e Entry>) -> bool {
         let Some(last) = &self.last_put else {
             return false;
@@ -245,8 +249,8 @@ impl Survey {
     }
 }
 
-/// Returns the keys that an entry may modify. A range contributes its start key, and a transaction the keys of both
-/// branches.
+/// Returns the keys that an entry may modify. For a key range, only its start key is returned. For a transaction, the
+/// keys of both branches are returned.
 pub fn keys_of(entry: &Entry) -> Vec<Bytes> {
     fn of_txn(txn: &TxnRequest) -> Vec<Bytes> {
         let operations = txn.success.iter().chain(&txn.failure);
@@ -326,7 +330,8 @@ impl fmt::Display for Flaw {
     }
 }
 
-/// Returns the first and last main revision that a gap in the `key` bucket may cover. The last is `None` if unbounded.
+/// Returns the first and last main revision that an unreadable part of the `key` bucket may cover. The last revision is
+/// `None` if there is no upper bound.
 fn revisions_in(gap: &Gap) -> (i64, Option<i64>) {
     let revision = |key: &Option<Bytes>| Some(RowKey::parse(key.as_ref()?)?.revision);
     let last = revision(&gap.to).map(|next| next.main - i64::from(next.sub == 0));

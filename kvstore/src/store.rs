@@ -4,7 +4,7 @@
 //! another compacts it (`compaction`).
 //!
 //! Invariant: after a crash, the backend holds exactly the state after some entry, together with that entry's index.
-//! The store's owner reapplies the later entries. Earlier entries are detected and skipped.
+//! The store's owner reapplies the later entries. Entries that the backend already contains are detected and skipped.
 
 mod corrections;
 mod forced;
@@ -81,11 +81,11 @@ pub struct Store {
     /// Index of the last entry whose changes have been passed to the flush thread.
     handed_over: u64,
     pending_bytes: usize,
-    /// Intermediate states of the current batch: one for each auth, membership or alarm change that was followed by a
-    /// key change.
+    /// Intermediate states to publish for the current batch. One is recorded whenever a key changes after a change to
+    /// auth, membership or alarms.
     steps: Vec<Step>,
-    /// Rows of a configuration change that is still in progress. They must not be committed with the previous entry's
-    /// index.
+    /// Rows of a configuration change that is waiting for `set_conf_state`. They are held back so that they are not
+    /// committed with the previous entry's index.
     staged: Batch,
     /// The membership during a replay; see [`Store::begin_replay`].
     replayed: Membership,
@@ -210,7 +210,7 @@ impl Store {
         (self.position.index, self.position.term) = (index, term);
         self.pending_bytes += data.len();
         if self.pending_bytes >= HAND_OVER_BYTES {
-            // Hold back compactions until `publish`, because readers must learn about them first.
+            // Hold back compactions until `publish`, because readers must see a compaction before it removes any rows.
             let jobs = std::mem::take(&mut self.machine.jobs);
             self.hand_over();
             self.machine.jobs = jobs;
@@ -232,7 +232,7 @@ impl Store {
     }
 
     /// Returns whether an entry with this payload can be applied and published within microseconds, without blocking.
-    /// This is true for a put while the flush thread's backlog has space.
+    /// This is true for a put, as long as the backlog of uncommitted changes is not full.
     #[deprecated(note = "a put may read the database; apply entries on a thread that may wait")]
     pub fn applies_quickly(&self, data: &[u8]) -> bool {
         is_put(data)

@@ -31,7 +31,7 @@ const REMOVED_MAX: usize = 1 << 20;
 /// Maximum number of nodes in the v2 auth directory, which normally has three.
 const AUTH_MAX: usize = 1 << 10;
 
-/// The number of writes to the tree. Only watches of the v2 API used it.
+/// The document's `CurrentIndex` field, which counts writes to the v2 key tree. Only watches of the v2 API used it.
 const CURRENT_INDEX: u64 = 9;
 /// The version of the document format. No other version exists.
 const CURRENT_VERSION: u64 = 2;
@@ -130,7 +130,7 @@ fn member(id: MemberId, files: MemberFiles) -> Result<Member, V2StoreError> {
         id,
         file: RAFT_ATTRIBUTES,
     })?;
-    // Missing until the member has published its attributes.
+    // The attributes file is missing until the member has published its attributes.
     let own = read(ATTRIBUTES, files.attributes)?.unwrap_or_default();
     Ok(Member {
         id,
@@ -183,8 +183,8 @@ struct MemberFiles {
     attributes: Option<File>,
 }
 
-/// The first `MAX` children of a node, with their names. Further children are an error if `ALL` is set, and are skipped
-/// otherwise.
+/// The first `MAX` children of a node, with their names. If the node has more children, parsing fails when `ALL` is
+/// set, and skips them otherwise.
 struct Children<T, const MAX: usize, const ALL: bool = true>(Vec<(String, T)>);
 
 /// At most one child, which is enough to tell whether a directory is empty.

@@ -4,7 +4,8 @@
 
 pub use transport_core::handshake::{MIN_CLUSTER_VERSION, Version, VersionError};
 
-/// From this cluster version, the database's membership is authoritative. Before it, the v2store document is.
+/// The first cluster version in which the membership in the database is authoritative. In earlier versions, the
+/// membership in the v2store document takes precedence.
 pub const BACKEND_MEMBERSHIP_SINCE: Version = Version::new(3, 6, 0);
 
 /// The first version whose databases record their storage version.

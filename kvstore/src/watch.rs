@@ -101,7 +101,7 @@ pub struct WatchHub {
 struct Hub {
     shared: Arc<Shared>,
     registry: Mutex<Registry>,
-    /// Muted while there are no watchers.
+    /// Fires when new revisions are published. It is muted while there are no watchers.
     published: Signal,
     behind: Signal,
 }
@@ -172,7 +172,8 @@ impl WatchHub {
     fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
         let step = self.inner.with(|registry, keyspace, wakers| {
             follow(registry, keyspace, wakers, source).inspect_err(|_| {
-                // `catch_up` finds the watchers that need the unreadable rows.
+                // The affected watchers become unsynced, so that `catch_up` can determine which of them need the
+                // unreadable rows.
                 if let Some(old) = registry.head.take() {
                     registry.restart_head(&old, keyspace);
                 }
@@ -205,8 +206,9 @@ impl WatchHub {
 }
 
 impl Hub {
-    /// Runs `change` on the locked registry and the published keyspace. Afterwards, wakes the sender tasks that
-    /// `change` added to the list, and the tasks that drive the hub.
+    /// Calls `change` with the locked watcher registry and the published keyspace. `change` can push the wakers of
+    /// sender tasks onto its third argument, and they are woken after the lock is released. The hub's delivery and
+    /// catch-up tasks are also woken if they may have new work.
     fn with<T>(
         &self,
         change: impl FnOnce(&mut MutexGuard<'_, Registry>, &Arc<Keyspace>, &mut Vec<Waker>) -> T,
@@ -214,8 +216,8 @@ impl Hub {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
         let was_idle = registry.watchers.is_empty();
-        // Load the keyspace under the lock, so that once a step has seen an installed snapshot, no later step sees an
-        // older keyspace.
+        // Load the keyspace under the lock. This ensures that once a call has seen the keyspace of an installed
+        // snapshot, no later call sees an older one.
         let keyspace = self.shared.load().state.keyspace.clone();
         let outcome = change(&mut registry, &keyspace, &mut wakers);
         let is_idle = registry.watchers.is_empty();
@@ -249,8 +251,8 @@ pub struct WatchStream {
 
 impl WatchStream {
     /// Creates a watcher. The stream then yields [`Content::Created`], or [`Content::Refused`] with a reason.
-    /// `permitted` checks whether the client may read the range from `key` to `range_end`, and its error becomes that
-    /// reason.
+    /// `permitted` checks whether the client may read the range from `key` to `range_end`. If it returns an error, the
+    /// watcher is refused with that error as the reason.
     pub fn create(
         &self,
         request: WatchCreateRequest,
@@ -331,8 +333,8 @@ impl WatchStream {
         poll_fn(|context| self.poll_next(context)).await
     }
 
-    /// Like [`Self::next`], but returns `None` once the queue has drained if the stream is broken, meaning that the
-    /// events for one of its watchers cannot be read.
+    /// Like [`Self::next`], but returns `None` if the stream is broken and its queue is empty. A stream is broken if
+    /// the events for one of its watchers cannot be read from the store.
     pub async fn next_or_broken(&self) -> Option<Notification> {
         poll_fn(|context| match self.poll_next(context) {
             Poll::Pending if self.queue.is_broken() => Poll::Ready(None),

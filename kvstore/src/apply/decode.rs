@@ -63,7 +63,8 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
         }
     }
     if let Some(second) = second {
-        // In both cases, decode the fields as bytes, because v2 values need not be UTF-8.
+        // Field 2 is either the method of a bare v2 request or a v2 request wrapped in a v3 message. Either way, the
+        // fields are decoded as bytes, because v2 values need not be UTF-8.
         let bare = V2_METHODS.contains(&&second[..]);
         return v2(if bare { data } else { &second }).map(Decoded::V2);
     }
@@ -114,8 +115,8 @@ pub(crate) fn is_put(data: &[u8]) -> bool {
     data.first() == Some(&PUT)
 }
 
-/// Returns the IDs of the leases that an entry's payload grants, revokes or checkpoints. This is cheap for all other
-/// entries.
+/// Returns the IDs of the leases that an entry's payload grants, revokes or checkpoints. The check is cheap for entries
+/// that do none of these.
 pub fn changed_leases(data: &[u8]) -> Vec<i64> {
     if is_put(data) {
         return Vec::new();
@@ -133,8 +134,8 @@ pub fn changed_leases(data: &[u8]) -> Vec<i64> {
     found.unwrap_or_default()
 }
 
-/// Returns whether an entry's payload is a v2 request, or sets the cluster version or a member's attributes. This is
-/// cheap for all other entries.
+/// Returns whether an entry's payload is a v2 request, or sets the cluster version or a member's attributes. The check
+/// is cheap for any other payload.
 pub(crate) fn concerns_cluster(data: &Bytes) -> bool {
     !is_put(data)
         && fields(data)

@@ -64,7 +64,8 @@ impl Machine {
         };
         self.outcome.is_refused = match &outcome {
             Ok(_) => false,
-            // The NOSPACE alarm rejects a request, whereas this member's local quota only changes the response.
+            // `NoSpace` has two causes. The NOSPACE alarm rejects the request, whereas exceeding this member's local
+            // quota only changes the response.
             Err(ApplyError::NoSpace) => !is_permitted,
             Err(_) => true,
         };
@@ -134,7 +135,7 @@ impl Machine {
             .map_or_else(Reads::at_once, Reads::within)
     }
 
-    /// Builds the response for an operation whose records `reads` has either read or deferred.
+    /// Builds the response for an operation. If `reads` has deferred any reads, the result is a deferred response.
     fn respond(&self, response: Op, reads: Reads) -> Response {
         match response {
             _ if reads.has_deferred() => {
@@ -267,8 +268,8 @@ impl Machine {
     }
 
     fn checkpoint(&mut self, entry: &mut Applied, request: &pb::LeaseCheckpointRequest) -> Outcome {
-        // Checkpoints are always persisted from 3.6, the first version that has a storage version. Before that, they
-        // are only persisted if this member is configured to do so.
+        // From cluster version 3.6, which introduced the storage version, checkpoints are always persisted. Before 3.6,
+        // they are only persisted if this member is configured to do so.
         let persist = self.persist_checkpoints
             || storage_version(self.state.membership.cluster_version()).is_some();
         let mut leases = self.state.leases.write();

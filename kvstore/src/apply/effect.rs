@@ -1,7 +1,7 @@
 //! Applies requests that set the cluster version or publish a member's attributes.
 //!
-//! etcd 3.4 and 3.5 write these to the raft log as v2 API requests. All other v2 requests are ignored, including health
-//! checks, the v2 store's clock ticks, and data from v2 clients.
+//! etcd 3.4 and 3.5 write these requests to the raft log in the format of the v2 API. All other v2 requests are
+//! ignored, including health checks, the v2 store's clock ticks, and data from v2 clients.
 
 use std::sync::Arc;
 

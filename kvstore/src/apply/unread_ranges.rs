@@ -19,8 +19,8 @@ use crate::{
 /// The first cluster version in which every member validates a transaction's range requests instead of stripping them.
 const RANGES_CHECKED_SINCE: Version = Version::new(3, 7, 0);
 
-/// Returns `txn` without its ranges, if a read may have caused its rejection. Returns `None` if the transaction has no
-/// ranges or is read-only, or if all members check all ranges at this cluster version.
+/// Returns a copy of `txn` without its range requests, if one of them may have caused the error `refusal`. Returns
+/// `None` if the transaction has no ranges or is read-only, or if all members check all ranges at this cluster version.
 pub(super) fn without_ranges(
     txn: &TxnRequest,
     refusal: &ApplyError,

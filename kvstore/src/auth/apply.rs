@@ -125,9 +125,12 @@ impl AuthStore {
         })
     }
 
-    /// Issues a token. The proposer has already verified the password, so this only checks that the user exists and may
-    /// log in with one. The token consists of the proposer's prefix, a dot, and the index of the previous entry. It
-    /// must be identical on all members, and etcd uses the last index that it has finished applying.
+    /// Issues a token. The proposer has already verified the password, so this only checks that the user exists and is
+    /// allowed to log in with a password.
+    ///
+    /// The token consists of a prefix chosen by the proposer, a dot, and the index of the previous entry. That index is
+    /// used because the token must be identical on all members, and etcd uses the last index that it has finished
+    /// applying.
     fn authenticate(
         &self,
         request: &pb::InternalAuthenticateRequest,
@@ -312,7 +315,7 @@ impl AuthStore {
             .ok_or(ApplyError::RoleNotFound)?
             .clone();
         let permissions = &mut role.key_permission;
-        // As in etcd, only the first permission with this key is compared.
+        // As in etcd, only the first existing permission with this key is checked for a matching range.
         let place = permissions.partition_point(|other| other.key < permission.key);
         match permissions.get_mut(place) {
             Some(same) if same.key == permission.key && same.range_end == permission.range_end => {

@@ -144,8 +144,8 @@ impl AuthStore {
         }
     }
 
-    /// Checks whether a user may read or write all keys of a lease. Listing the keys of a lease needs read access,
-    /// renewing or revoking it needs write access. Administrators need neither.
+    /// Checks whether a user may read or write all keys of a lease. Listing the keys of a lease needs read access, and
+    /// renewing or revoking the lease needs write access. Administrators always pass this check.
     pub fn check_keys<'k>(
         &self,
         user: &Identity,
@@ -186,8 +186,8 @@ impl Check<'_> {
 
     fn put(&mut self, put: &PutRequest) -> Result<(), ApplyError> {
         self.write(&put.key, &ONE_KEY)?;
-        // Without this check, a user could attach a key to someone else's lease, and its owner could no longer revoke
-        // it.
+        // Without this check, a user could attach a key to someone else's lease, and the lease's owner could then no
+        // longer revoke the lease.
         self.lease(put.lease)?;
         if put.prev_kv {
             self.read(&put.key, &ONE_KEY)

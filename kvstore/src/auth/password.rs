@@ -42,8 +42,9 @@ pub fn matches(stored: &[u8], password: &[u8]) -> bool {
     bcrypt::verify(password, stored).unwrap_or(false)
 }
 
-/// Returns the hash to store for the password in an entry. `salt_from` must be unique per request. All members that run
-/// this version derive the same salt from it.
+/// Returns the hash to store for the password in an entry. If the entry has only a plaintext password, it is hashed
+/// with a salt derived from `salt_from`, which must be unique per request. All members that run this version derive the
+/// same salt.
 pub(super) fn select(
     password: &[u8],
     hashed_base64: &[u8],

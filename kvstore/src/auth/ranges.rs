@@ -118,7 +118,7 @@ impl Ranges {
                 .is_some_and(|range| wanted.compare(range).is_eq() && wanted.is_within(range));
         }
         let met = || self.0.iter().filter(|range| wanted.compare(range).is_eq());
-        // Ranges in a union are never adjacent, so if several overlap the request, there is a gap between them.
+        // Adjacent ranges have been merged, so if several ranges overlap the request, there is a gap between them.
         met().count() == 1 && met().all(|range| wanted.is_within(range))
     }
 }

@@ -42,7 +42,7 @@ type OnDefragmented = Box<dyn FnOnce(Result<(), FatalError>) + Send>;
 pub(super) struct Pending {
     pub batch: Batch,
     bytes: usize,
-    /// The last entry whose changes are in `batch`, and the main revision after it.
+    /// The last entry whose changes are in `batch`. `revision` is the store's main revision after that entry.
     pub position: Option<Position>,
     pub revision: i64,
     /// Compactions scheduled by these entries. They start after the commit.
@@ -71,9 +71,9 @@ struct State {
     in_flight_bytes: usize,
     /// When the flush thread started its current work, if it is busy.
     working_since: Option<Instant>,
-    /// The raft configuration of the last position.
+    /// The raft configuration as of the last entry that was enqueued.
     configuration: Option<Arc<ConfState>>,
-    /// Number of batches that the flush thread has taken, and number that it has committed.
+    /// Number of batches that the flush thread has taken. `committed` counts those that it has also committed.
     taken: u64,
     committed: u64,
     /// Compactions that have been recorded in the backend and are ready to run.
@@ -211,9 +211,9 @@ impl Backlog {
         Ok(())
     }
 
-    /// Requests a defragmentation and returns immediately. `ended` is called with the result. A request that arrives
-    /// during a defragmentation waits for the next one, because the running one may already have passed the pages that
-    /// the caller wants freed.
+    /// Requests a defragmentation and returns immediately. `ended` is called with the result. If a defragmentation is
+    /// already running, the request waits for the next one, because the running one may already have processed the
+    /// pages that the caller wants freed.
     pub(crate) fn defragment(&self, ended: OnDefragmented) {
         failpoint!("defragOpenFileError", |text| {
             return ended(Err(FatalError::Commit(text)));
@@ -269,8 +269,8 @@ impl Backlog {
         self.state.lock().bytes()
     }
 
-    /// Updates the backlog size gauge. Holding the lock prevents the apply thread from overwriting it with a stale
-    /// value from before a commit.
+    /// Updates the backlog size gauge. The lock is held during the update, so that the apply thread cannot set the
+    /// gauge to a value that it read before a commit.
     pub(crate) fn measure(&self, metrics: &StoreMetrics) {
         let state = self.state.lock();
         metrics.backlog(state.bytes());
@@ -317,8 +317,8 @@ impl Backlog {
         }
     }
 
-    /// Marks the last batch as committed, which allows the compactions that it scheduled to start. `deleted` is the
-    /// outcome of its deletes.
+    /// Marks the last batch as committed, which allows the compactions that it scheduled to start. If the batch
+    /// included a compaction's deletes, `deleted` says whether they were committed too.
     pub(super) fn committed(&self, jobs: Vec<Job>, deleted: Option<Fit>) {
         let mut state = self.state.lock();
         state.deleted = deleted.or(state.deleted);
@@ -407,7 +407,7 @@ impl State {
             let left_of = |time: Duration, from| time.saturating_sub(now.duration_since(from));
             let interval = config.flush_interval;
             let left = match self.pending.deletes {
-                // The compaction thread waits for its deletes.
+                // Commit soon, because the compaction thread is blocked until its deletes have been committed.
                 Some(_) => left_of(interval.min(DELETES_INTERVAL), since),
                 None => {
                     let delay = interval.min(CHANGE_DELAY).max(interval / 10);

@@ -46,7 +46,8 @@ pub(crate) struct Obstacles {
 /// A defragmentation in progress.
 pub(super) struct Defragmenting {
     progress: Defragmentation,
-    /// The number of requests made before this defragmentation started, and the compaction revision at that time.
+    /// Number of defragmentation requests that were pending when this defragmentation started. `compacted` is the
+    /// compaction revision at that time.
     callers: usize,
     compacted: i64,
     began: Instant,
@@ -56,8 +57,8 @@ pub(super) struct Defragmenting {
 }
 
 impl Defragmenting {
-    /// Returns the pause before the next step. It equals the last step's disk time, which leaves the disk free for puts
-    /// half of the time.
+    /// Returns the pause before the next step. It equals the time that the last step spent on disk I/O, which leaves
+    /// the disk free for puts half of the time.
     pub(super) fn rest(&self) -> Duration {
         match self.is_waiting {
             true => POLL,
@@ -100,7 +101,7 @@ impl Background {
             (Err(error), _) => return Err(self.failure(error)),
         };
         *obstacles.of_defragmentation.lock() = obstacle.filter(|_| outcome.is_none());
-        // Publish a new view, because readers of the old one would keep its pages in use.
+        // Publish a new view, because readers of the old view would prevent its pages from being reused.
         self.publish(0)?;
         if let Some(outcome) = outcome {
             self.metrics.defragmentation.record(run.began.elapsed());
@@ -125,7 +126,8 @@ impl Background {
                 Some(quota) => progress.below(quota),
                 None => progress,
             },
-            // Count the requests first, so that `compacted` is at least as recent as each of them.
+            // Count the requests before reading `compacted`, so that it covers every compaction that preceded one of
+            // those requests.
             callers: self.backlog.defragmenting(),
             compacted: self.keyspace.compacted(),
             began: Instant::now(),

@@ -1,5 +1,5 @@
-//! Moves committed rows into the row cache. Recently written rows are read most often, and the next read state no
-//! longer holds them as pending rows.
+//! Moves committed rows into the row cache. Recently written rows are read most often, and would otherwise have to be
+//! read from disk as soon as they leave the write buffer.
 //!
 //! Invariant: writes leave only the newest row of each key in the cache. A store with few keys therefore has a small
 //! cache, no matter how often the keys change.

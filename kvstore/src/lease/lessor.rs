@@ -38,13 +38,14 @@ const CHECKPOINTS_MAX: usize = 1000;
 /// Interval between checkpoints of a lease (etcd: `defaultLeaseCheckpointInterval`).
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Longer than any lease, but short enough to be added to any `Instant`.
+/// A duration that stands for "never expires". It is still short enough to be added to any `Instant`.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Tracks lease expiry on the leader.
 #[derive(Debug)]
 pub struct Lessor {
-    /// Added to every lease when this member becomes leader, because no lease could be renewed during the election.
+    /// Extra time that every lease is given when this member becomes leader, because no lease could be renewed during
+    /// the election.
     extension: Duration,
     /// Whether checkpoints are proposed.
     checkpoints: bool,
@@ -77,8 +78,8 @@ pub enum Renewal {
         /// The granted TTL in seconds.
         ttl_s: i64,
     },
-    /// The lease has a checkpoint. Apply a checkpoint of 0 to clear it, and then retry the renewal. Otherwise the next
-    /// leader would expire the lease too early.
+    /// The lease was not renewed because it has a checkpoint, which would make the next leader expire it too early.
+    /// Apply a checkpoint of 0 to clear it, and then retry the renewal.
     Checkpointed,
     /// The lease has expired and will be revoked. It cannot be renewed any more.
     Ended,
@@ -233,8 +234,8 @@ impl Lessor {
         expired.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns the checkpoints to propose now, as a single entry. Each lease is due again after the checkpoint
-    /// interval.
+    /// Returns the checkpoints that are due, to be proposed in a single raft entry. Each of these leases is due again
+    /// after the checkpoint interval.
     pub fn take_checkpoints(&mut self, now: Instant) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
         for (at, id) in due(&self.due_checkpoints, now, CHECKPOINTS_MAX) {
@@ -270,7 +271,8 @@ impl Lessor {
         self.schedule(now, id, timer);
     }
 
-    /// Adds a timer to both queues. The checkpointed TTL lags the actual remaining time by at most one interval.
+    /// Schedules a lease's revocation and, if it needs one, its next checkpoint. The checkpointed TTL lags the actual
+    /// remaining time by at most one checkpoint interval.
     fn schedule(&mut self, now: Instant, id: i64, mut timer: Timer) {
         let is_long = timer.expiry.saturating_duration_since(now) > CHECKPOINT_INTERVAL;
         timer.checkpoint = (self.checkpoints && is_long).then(|| now + CHECKPOINT_INTERVAL);

@@ -1,8 +1,8 @@
 //! Streamed responses. A response is encoded in chunks, but its total length is known before the first chunk.
 //!
-//! Each row is already an encoded `KeyValue` record, and the index stores its length. `plan` can therefore measure a
-//! response without reading its rows, and each chunk copies rows directly from their pages. `cursor` finds records in
-//! key order, and `sorted` handles the other sort orders.
+//! Each row is already an encoded `KeyValue` record, and the index stores its length. The `plan` module can therefore
+//! compute the length of a response without reading its rows, and rows are copied directly from database pages into
+//! each chunk. The `cursor` module finds records in key order, and `sorted` handles the other sort orders.
 //!
 //! Invariant: the concatenated chunks are identical to prost's encoding of the complete response.
 
@@ -60,7 +60,7 @@ enum Part {
     Encoded(Bytes),
     /// Records in key order.
     Scanned(u8, Box<Cursor>),
-    /// Records in an explicit order, and whether there are few enough of them to cache.
+    /// Records in an explicit order. The flag says whether there are few enough of them to use the row cache.
     Listed(u8, VecDeque<RowRef>, bool),
 }
 
@@ -70,7 +70,7 @@ impl Answer {
         cancellation: &Pace,
     ) -> Result<usize, ApplyError> {
         deferred.hold.with_view(cancellation, |view| {
-            // Ranges are sorted one at a time, so only the largest sort counts.
+            // Ranges are sorted one at a time, so the peak memory for sorting is that of the largest sort.
             let (mut sorting, mut results) = (0, 0);
             for read in &deferred.reads {
                 let need = sorted::need(view, read)?;
@@ -123,15 +123,15 @@ impl Answer {
         held.sum::<usize>() + self.parts.capacity() * size_of::<Part>()
     }
 
-    /// Returns two counts for logging: the number of records or transaction results, and the number of keys found or
-    /// deleted.
+    /// Returns two counts for logging. The first is the number of records in the response, or the number of results for
+    /// a transaction. The second is the number of keys found or deleted.
     pub fn counts(&self) -> (usize, i64) {
         self.counts
     }
 
     /// Reads the next chunk from the backend and appends it to `to`. Appends at least one byte if any are left, and at
-    /// most `bytes` plus one record. The limit also applies to the amount read from the store, so a chunk is shorter if
-    /// values or records are omitted.
+    /// most `bytes` plus one record. `bytes` also limits the amount read from the store, so a chunk is shorter if the
+    /// request omits values or filters out records.
     ///
     /// # Errors
     /// Returns `Compacted` if the response has taken too long to read, or `Backend` if the store is corrupt. The
@@ -240,8 +240,8 @@ fn write_rows(
         match to.get_mut(begins[place]..).filter(|gap| !gap.is_empty()) {
             Some(mut gap) => write_field(field, found, &mut gap),
             None => {
-                // Leave a gap for preceding rows that have not been read yet. Keys that were written in order need no
-                // gap.
+                // Leave a gap for rows that come earlier in the response but have not been read yet. There are no such
+                // rows if the keys were written in ascending order.
                 to.resize(begins[place], 0);
                 write_field(field, found, to);
             }

@@ -16,8 +16,8 @@ use slab::Slab;
 
 /// A compaction stops waiting for a response if its client has not read a chunk for this long.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(3 * 60);
-/// A compaction stops waiting for a response that is this old. While it waits, the database keeps growing with new
-/// writes.
+/// A compaction stops waiting for a response that is this old. The wait must be limited, because new writes keep
+/// growing the database in the meantime.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// How long a compaction waits for a streamed response.
@@ -28,8 +28,8 @@ pub(crate) struct PinTimeouts {
 }
 
 impl PinTimeouts {
-    /// Returns the timeouts for a database of `size` bytes. They are short near the quota, where a few more seconds of
-    /// writes could stop the entire cluster from accepting writes.
+    /// Returns the timeouts for a database of `size` bytes. They are short if the database is close to its quota,
+    /// because a few more seconds of growth could then stop the entire cluster from accepting writes.
     pub(crate) fn of(size: u64, quota: Option<u64>) -> PinTimeouts {
         let percent = quota.map_or(0, |quota| size.saturating_mul(100) / quota.max(1));
         let short = Duration::from_secs(1);
@@ -81,7 +81,7 @@ impl AnswerPins {
         })
     }
 
-    /// Logs a warning for each response at these revisions, which a compaction has stopped waiting for.
+    /// Logs a warning for each response at these revisions. Call this when a compaction stops waiting for them.
     pub(super) fn log_passed(&self, revisions: Range<i64>, now: Instant) {
         for (_, pinned) in self
             .0

@@ -26,8 +26,8 @@ pub(crate) struct Block {
     histories: Vec<History>,
 }
 
-/// Either the entire history of a key that has not been modified since its creation, or the index of the key's
-/// [`History`]. The second field is the row length.
+/// The per-key data of a block. For a key that has not been modified since its creation, it holds the creation revision
+/// and the row length (the second field). For any other key, it holds the index of the key's [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C, packed(4))]
 struct Record(u64, u32);
@@ -51,8 +51,8 @@ impl Record {
         fits.then_some(Record(lease | sub | at.main as u64, shape.bytes))
     }
 
-    /// Returns `Ok` with the index of the key's history, or `Err` with the creation revision and row shape of an
-    /// unmodified key.
+    /// Returns `Ok` with the index of the key's history. For a key that has not been modified since its creation,
+    /// returns `Err` with its creation revision and row metadata.
     fn get(self) -> Result<usize, (Revision, RowShape)> {
         if self.0 & Self::INDIRECT != 0 {
             return Ok((self.0 & !Self::INDIRECT) as usize);
@@ -145,7 +145,8 @@ impl Block {
 /// Adding and removing keys.
 impl Block {
     /// Inserts a key. If that makes the block too large, the upper keys move to new blocks, which are returned. Each
-    /// comes with a separator that is greater than all preceding keys and not greater than the block's first key.
+    /// new block comes with a separator key, which is greater than all keys before that block and not greater than its
+    /// first key.
     pub(crate) fn add(
         &mut self,
         place: usize,
@@ -188,7 +189,8 @@ impl Block {
         behind.push((separator, right));
     }
 
-    /// Moves keys into a new block with no spare capacity. Their histories in this block become invalid.
+    /// Moves the keys at the given indexes into a new block with no spare capacity. This block's histories for those
+    /// keys are invalid afterwards.
     fn take(&mut self, places: impl Iterator<Item = usize> + Clone) -> Block {
         let names = self.names.pick(places.clone());
         let mut block = Block {
@@ -203,7 +205,7 @@ impl Block {
         block
     }
 
-    /// Returns whether the two blocks together stay well below the limits.
+    /// Returns whether merging this block with `next` would give a block that is well below the size limits.
     pub(crate) fn has_room_for(&self, next: &Block) -> bool {
         self.len() + next.len() <= BLOCK_KEYS_MAX / 2
             && self.names.bytes_unshared() + next.names.bytes_unshared() <= BLOCK_BYTES_MAX / 2

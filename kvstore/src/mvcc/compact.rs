@@ -28,9 +28,10 @@ pub(crate) struct Job {
     pub hash: bool,
 }
 
-/// Removes everything that a compaction at `at` supersedes from the index. The index floor must already have been
-/// raised. Calls `delete` with batches of at most `rows_per_batch` deletions, oldest rows first. Its arguments are the
-/// batch, the number of rows, and whether this is the final batch.
+/// Removes from the index every revision that a compaction at `at` discards. Call `Index::raise_floor_at` first.
+///
+/// The matching row deletions are passed to `delete` in batches of at most `rows_per_batch`, oldest rows first. The
+/// arguments of `delete` are the batch, the number of rows, and whether this is the final batch.
 ///
 /// # Errors
 /// Returns `Interrupted` if the compaction is cancelled, or the first error from `delete`.

@@ -1,8 +1,9 @@
 //! Deferred reads: responses whose records are read after the request has been applied.
 //!
-//! The index holds the history of every key, so a read is fully determined by the first change that it must not see.
-//! This is true even for a read in the middle of a write transaction. The apply thread can therefore just record a
-//! large read and move on, and only the member with a waiting client ever reads the records.
+//! The index holds the history of every key, so the result of a read depends only on the point in that history at which
+//! it runs, given as a main and sub revision. This is true even for a read in the middle of a write transaction. The
+//! apply thread can therefore just record that point for a large read and move on. Only the member whose client is
+//! waiting ever reads the records.
 //!
 //! Invariant: a deferred read either returns the same result as an immediate read or fails with `Compacted`. It holds
 //! no backend view between chunks, so it neither prevents page reuse nor keeps pending rows in memory.
@@ -43,8 +44,8 @@ pub struct Deferred {
     pub(super) hold: Arc<ReadPin>,
 }
 
-// The public `Response` type contains this one and must stay unwind safe. That is sound because this type only reads
-// the store.
+// The public `Response` enum contains a `Deferred` and must stay unwind safe. These impls are sound because a
+// `Deferred` only reads from the store.
 impl UnwindSafe for Deferred {}
 impl RefUnwindSafe for Deferred {}
 
@@ -111,7 +112,8 @@ impl Reads {
         }
     }
 
-    /// Creates a policy that defers the read that exceeds `bytes_max` in total, and all later reads.
+    /// Creates a policy that executes reads immediately until their total size would exceed `bytes_max`. The read that
+    /// crosses the limit is deferred, and so are all later reads.
     pub(crate) fn within(bytes_max: usize) -> Reads {
         Reads {
             bytes_max: Some(bytes_max),
@@ -205,7 +207,8 @@ impl ReadPin {
         };
         pin.advance(Instant::now());
         let view = keyspace.unpinned_view().with_cancellation(cancellation);
-        // Check the floor after taking the view, because compaction raises the floor before it deletes rows.
+        // Check the oldest readable revision (the floor) only after taking the view, because compaction raises the
+        // floor before it deletes rows.
         if keyspace.index.floor() > self.at {
             return Err(ApplyError::Compacted);
         }
@@ -213,7 +216,7 @@ impl ReadPin {
     }
 }
 
-/// A handle to the keyspace for streamed responses, which the store can revoke.
+/// A revocable handle through which streamed responses access the keyspace.
 pub(crate) struct SharedKeyspace(ArcSwapOption<Keyspace>);
 
 impl SharedKeyspace {
@@ -241,7 +244,7 @@ impl RetiredKeyspace {
         }
     }
 
-    /// Returns whether the grace period for those responses has expired.
+    /// Returns whether the grace period for responses that still use this keyspace has expired.
     pub(crate) fn is_overdue(&self) -> bool {
         self.since.elapsed() > AGE_MAX
     }

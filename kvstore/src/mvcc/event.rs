@@ -34,7 +34,7 @@ pub struct Event {
     row: Bytes,
     /// The row that this change replaced or deleted.
     previous: Option<Bytes>,
-    /// Whether `previous` has yet to be looked up.
+    /// Whether `previous` still needs to be looked up.
     lacks_previous: bool,
 }
 
@@ -164,8 +164,8 @@ impl Event {
         }
     }
 
-    /// Returns the encoded length of the `KeyValue`. A tombstone row does not contain its revision, so that is added
-    /// here.
+    /// Returns the encoded length of the `KeyValue`. For a delete, this includes the `mod_revision` field, which is not
+    /// stored in a tombstone row.
     fn record_len(&self) -> usize {
         match self.kind {
             EventKind::Put => self.row.len(),

@@ -2,7 +2,7 @@
 //!
 //! Members compare their HashKV results and raise a corruption alarm if they differ (etcd:
 //! server/storage/mvcc/hash.go). The hash must therefore not depend on how many rows compaction has physically deleted
-//! so far. It is either exact, or the request fails.
+//! so far. A request either returns the exact hash or fails.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -68,9 +68,11 @@ pub(crate) fn hash_of_compaction(
     hash_rows(keyspace, &view, previous, at, keeps_any, cancellation)
 }
 
-/// Hashes the rows up to `revision`. A row at or before `compacted` is only included if a compaction at `revision`
-/// would keep it, because the other rows may or may not have been deleted yet. If such a compaction would keep nothing,
-/// etcd hashes all remaining rows, which are the ones that the compaction at `compacted` keeps.
+/// Hashes the rows up to `revision`. Rows at or before `compacted` may or may not have been deleted yet, so such a row
+/// is only included if a compaction at `revision` would keep it.
+///
+/// `keeps_any` is `false` if that compaction would keep no rows at all. etcd then hashes all rows that still exist, so
+/// this function includes the rows that the compaction at `compacted` keeps.
 fn hash_rows(
     keyspace: &Keyspace,
     view: &ReadView<'_>,
@@ -87,8 +89,8 @@ fn hash_rows(
         cancellation.advance(key.len() + value.len())?;
         let at = RowKey::parse(key).ok_or_else(|| damaged(key))?;
         if at.revision.main <= compacted {
-            // Tombstones up to the compaction revision are never hashed. One at exactly that revision is kept in the
-            // backend, but older etcd patch releases delete it.
+            // Tombstones up to the compaction revision are never hashed. This store keeps a tombstone at exactly that
+            // revision, but older etcd patch releases delete it.
             if at.tombstone {
                 return Ok(());
             }

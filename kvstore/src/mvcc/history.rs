@@ -10,12 +10,12 @@ use std::{collections::VecDeque, num::NonZeroU32};
 
 use super::revision::{MAX_SUB, Revision};
 
-/// Maximum number of marks searched to determine a put's generation.
+/// Maximum number of history entries to search when deriving a put's create revision and version.
 const SEARCHED_MAX: usize = 64;
-/// A list is shrunk when its length falls below its capacity divided by this number.
+/// A key's list of changes is shrunk when its length falls below its capacity divided by this number.
 const SLACK_SHARE: usize = 4;
-/// A full list grows by its length divided by this number. Doubling would leave a quarter of the memory unused on
-/// average.
+/// When a key's list of changes is full, its capacity grows by its length divided by this number. Doubling would leave
+/// a quarter of the memory unused on average.
 const GROWTH_SHARE: usize = 4;
 const GROWTH_MIN: usize = 3;
 
@@ -29,8 +29,8 @@ pub(crate) struct RowShape {
     pub has_lease: bool,
 }
 
-/// One change to the key, packed into 16 bytes: the revision, a tombstone flag, and the row shape. The row length is
-/// stored plus one, which gives [`Marks`] a niche for its discriminant.
+/// One change to the key, packed into 16 bytes: the revision, a tombstone flag, and the `RowShape`. The last field
+/// holds the row length plus one, so it is never zero and gives [`Marks`] a niche for its discriminant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark([u32; 3], NonZeroU32);
 
@@ -71,7 +71,7 @@ impl Mark {
     }
 }
 
-/// The marks of a key. Most keys have one, which needs no allocation.
+/// The changes in a key's history. Most keys have only one, which is stored without an allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Marks {
     One(Mark),
@@ -101,12 +101,12 @@ impl Marks {
         self.get(self.len() - 1)
     }
 
-    /// Returns the number of marks at or before main revision `at`.
+    /// Returns the number of changes at or before main revision `at`.
     fn up_to(&self, at: i64) -> usize {
         self.leading(|mark| mark.main() <= at)
     }
 
-    /// Returns the number of marks before the change `end`.
+    /// Returns the number of changes before revision `end`.
     fn before(&self, end: Revision) -> usize {
         self.leading(|mark| mark.revision() < end)
     }
@@ -157,8 +157,8 @@ pub(crate) struct PutHead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct History {
     marks: Marks,
-    /// The current generation, or `NONE` if the last mark is a tombstone. Storing it saves each put from searching the
-    /// marks.
+    /// The current generation, or `NONE` if the key has been deleted. It is stored so that a put does not have to
+    /// search the history for it.
     generation: Generation,
 }
 
@@ -184,7 +184,7 @@ impl History {
         }
     }
 
-    /// Returns the creation revision and row shape if the key has not been modified since it was created.
+    /// Returns the creation revision and row metadata if the key has not been modified since it was created.
     pub(crate) fn as_created(&self) -> Option<(Revision, RowShape)> {
         match &self.marks {
             Marks::One(mark) if self.generation == Generation::new(mark.main()) => {
@@ -194,8 +194,8 @@ impl History {
         }
     }
 
-    /// Records a put and returns its generation. The row contains the generation, so `shape` computes the row's shape
-    /// from it.
+    /// Records a put and returns its generation. `shape` is called with that generation and returns the row's metadata,
+    /// because the row's length depends on the create revision and version encoded in it.
     pub(crate) fn put(
         &mut self,
         at: Revision,
@@ -269,9 +269,11 @@ impl History {
         })
     }
 
-    /// Returns how many marks a compaction at `at` removes: all that are superseded at `at`, plus a tombstone before
-    /// `at`. A tombstone at exactly `at` is kept, so that a watch starting at that revision sees it (as in etcd from
-    /// 3.4.34 and 3.5.16). HashKV ignores that row in order to agree with older members.
+    /// Returns how many changes a compaction at `at` removes. It removes every change that a later one at or before
+    /// `at` has replaced, and every tombstone before `at`.
+    ///
+    /// A tombstone at exactly `at` is kept, so that a watch starting at that revision sees it (as in etcd from 3.4.34
+    /// and 3.5.16). HashKV ignores that row in order to agree with older members.
     fn superseded(&self, at: i64) -> usize {
         let Some(last) = self.marks.up_to(at).checked_sub(1) else {
             return 0;
@@ -292,9 +294,9 @@ impl History {
         self.superseded(at) > 0
     }
 
-    /// Removes up to `limit` of the marks that a compaction at `at` supersedes. Calls `dropped` with each mark's
+    /// Removes up to `limit` of the changes that a compaction at `at` discards. Calls `dropped` with each change's
     /// revision and whether it is a tombstone. Returns `true` if the history is now empty, in which case the caller
-    /// must remove it.
+    /// must remove the key from the index.
     pub(crate) fn compact(
         &mut self,
         at: i64,

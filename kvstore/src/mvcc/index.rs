@@ -4,8 +4,9 @@
 //! time, so a put only waits microseconds even while a request is counting all keys. Such a scan is still consistent,
 //! because it reads at a fixed revision and compaction never passes a pinned revision.
 //!
-//! Invariant: at every revision ≥ `floor`, lookups return the same results as if there had been no compaction. `floor`
-//! never rises above a pinned revision, except for a streamed response whose client is too slow (see `answer_pins`).
+//! Invariant: `floor` is the oldest readable revision. At that revision and all later ones, lookups return the same
+//! results as if there had been no compaction. `floor` never rises above a pinned revision, unless the pin belongs to a
+//! streamed response whose client is too slow (see `answer_pins`).
 
 use std::{
     collections::BTreeMap,
@@ -39,10 +40,10 @@ struct IndexState {
     floor: i64,
 }
 
-/// The floor of an index that has never been compacted.
+/// The value of `floor` for an index that has never been compacted.
 pub(crate) const NO_FLOOR: i64 = 0;
 
-/// The requested revision is below the floor, so the result could be incomplete.
+/// The requested revision is older than the oldest readable revision, so the result could be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BelowFloor;
 
@@ -59,8 +60,8 @@ impl Index {
         }
     }
 
-    /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` describes its
-    /// row.
+    /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` computes the
+    /// metadata of the new row.
     pub(crate) fn put(
         &self,
         key: &[u8],
@@ -227,7 +228,7 @@ impl Index {
         self.raise_floor_at(at, Instant::now(), PinTimeouts::of(0, None))
     }
 
-    /// Raises the floor, which allows compaction to remove everything that is superseded at `at`. Returns `false` if a
+    /// Raises the oldest readable revision to `at`, which allows a compaction at `at` to proceed. Returns `false` if a
     /// reader has pinned an older revision.
     pub(crate) fn raise_floor_at(&self, at: i64, now: Instant, timeouts: PinTimeouts) -> bool {
         let pins = self.pins.held.lock();
@@ -237,8 +238,8 @@ impl Index {
         {
             return false;
         }
-        // No response can be missed here: each is pinned either while a view pins its revision, or before the
-        // compaction is scheduled.
+        // This check cannot miss a streamed response that is just starting. A response creates its pin either while a
+        // view already pins the same revision, or before the compaction is scheduled.
         if self.answers.holds_any(self.floor()..at, now, timeouts) {
             return false;
         }
@@ -248,9 +249,9 @@ impl Index {
         true
     }
 
-    /// Removes the marks that a compaction at `at` supersedes, starting at key `resume`. Stops after `limit` marks or
-    /// [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys, and returns the key at which to resume, or `None` when done. Call
-    /// [`Self::raise_floor_at`] first.
+    /// Removes the history entries that a compaction at `at` discards, starting at key `resume`. Stops after `limit`
+    /// entries or [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys, and returns the key at which to resume, or `None` when
+    /// done. Call [`Self::raise_floor_at`] first.
     pub(crate) fn compact(
         &self,
         at: i64,
@@ -277,8 +278,8 @@ pub(crate) struct Pin {
 }
 
 impl Index {
-    /// Pins the revision that `at` returns. The floor cannot rise between that call and the pin. It may already be
-    /// above the revision, in which case scans return [`BelowFloor`].
+    /// Calls `at` and pins the revision that it returns. The oldest readable revision cannot advance between the two
+    /// steps. It may already be past the pinned revision, in which case scans return [`BelowFloor`].
     pub(crate) fn pin(&self, at: impl FnOnce() -> i64) -> Pin {
         let mut held = self.pins.held.lock();
         let at = at();
@@ -289,7 +290,7 @@ impl Index {
         }
     }
 
-    /// Pins revision `at` for a streamed response. The client controls how long that takes, so the pin can expire.
+    /// Pins revision `at` for a streamed response. The client controls how long streaming takes, so the pin can expire.
     pub(crate) fn pin_answer(&self, at: i64) -> AnswerPin {
         self.answers.pin(at, Instant::now())
     }

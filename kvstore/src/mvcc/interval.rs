@@ -11,8 +11,8 @@ pub enum KeyInterval<'a> {
     One(&'a [u8]),
     /// All keys greater than or equal to this one. `range_end` is a single zero byte.
     From(&'a [u8]),
-    /// The keys from the first (inclusive) to the second (exclusive). The interval is empty unless the second is
-    /// greater.
+    /// The keys from a start key (inclusive) to an end key (exclusive). The interval is empty unless the end is greater
+    /// than the start.
     Between(&'a [u8], &'a [u8]),
 }
 

@@ -64,7 +64,7 @@ impl<'a> KeySet<'a> {
         self.intervals.is_empty()
     }
 
-    /// Adds the keys of another set. The cost depends on the smaller of the two.
+    /// Adds the keys of another set. The cost depends on the size of the smaller set.
     pub fn add_all(&mut self, mut other: KeySet<'a>) {
         if self.intervals.len() < other.intervals.len() {
             std::mem::swap(self, &mut other);

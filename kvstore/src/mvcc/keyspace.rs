@@ -1,7 +1,7 @@
 //! The key-value state shared by the apply thread, readers, the flush thread and the compaction thread.
 //!
-//! Invariant: `current` only advances once every row up to it is visible through [`ReadStates::load`]. `compacted`
-//! never exceeds `current`. The index floor only advances after `compacted` has.
+//! Invariant: the `current` revision only advances once every row up to it is visible through [`ReadStates::load`]. The
+//! `compacted` revision never exceeds `current`. The index only discards history after `compacted` has advanced.
 
 use std::sync::{
     Arc,
@@ -83,8 +83,8 @@ impl Keyspace {
 
     /// Makes a revision and a compaction visible to readers.
     pub(crate) fn publish(&self, current: i64, compacted: i64) {
-        // Readers load `compacted` first, so any reader that sees the compaction also sees a revision that is still
-        // readable.
+        // Store `current` first. Readers load `compacted` first, so any reader that sees the compaction also sees a
+        // current revision that is still readable.
         self.current.store(current, Release);
         self.compacted.store(compacted, Release);
     }

@@ -17,8 +17,8 @@ use std::{
 const GROWTH_SHARE: usize = 8;
 const GROWTH_NAMES_MIN: usize = 4;
 const GROWTH_BYTES_MIN: usize = 64;
-/// For lists up to this length, counting the smaller heads is faster than a binary search, because there are no
-/// branches to mispredict.
+/// Lists up to this length are searched by counting the entries of `heads` that are smaller than the target. That is
+/// faster than a binary search, because there are no branches to mispredict.
 const COUNTED_MAX: usize = 256;
 
 /// A sorted list of distinct byte strings.
@@ -95,7 +95,7 @@ impl Names {
         if self.heads.get(from) != Some(&wanted) {
             return Err(from);
         }
-        // The first string with a matching head is usually the right one.
+        // The first string whose four-byte head matches is usually the one being searched for.
         let (mut from, mut to) = match self.bytes[self.extent(from)].cmp(rest) {
             Ordering::Less => (from + 1, self.partition(|head| head <= wanted)),
             Ordering::Equal => return Ok(from),
@@ -141,7 +141,8 @@ impl Names {
         from..to.max(from)
     }
 
-    /// Returns the index that splits the bytes in half. With two or more strings, neither half is empty.
+    /// Returns the index that splits the list into two halves of about the same size in bytes. If the list has at least
+    /// two strings, neither half is empty.
     pub(crate) fn middle(&self) -> usize {
         let half = (self.prefix_len + self.bytes.len()) / 2;
         let place = self.ends.partition_point(|end| (*end as usize) < half);
@@ -229,8 +230,8 @@ fn make_room<T>(list: &mut Vec<T>, more: usize, growth_min: usize) {
     }
 }
 
-/// Returns the first four bytes as a big-endian number, padded with zeros. Unequal heads sort in the same order as
-/// their strings.
+/// Returns the first four bytes of a string as a big-endian number, padded with zeros. If these numbers differ for two
+/// strings, they sort in the same order as the strings.
 fn head(rest: &[u8]) -> u32 {
     match rest.first_chunk() {
         Some(first) => u32::from_be_bytes(*first),

@@ -1,12 +1,13 @@
 //! The write buffer, which holds rows that have not been committed to the backend yet, and the [`ReadState`] that
 //! readers use.
 //!
-//! The apply thread appends rows to chunks. A reader that holds a [`ReadState`] sees all rows appended so far, without
-//! taking a lock. Once a batch has been committed, the flush thread publishes a new state with a view that contains the
-//! batch, and drops the chunks that the view covers. Readers of the old state keep the old chunks alive.
+//! The apply thread appends rows to the buffer, which is a list of chunks. A reader that holds a [`ReadState`] sees all
+//! rows appended so far, without taking a lock. Once a batch has been committed, the flush thread publishes a new
+//! `ReadState`. Its backend view contains the batch, so it omits the chunks whose rows are all in that view. Readers of
+//! the old `ReadState` keep the old chunks alive.
 //!
-//! Invariant: once a revision has been published, every state loaded afterwards contains its rows, either in the view
-//! or in a chunk.
+//! Invariant: once a revision has been published, every `ReadState` loaded afterwards contains that revision's rows,
+//! either in its backend view or in a chunk.
 
 use std::{
     ops::{Bound, ControlFlow, Range},
@@ -138,8 +139,8 @@ impl ReadState {
         self.each_row_of(Revision::new(first, 0)..Revision::after(last), visit)
     }
 
-    /// Like [`Self::each_row`], but for a range of individual changes. Pending rows are filtered by main revision only,
-    /// so all pending rows of the first and last main revision are visited.
+    /// Like [`Self::each_row`], but the bounds include a sub revision. Rows in the write buffer are filtered by main
+    /// revision only, so `visit` may also see rows of the first and last main revision that are outside the bounds.
     pub(crate) fn each_row_of(
         &self,
         changes: Range<Revision>,

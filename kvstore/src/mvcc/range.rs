@@ -76,9 +76,9 @@ pub(crate) fn limit(request: &RangeRequest) -> Option<usize> {
     (request.limit > 0).then(|| usize::try_from(request.limit).unwrap_or(usize::MAX))
 }
 
-/// Returns how many records must be read. Reading one more than the limit shows whether there are more results. With
-/// filters or an explicit sort order, any record may be part of the result. As in etcd, sort order NONE with a target
-/// other than the key only sorts the records within the limit.
+/// Returns how many records must be read. This is usually one more than the limit, which shows whether there are more
+/// results. With filters or an explicit sort order, all records must be read, because any of them may be part of the
+/// result. As in etcd, sort order NONE with a target other than the key only sorts the records within the limit.
 pub(super) fn fetch_limit(request: &RangeRequest) -> usize {
     let by_key = request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32

@@ -28,9 +28,9 @@ pub(crate) const SCHEDULED_COMPACT: &str = "scheduledCompactRev";
 /// Key of the row that holds the revision of the last finished compaction.
 pub(crate) const FINISHED_COMPACT: &str = "finishedCompactRev";
 
-/// Number of bytes of rows collected into a run before it is sorted and inserted into the index.
+/// Size in bytes at which a batch of rows (a `Run`) is sorted and inserted into the index.
 const RUN_BYTES: usize = 8 << 20;
-/// Number of runs that may be queued while another one is being inserted.
+/// Number of batches that may be queued while another one is being inserted into the index.
 const RUNS_WAITING: usize = 1;
 
 /// Encodes a compaction revision as a row value.
@@ -64,7 +64,7 @@ pub(crate) fn restore(view: &dyn View, leases: &mut Leases) -> Result<Restored, 
     })
 }
 
-/// Reads the `key` bucket, sends its rows in runs, and returns the last main revision.
+/// Reads the `key` bucket, sends its rows to the indexing thread in batches, and returns the last main revision.
 fn read_rows(view: &dyn View, runs: &SyncSender<Run>) -> Result<i64, RestoreError> {
     let mut run = Run::default();
     let mut last = FIRST_REVISION;
@@ -178,7 +178,7 @@ impl Run {
     }
 }
 
-/// Checks that the rows of the `key` bucket are valid for every parser that the store uses. Returns the newest
+/// Checks that every row of the `key` bucket can be parsed, using each of the store's row parsers. Returns the newest
 /// revision.
 pub(crate) fn check_keys(view: &dyn View) -> Result<i64, RestoreError> {
     let mut latest = 0;

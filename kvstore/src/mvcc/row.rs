@@ -67,7 +67,8 @@ impl Row {
         })
     }
 
-    /// Builds a row. `capacity` must be its exact length, because rows stay in memory for a while.
+    /// Builds a row. `capacity` must be its exact length, because rows stay in memory for a while and spare capacity
+    /// would be wasted.
     fn build(at: RowKey, capacity: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Row {
         let mut row = Vec::with_capacity(capacity);
         at.write(&mut row);

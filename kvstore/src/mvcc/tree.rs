@@ -55,8 +55,8 @@ impl Tree {
         Some(look(block, place))
     }
 
-    /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` describes its
-    /// row.
+    /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` computes the
+    /// metadata of the new row.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -202,8 +202,8 @@ impl Tree {
         }
     }
 
-    /// Removes the marks that a compaction at `revision` supersedes, starting at key `resume`. Stops after `limit`
-    /// marks or [`SCAN_KEYS`] keys, and returns the key at which to resume.
+    /// Removes the history entries that a compaction at `revision` discards, starting at key `resume`. Stops after
+    /// `limit` entries or [`SCAN_KEYS`] keys, and returns the key at which to resume.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
@@ -258,7 +258,8 @@ impl Tree {
         }
     }
 
-    /// Returns a key that is greater than all keys before the block and not greater than its first key.
+    /// Returns the block's lower bound, which is greater than all keys in earlier blocks and not greater than the
+    /// block's first key.
     fn first_key(&self, (shelf, block): Place) -> Box<[u8]> {
         let separator = self.shelves.children()[shelf].separator(block);
         let separator = separator.or_else(|| self.shelves.separator(shelf));
@@ -282,7 +283,8 @@ impl Tree {
         true
     }
 
-    /// Merges a small block into its predecessor, or removes its shelf if that is empty. Returns the next block.
+    /// Merges a small block into its predecessor. An empty block is removed, together with its parent node if it was
+    /// the only child. Returns the position of the next block.
     fn merge_small(&mut self, at: Place) -> Option<Place> {
         let shelves = self.shelves.len();
         let shelf = self.shelves.child_mut(at.0);
@@ -304,7 +306,7 @@ impl Tree {
         }
         match at.1.checked_sub(1) {
             Some(before) => self.next((at.0, before)),
-            // The second block has become the first.
+            // The first block was removed, so the next block now has its position.
             None => Some(at),
         }
     }

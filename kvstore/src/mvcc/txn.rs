@@ -176,9 +176,11 @@ impl Path {
         }
     }
 
-    /// Validates the chosen operations against the state before the transaction. `deleted` collects the keys that
-    /// earlier operations delete. This is needed because, although proposers reject a transaction that puts and deletes
-    /// the same key, they miss open-ended deletes (a `range_end` of one zero byte), as etcd does.
+    /// Validates the chosen operations against the state before the transaction.
+    ///
+    /// `deleted` collects the keys that earlier operations delete. Proposers normally reject a transaction that puts
+    /// and deletes the same key. Like etcd, however, they miss the conflict if the delete is open-ended (a `range_end`
+    /// of one zero byte).
     fn check<'r>(
         &self,
         view: &ReadView<'_>,
@@ -242,8 +244,8 @@ pub(crate) fn prepare(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<Path, 
     check(&txn.view(), &txn.leases.read(), request)
 }
 
-/// Executes a prepared transaction and returns a response with an empty header. An error is fatal rather than a
-/// response, because the transaction may be partly written or the store may be corrupt.
+/// Executes a prepared transaction and returns a response with an empty header. Any error is fatal to the store,
+/// because the transaction may be partly written or the store may be corrupt.
 pub(crate) fn execute(
     txn: &mut WriteTxn<'_>,
     path: &Path,
@@ -351,7 +353,7 @@ fn holds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
 fn compare_record(compare: &Compare, kv: &KeyValue) -> bool {
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
     let given = compare.target_union.as_ref();
-    // If the operand is for a different target, it is treated as zero.
+    // If the request supplies a value for a different comparison target, compare against zero.
     let ordering = match (CompareTarget::try_from(compare.target), given) {
         (Ok(CompareTarget::Version), Some(Version(version))) => kv.version.cmp(version),
         (Ok(CompareTarget::Version), _) => kv.version.cmp(&0),
@@ -363,7 +365,7 @@ fn compare_record(compare: &Compare, kv: &KeyValue) -> bool {
         (Ok(CompareTarget::Lease), _) => kv.lease.cmp(&0),
         (Ok(CompareTarget::Value), Some(Value(value))) => kv.value.cmp(value),
         (Ok(CompareTarget::Value), _) => kv.value[..].cmp(b""),
-        // etcd treats an unknown target as equal.
+        // If the comparison target is unknown, etcd treats the two sides as equal.
         (Err(_), _) => std::cmp::Ordering::Equal,
     };
     match CompareResult::try_from(compare.result) {

@@ -45,14 +45,15 @@ pub(crate) struct ReadView<'k> {
 
 /// Reads of more rows than this bypass the cache, so that they do not evict frequently used rows.
 pub(super) const CACHED_READ_ROWS: usize = 64;
-/// Number of keys scanned between cancellation checks ([`Pace`]), and the bytes charged for each key.
+/// Number of keys scanned between cancellation checks ([`Pace`]). Each scanned key counts as `KEY_BYTES` bytes read.
 const KEYS_AT_ONCE: usize = 64;
 pub(super) const KEY_BYTES: usize = 64;
-/// Rows that are at most this many revisions or changes apart are fetched in a single scan.
+/// Two rows are fetched in a single backend scan if they are at most this far apart, counting main and sub revisions.
 const GAP_MAX: i64 = 8;
-/// A revision can have any number of rows, so after skipping this many bytes, a scan seeks to the next wanted row.
+/// After skipping this many bytes of unwanted rows, a scan seeks to the next wanted row. Nearby revisions can be far
+/// apart in the backend, because a revision can have any number of rows.
 const SKIPPED_BYTES_MAX: usize = 8 << 10;
-/// Number of rows per read when generations or leases have to be fetched from the rows.
+/// Number of rows to read at a time when a key's create revision, version or lease is not available from the index.
 const ROWS_AT_ONCE: usize = 1024;
 
 impl Keyspace {
@@ -175,13 +176,14 @@ impl<'k> ReadView<'k> {
         }
     }
 
-    /// Returns the key's last put before the transaction of `change`, whose row is `row`. Returns `None` if that
-    /// transaction created the key, or if compaction may have removed the put.
+    /// Returns the revision of a key's last put before the transaction that made `change`. `row` is the row that
+    /// `change` wrote, and identifies the key. Returns `None` if that transaction created the key, or if compaction may
+    /// have removed the put.
     pub(super) fn put_before(&self, change: Revision, row: &[u8]) -> Option<Revision> {
         let before = change.main - 1;
         if let Some(pending) = self.read_state.pending(change) {
             let replaced = pending.replaced?;
-            // This only fails if the transaction changed the key twice.
+            // This condition is only false if the transaction changed the key twice.
             if replaced.main <= before {
                 return (self.index().floor() <= before).then_some(replaced);
             }
@@ -224,7 +226,8 @@ impl<'k> ReadView<'k> {
         counter.outcome.map(|()| counter.count)
     }
 
-    /// Returns how many keys of `interval` at revision `at` are needed to reach `bytes` of rows, up to `limit`.
+    /// Returns a key limit for reading `interval` at revision `at`. This is the number of keys whose rows add up to at
+    /// least `bytes`, or `limit` if the first `limit` keys do not reach that size.
     pub(crate) fn keys_within(
         &self,
         interval: KeyInterval<'_>,
@@ -328,8 +331,8 @@ impl<'k> ReadView<'k> {
         Ok(records)
     }
 
-    /// Calls `visit` with each put's index in `revisions` and its row, in arbitrary order. `cached` controls whether
-    /// the row cache is read and filled.
+    /// Reads the row of each put in `revisions`, in arbitrary order. Calls `visit` with the put's index in `revisions`
+    /// and its row. `cached` controls whether the row cache is read and filled.
     pub(super) fn each_put(
         &self,
         revisions: impl Iterator<Item = Revision>,
@@ -361,7 +364,8 @@ impl<'k> ReadView<'k> {
         Ok(())
     }
 
-    /// Visits at least one of a run of nearby rows. Returns the rows that turned out to be too far away for this scan.
+    /// Reads the rows in `run`, whose revisions are close together, with a single scan. At least one row is visited. If
+    /// the scan has to skip too much data, it stops and returns the remaining rows.
     fn each_of_run<'r>(
         &self,
         run: &'r [(Revision, usize)],

@@ -57,7 +57,7 @@ pub(crate) struct WriteTxn<'a> {
     pub keyspace: &'a Keyspace,
     pub writer: &'a mut Writer,
     pub leases: &'a RwLock<Leases>,
-    /// Receives the rows.
+    /// The backend batch to which the transaction's rows are added.
     pub batch: &'a mut Batch,
     pub changes: Changes,
 }

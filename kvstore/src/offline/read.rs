@@ -133,8 +133,8 @@ impl SnapshotReader {
     }
 }
 
-/// Verifies the trailing SHA-256, if any. Pages written by etcd have no checksums, so only this detects a modified
-/// value.
+/// Verifies the file's trailing SHA-256, if it has one. Pages written by etcd have no checksums of their own, so this
+/// is the only way to detect a modified value.
 fn check_sum(path: &Path) -> Result<(), OfflineError> {
     let mut file = File::open(path).map_err(io_error("open", path))?;
     if !has_checksum(file.metadata().map_err(io_error("read", path))?.len()) {

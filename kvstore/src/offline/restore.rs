@@ -3,7 +3,7 @@
 //! The keys, leases, users and cluster version are kept. The membership and the raft log position are replaced (etcd:
 //! etcdutl/snapshot/v3_snapshot.go, `Restore`).
 //!
-//! Invariant: a file that a store could not open is rejected.
+//! Invariant: a snapshot file is rejected if a store could not be opened on it.
 
 use std::{
     fs::File,

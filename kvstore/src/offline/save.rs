@@ -77,7 +77,7 @@ pub(super) fn has_checksum(bytes: u64) -> bool {
     bytes % SECTOR_BYTES == CHECKSUM_BYTES as u64
 }
 
-/// Computes the SHA-256 of everything but the last 32 bytes, and compares it with them.
+/// Incrementally computes the SHA-256 of a stream, excluding its last 32 bytes, which hold the expected checksum.
 pub(super) struct RunningSum {
     sum: Sha256,
     /// The last bytes added, at most [`CHECKSUM_BYTES`].

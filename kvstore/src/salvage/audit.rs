@@ -1,13 +1,13 @@
-//! Audits a state against the raft entries that it claims to contain.
+//! Audits a recovered database against the raft entries that it should contain according to its consistent index.
 //!
-//! If a disk loses a write, a stale page remains, and it may have a valid checksum and fit into its tree. Only the raft
-//! log can reveal that. Entries do not record their revision, so the audit works backwards from the last entry and the
-//! last revision. Each entry must either have written the rows of the revision being examined, or have had a reason to
-//! write nothing. `compacted` continues the audit past the compaction revision, and `steps` determines which requests
-//! were rejected.
+//! If a disk loses a write, a stale page remains, and it may have a valid checksum and fit into its B+tree. Only a
+//! comparison with the raft log can detect such a page. Entries do not record their revision, so the audit works
+//! backwards from the last entry and the last revision. Each entry must either have written the rows of the revision
+//! being examined, or have had a reason to write nothing. The `compacted` module continues the audit past the
+//! compaction revision, and the `steps` module determines which requests were rejected.
 //!
-//! Invariant: a state produced by these entries has no mismatch, unless the log cannot show whether its last write was
-//! rejected. A state that is missing the rows of its last write always has a mismatch.
+//! Invariant: a database that was produced by these entries passes the audit, unless the log cannot show whether the
+//! last write request was rejected. A database that is missing the rows of its last write always fails the audit.
 
 mod compacted;
 mod steps;
@@ -44,11 +44,12 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Audit {
-    /// Whether one of the entries wrote the last revision. If not, the audit says little about the keys.
+    /// Whether one of the audited entries wrote the database's newest revision. If none did, the audit says little
+    /// about the keys.
     pub has_last_write: bool,
 }
 
-/// The reason that a state cannot have been produced by the raft log.
+/// The reason that a database cannot have been produced by applying the raft log.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Mismatch {
@@ -69,7 +70,7 @@ pub enum Mismatch {
     /// A finished compaction should have removed this revision, so its page is stale.
     #[error("it has a row of revision {0}, which a compaction has removed")]
     Uncompacted(i64),
-    /// A row at this revision is newer than the start of the log, but no entry writes its content.
+    /// A row at this revision must have been written by an entry in the log, but no entry matches its content.
     #[error("it has a row of revision {0} that no entry of the log has written")]
     Unwritten(i64),
     /// A row cannot be read.
@@ -77,8 +78,8 @@ pub enum Mismatch {
     Unreadable(#[from] ApplyError),
 }
 
-/// Audits the state of `reader`, whose last entry is `index`. `entries` must be contiguous, and may extend past
-/// `index`.
+/// Audits the database behind `reader`, whose last applied entry is `index`. `entries` must be contiguous, and may
+/// extend past `index`.
 pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<Audit, Mismatch> {
     let (keyspace, rows) = (reader.keyspace(), reader.last_commit());
     let steps = Steps::decode(reader, index, entries);
@@ -101,8 +102,8 @@ pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<A
     }
 }
 
-/// Returns whether reapplying the last auth change would modify the state, which means that the change is missing. A
-/// request that was rejected would be rejected again.
+/// Returns whether the auth change in `step` is missing from the database. It is missing if applying it again would
+/// modify the auth state. A request that was originally rejected is rejected again, so it is not reported as missing.
 fn is_lacking(reader: &Reader, step: &Step) -> bool {
     let (auth, mut batch) = (reader.auth(), Batch::default());
     let mut again = (*auth).clone();
@@ -126,7 +127,7 @@ fn is_lacking(reader: &Reader, step: &Step) -> bool {
 /// The lowest and highest revision that the store may have had at a given entry.
 type Span = (i64, i64);
 
-/// The keys of a state, and the entries that must have written them.
+/// The key history of a database, and the raft entries that must have written it.
 struct History<'h> {
     keyspace: &'h Keyspace,
     rows: &'h dyn View,
@@ -147,7 +148,7 @@ impl<'h> History<'h> {
         let mut compacted: Option<Compacted<'_>> = None;
         let compaction = self.steps.last_compaction_at(self.floor);
         for step in self.steps.applied().iter().rev() {
-            // The rows of a compacted revision were written before the entry that compacts it.
+            // Only entries before the compaction request can have written the compacted revisions.
             if span.is_some_and(|(low, _)| low == self.floor) && Some(step.index) < compaction {
                 compacted.get_or_insert_with(|| Compacted::new(self));
             }
@@ -169,8 +170,9 @@ impl<'h> History<'h> {
         Ok(span.is_none_or(|(_, high)| high < self.last))
     }
 
-    /// Returns the span before an entry, given the span after it. Only the ends of the span are checked, which keeps
-    /// the audit linear in the number of entries and revisions.
+    /// Given the range of revisions that the store may have had after an entry, returns the range that it may have had
+    /// before it. Only the ends of the range are checked, which keeps the audit linear in the number of entries and
+    /// revisions.
     fn span_before(&self, step: &Step, (low, high): Span) -> Result<Option<Span>, ApplyError> {
         let mut left = low..=high;
         let (mut highest, mut lowest) = (None, None);
@@ -183,9 +185,10 @@ impl<'h> History<'h> {
         Ok(highest.map(|(low, high)| (lowest.map_or(low, |(lowest, _)| lowest), high)))
     }
 
-    /// Returns the possible revisions before an entry, given `revision` after it. Returns `None` if that is impossible.
+    /// Returns the revisions that the store may have had before an entry, if it was at `revision` afterwards. Returns
+    /// `None` if the entry cannot have left the store at `revision`.
     fn before(&self, step: &Step, revision: i64) -> Result<Option<Span>, ApplyError> {
-        // At the end of the history, only a proven rejection can explain missing rows.
+        // At the newest revision, an entry's rows may only be missing if the entry is known to have been rejected.
         let excuse = match revision == self.last {
             true => Gate::Shut,
             false => Gate::Unknown,
@@ -209,8 +212,8 @@ impl<'h> History<'h> {
         })
     }
 
-    /// Returns whether an entry may have left the keys at `revision` unchanged. The entry counts as rejected if its
-    /// gate is at least `excuse`.
+    /// Returns whether applying an entry at `revision` may have changed no keys. With an `excuse` of `Gate::Shut`, the
+    /// entry only counts as rejected if that is certain. With `Gate::Unknown`, a possible rejection is enough.
     fn is_idle(&self, step: &Step, revision: i64, excuse: Gate) -> Result<bool, ApplyError> {
         let (mut gate, mut changes) = (step.gate, false);
         for change in self.chosen(step, revision)? {
@@ -227,7 +230,7 @@ impl<'h> History<'h> {
         Ok(!changes || gate >= excuse)
     }
 
-    /// Returns whether the rows of `revision` are what an entry writes.
+    /// Returns whether the rows of `revision` match what the entry would have written.
     fn has_written(&self, step: &Step, revision: i64) -> Result<bool, ApplyError> {
         if let Request::LeaseRevoke(revoke) = &step.request {
             let (rows, before) = (self.rows_of(revision)?, self.at(revision - 1));
@@ -262,7 +265,7 @@ impl<'h> History<'h> {
             && deleted.iter().all(|(_, row)| is_named(&row.key)))
     }
 
-    /// Returns the current puts of the first `limit` of these keys, as of `revision`.
+    /// Returns the mod revisions of the first `limit` keys in `keys` that exist at `revision`.
     fn live(
         &self,
         keys: KeyInterval<'_>,

@@ -1,4 +1,4 @@
-//! Applies raft entries on top of a recovered state, and saves the result as a snapshot file.
+//! Applies raft entries on top of a recovered database, and saves the result as a snapshot file.
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
@@ -22,24 +22,24 @@ use crate::{
     store::Store,
 };
 
-/// Bytes of pages, and of rows, that are kept in memory.
+/// Size in bytes of the page cache, and also of the row cache.
 pub(super) const CACHE_BYTES: usize = 16 << 20;
-/// Bytes of rows per commit, and of the file per write.
+/// Number of bytes to process at a time, both when committing copied rows and when writing the snapshot file.
 const STEP_BYTES: usize = 8 << 20;
 
-/// The name of the part of a state that holds the users' password hashes.
+/// The name under which a difference in the users' password hashes is reported when two stores are compared.
 pub(super) const PASSWORDS: &str = "passwords";
 
-/// A store whose changes go to a scratch file or to memory, never to the source.
+/// A store opened on a recovered database. Its changes go to a scratch file or to memory, never to the original file.
 pub struct Rebuilt {
     pub(super) store: Store,
-    /// Number of rows recovered from pages that no branch refers to.
+    /// Number of rows recovered from orphaned pages, which no branch page refers to.
     pub stray_rows: u64,
 }
 
 impl Rebuilt {
-    /// Opens a surveyed state, or an empty store if `state` is `None`. If the state has flaws, its readable rows are
-    /// copied.
+    /// Opens the commit that `state` describes, or an empty store if `state` is `None`. If the survey found flaws, the
+    /// readable rows are copied into a new database.
     ///
     /// `scratch` is the path for a temporary file, which must not exist and is unlinked immediately. Without it,
     /// changes are kept in memory. `progress` is called with the length of each copied row.
@@ -79,7 +79,8 @@ impl Rebuilt {
         Ok(())
     }
 
-    /// Checks the state against raft entries. They must be contiguous, and may extend past the last applied entry.
+    /// Checks that the store's contents are consistent with raft entries. The entries must be contiguous, and may
+    /// extend past the last applied entry.
     pub fn audit(&self, entries: &[&Entry]) -> Result<Audit, Mismatch> {
         audit(&self.store.reader(), self.applied().0, entries)
     }
@@ -94,8 +95,8 @@ impl Rebuilt {
         self.store.reader()
     }
 
-    /// Compares everything except the keys with another store, and returns the name of the first part that differs.
-    /// Both stores must have applied the same entries.
+    /// Compares the auth state, leases and alarms with those of another store, and returns the name of the first one
+    /// that differs. Both stores must have applied the same entries.
     ///
     /// Rows are compared semantically, because different etcd versions encode them differently.
     pub fn difference_beside_keys(
@@ -108,7 +109,8 @@ impl Rebuilt {
     }
 
     pub(super) fn non_key_state(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
-        /// Members raise a shorter TTL to a minimum that depends on their flags.
+        /// Shorter TTLs are compared as this value, because each member raises them to a minimum that depends on its
+        /// flags.
         const TTL_MIN_S: i64 = 100;
         let reader = self.store.reader();
         let (view, auth, leases) = (reader.last_commit(), reader.auth(), reader.leases());
@@ -197,10 +199,10 @@ fn scratch_disk(path: Option<&Path>) -> Result<Box<dyn Disk>, BackendError> {
     Ok(Box::new(file?))
 }
 
-/// Copies the readable rows. Returns how many of them came from pages that no branch refers to.
+/// Copies the readable rows. Returns how many of them came from orphaned pages, which no branch page refers to.
 ///
 /// Each revision is written only once, so a `key` row on a free page is still valid history. However, a compaction may
-/// have removed it together with the tombstone that deleted its key.
+/// have removed both that row and the tombstone that later deleted its key, in which case the key reappears.
 fn copy_rows(
     state: &Survey,
     backend: &BoltBackend,

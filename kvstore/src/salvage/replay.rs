@@ -45,7 +45,7 @@ impl ApplyRules {
 pub struct Fingerprint(Vec<(&'static str, Vec<String>)>);
 
 impl Fingerprint {
-    /// Returns the first part that differs.
+    /// Returns the name of the first component in which the two fingerprints differ, or `None` if they are equal.
     pub fn difference(&self, other: &Fingerprint) -> Option<&'static str> {
         let differing = self.0.iter().zip(&other.0).find(|(own, its)| own != its);
         differing.map(|((name, _), _)| *name)

@@ -11,9 +11,9 @@ use crate::{
 };
 
 impl Store {
-    /// Prepares to receive entries that the store already contains. Raft delivers them again if it starts from an older
-    /// `snapshot`, or from the start of the log if that is `None`. The result of a replayed configuration change
-    /// depends on the membership at that time, which is taken from the snapshot.
+    /// Prepares the store to receive entries that it has already applied. Raft delivers such entries again when it
+    /// starts from an older `snapshot`, or from the start of the log (`None`). The result of a replayed configuration
+    /// change depends on the membership at that time, which is taken from the snapshot.
     pub fn begin_replay(&mut self, snapshot: Option<&Snapshot>) -> Result<(), OpenError> {
         self.replayed = match snapshot {
             Some(snapshot) if !snapshot.data.is_empty() => {
@@ -24,9 +24,9 @@ impl Store {
         Ok(())
     }
 
-    /// Corrects the stored term of the last entry to the one in the raft log, and waits for the commit. etcd 3.4 does
-    /// not store a term, and when it restores a backup from a newer version, it leaves the old term in place. A
-    /// restored log starts in term 1.
+    /// Sets the stored term of the last entry to `logged`, its term in the raft log, and waits for the commit. The
+    /// stored term can be wrong because etcd 3.4 never writes it. When 3.4 restores a backup from a newer version, the
+    /// old term stays in the database, although the restored log starts in term 1.
     pub fn correct_term(&mut self, logged: u64) -> Result<(), OpenError> {
         if logged > self.position.term || (logged == 1 && self.position.term > 1) {
             self.position.term = logged;

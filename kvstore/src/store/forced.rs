@@ -13,8 +13,8 @@ use crate::error::FatalError;
 impl Store {
     /// Applies those committed `entries` that the store does not contain yet, and waits until they are durable.
     ///
-    /// An entry that adds `own` is accepted even if that member had been removed, and the return value reports whether
-    /// this happened. No other member would accept such an entry, so it must be replaced in the log by a snapshot.
+    /// An entry that adds the member `own` is accepted even if that member had been removed. Returns `true` if this
+    /// happened. No other member would accept such an entry, so the caller must replace it in the log with a snapshot.
     pub fn apply_alone(&mut self, own: MemberId, entries: &[Entry]) -> Result<bool, FatalError> {
         let (applied, mut is_readmitted) = (self.position.index, false);
         for entry in entries.iter().filter(|entry| entry.index > applied) {

@@ -1,9 +1,9 @@
 //! Reconstructs the membership and raft configuration from the raft log, using its snapshot and the entries after it.
 //!
-//! etcd before 3.6 validates configuration changes against this state, which it calls the v2 store, and the database
-//! may disagree with it. etcd 3.5.1 to 3.5.19 writes a member's row when the member is added and never updates it, so a
-//! promoted learner is still recorded as a learner, with its original URLs. A backup restored by etcd 3.4 still
-//! contains rows for the old cluster's members.
+//! etcd before 3.6 validates configuration changes against the membership in the log, which it calls the v2 store. The
+//! database may disagree with that membership. For example, etcd 3.5.1 to 3.5.19 writes a member's row when the member
+//! is added and never updates it, so a promoted learner is still recorded as a learner, with its original URLs.
+//! Likewise, a backup restored by etcd 3.4 still contains rows for the old cluster's members.
 
 use transport_core::raftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, Snapshot, decode_conf_change,
@@ -26,8 +26,8 @@ impl LoggedState {
     /// Replays `entries` on top of `snapshot`. Returns `None` if the snapshot has neither a v2store document nor a
     /// configuration.
     ///
-    /// `stored` is the database's membership after the last entry. It shows which additions were accepted, since that
-    /// depended on `--max-learners`, which may have changed in the meantime.
+    /// `stored` is the database's membership after the last entry, and shows which member additions were accepted. The
+    /// log alone cannot show this, because the decision depended on `--max-learners`, which may have changed since.
     pub(super) fn replay(
         snapshot: Option<&Snapshot>,
         entries: &[Entry],
@@ -71,9 +71,9 @@ impl LoggedState {
         Ok(Some(logged))
     }
 
-    /// Handles a snapshot without a v2store document, either because it is from 3.8 or because its file is missing. The
-    /// members come from the database, but the configuration still comes from the log, because after
-    /// `etcdutl snapshot restore` the database holds the old cluster's configuration.
+    /// Handles a snapshot that has no v2store document, either because etcd 3.8 wrote it or because its file is
+    /// missing. The members are then taken from the database. The raft configuration is still taken from the log,
+    /// because after `etcdutl snapshot restore` the database holds the old cluster's configuration.
     fn without_document(
         snapshot: &Snapshot,
         entries: &[Entry],
@@ -112,7 +112,8 @@ impl LoggedState {
             return;
         }
         if stored.member(id).is_some() {
-            // If this member was removed earlier, it was added back by `--force-new-cluster`.
+            // The database contains this member, so if the log removed it earlier, `--force-new-cluster` has added it
+            // back.
             self.membership.forget_removal(id, &mut Batch::default());
         }
         let Ok(event) = self.membership.apply(change, &mut Batch::default()) else {

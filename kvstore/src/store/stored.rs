@@ -37,8 +37,8 @@ impl Stored {
         }
     }
 
-    /// Reads this information from a file that is not open in a store. A missing or empty file counts as a new
-    /// database.
+    /// Reads the raft log position and membership from a file that no store has open. A missing or empty file counts as
+    /// a new database.
     pub fn read(path: &Path) -> Result<Stored, OpenError> {
         let read = || -> Result<Stored, RestoreError> {
             match uninterrupted(|| path.metadata()) {
@@ -93,8 +93,9 @@ impl Stored {
         has_data && self.position.term <= 1 && (1..=members).contains(&self.position.index)
     }
 
-    /// Returns whether any entry that is missing from the database is a client request. Other entries do not count,
-    /// because members write them at every startup and etcd 3.4 does not advance its consistent index for them.
+    /// Returns whether `entries` contains a client request that has not been applied to the database. Other kinds of
+    /// entries do not count, because members write them at every startup and etcd 3.4 does not advance its consistent
+    /// index for them.
     pub fn lacks_requests(&self, entries: &[Entry]) -> bool {
         let is_request = |entry: &Entry| {
             entry.kind() != Some(EntryType::Normal)

@@ -43,7 +43,7 @@ impl Threads {
     ) -> Result<(), OpenError> {
         let background = self.background.clone();
         let thread = Builder::new().name(name.into()).spawn(move || {
-            // The thread's state is not used after a panic.
+            // `AssertUnwindSafe` is justified, because the thread's state is not used after a panic.
             let ended = catch_unwind(AssertUnwindSafe(|| run(&background)));
             let ended = ended.unwrap_or_else(|panic| {
                 Err(FatalError::Panicked {

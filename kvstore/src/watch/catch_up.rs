@@ -1,9 +1,9 @@
 //! Reads history for unsynced watchers until they have caught up (etcd: `syncWatchers`).
 //!
 //! Unsynced watchers are served in rounds. Each round takes the watcher that has waited longest, plus any others that
-//! need nearly the same revisions. It reads one chunk of history for all of them, and then requeues them. No backend
-//! view outlives a round. If the final, short chunk is in memory, it is read with the registry locked, so that no new
-//! events are delivered in the meantime.
+//! need nearly the same revisions. It reads one chunk of history for all of them, and then requeues those that are
+//! still behind. No backend view outlives a round. If only a few revisions remain and they are in memory, they are read
+//! with the watcher registry locked, so that no new events are delivered in the meantime.
 
 use std::{sync::Arc, task::Waker};
 
@@ -49,7 +49,8 @@ pub(super) fn catch_up(
     let limits = registry.limits_now();
     let read = |source| -> Result<_, ApplyError> {
         let view = keyspace.unpinned_view();
-        // Load this after taking the view, so that it covers every compaction that has removed rows from the view.
+        // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
+        // from the view.
         let compacted = keyspace.compacted();
         let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
         let span = (round.first.max(compacted), last);
@@ -185,7 +186,8 @@ impl Registry {
         queued
     }
 
-    /// Resumes a watcher that has been sent everything before `next`. Does nothing if its stream's queue is full.
+    /// Updates an unsynced watcher that has been sent every event before revision `next`. The watcher becomes synced if
+    /// it has caught up, and is otherwise queued for another round. Does nothing if it is blocked by a full queue.
     pub(super) fn resume(&mut self, key: u32, next: i64) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let watcher = &mut self.watchers[key as usize];

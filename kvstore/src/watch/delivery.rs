@@ -33,8 +33,9 @@ pub(super) struct Delivery<'a> {
 }
 
 impl Delivery<'_> {
-    /// Sends an interval's events (`hits`) to those of its `members` that are in the given sync state. Returns `false`
-    /// if the budget ran out. Calling it again sends only the remainder.
+    /// Sends the events of one key interval to its watchers. `hits` selects the events, and only those `members` that
+    /// are in `sync_state` receive them. Returns `false` if the notification budget ran out, in which case another call
+    /// sends the remainder.
     pub(super) fn deliver(
         &mut self,
         events: &[Event],
@@ -85,13 +86,14 @@ impl Delivery<'_> {
     }
 }
 
-/// The batches of one interval. Each is built when the first watcher needs it.
+/// The event batches for the watchers of one key interval. Each batch is built when the first watcher needs it.
 struct Batches<'a> {
     events: &'a [Event],
     hits: &'a [Hit],
     bytes: usize,
     batched: &'a BatchedBytes,
-    /// One list of batches per filter combination, with the index of the hit at which it starts.
+    /// One list of batches for each combination of the NOPUT and NODELETE filters, together with the index in `hits` at
+    /// which the list starts.
     made: [Option<(usize, Vec<Arc<EventBatch>>)>; 4],
 }
 

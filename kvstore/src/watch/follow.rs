@@ -14,7 +14,7 @@ use crate::{
     mvcc::{Event, keyspace::Keyspace},
 };
 
-/// The result of one step.
+/// The result of one delivery step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Step {
     /// Whether there is more to deliver.
@@ -59,8 +59,9 @@ pub(super) fn follow(
     Ok(Some(registry.send(keyspace, piece, notifications, wakers)))
 }
 
-/// Reads a chunk without holding the registry lock. Its hits and previous records match the watchers that exist when
-/// this function returns. Returns `None` if the synced watchers no longer need the chunk.
+/// Reads a chunk of history from disk, releasing the registry lock during I/O. The chunk's events are matched against
+/// the watchers that exist when this function returns, and include any previous records that those watchers need.
+/// Returns `None` if the synced watchers no longer need the chunk.
 fn read_unlocked(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
@@ -71,7 +72,8 @@ fn read_unlocked(
     let Some(mut piece) = MutexGuard::unlocked(registry, read)? else {
         return Ok(None);
     };
-    // The loop terminates, because every iteration but the last looks up more records.
+    // The loop terminates, because the chunk is finite and every iteration except the last looks up more of its
+    // previous records.
     loop {
         let head = registry.head.as_ref();
         if !head.is_some_and(|head| {
@@ -95,9 +97,9 @@ impl Registry {
         self.groups[group as usize].prev_kv > 0
     }
 
-    /// Sends a chunk using at most `notifications` notifications. Every watcher receives a revision before any watcher
-    /// receives the next one. As an exception, consecutive revisions that only affect a single interval are sent
-    /// together.
+    /// Sends a chunk of history to the synced watchers, creating at most `notifications` notifications. Every watcher
+    /// receives a revision before any watcher receives the next one. As an exception, consecutive revisions that only
+    /// affect a single watched interval are sent together.
     fn send(
         &mut self,
         keyspace: &Arc<Keyspace>,
@@ -149,8 +151,9 @@ impl Registry {
     }
 }
 
-/// Returns how many leading `hits` are delivered together: either consecutive revisions that all affect the same single
-/// interval, or just the first revision. Returns 0 only if there are no hits.
+/// Returns how many of the leading `hits` are delivered together. If the first revisions all affect only the same
+/// watched interval, they are delivered together. Otherwise the first revision is delivered on its own. Returns 0 only
+/// if `hits` is empty.
 fn delivered_together(events: &[Event], hits: &[Hit]) -> usize {
     let Some(first) = hits.first() else {
         return 0;

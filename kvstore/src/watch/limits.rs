@@ -5,19 +5,21 @@ use super::piece::PieceLimits;
 /// The limits of a hub.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Maximum bytes of events in one stream's queue. Its watchers read any further events from the store later.
+    /// Maximum size in bytes of the events in one stream's queue. Once it is reached, the stream's watchers fall behind
+    /// and later catch up from the store.
     pub queue_bytes: usize,
-    /// Total bytes of events across all queues above which the [tight](Limits::tight) limits apply.
+    /// If the events in all queues together exceed this many bytes, the [tight](Limits::tight) limits apply.
     pub total_bytes: usize,
-    /// How much one delivery of published events may read. Delivery runs on a thread that also serves sockets.
+    /// Maximum amount of history to read per delivery of published events. It is small, because delivery runs on a
+    /// thread that also serves sockets.
     pub step: PieceLimits,
     /// Maximum number of notifications per delivery. A revision with more watchers takes several deliveries.
     pub step_notifications: usize,
-    /// How much one catch-up round may read.
+    /// Maximum amount of history to read per catch-up round.
     pub round: PieceLimits,
     /// Maximum number of watchers per catch-up round.
     pub round_watchers: usize,
-    /// Watchers share a round if the revisions they need differ by less than this.
+    /// Unsynced watchers are served in the same catch-up round if their next revisions differ by less than this.
     pub round_revisions: i64,
     /// Maximum number of revisions of history that are read with the registry locked.
     pub locked_revisions: i64,

@@ -1,6 +1,8 @@
 //! Reads history in bounded chunks. A [`Piece`] is one such chunk, filtered to a set of watched intervals.
 //!
-//! Both `follow` and `catch_up` use it. Invariant: a chunk always ends on a revision boundary.
+//! The `follow` and `catch_up` modules both read history this way.
+//!
+//! Invariant: a chunk always ends on a revision boundary.
 
 use std::ops::ControlFlow;
 
@@ -44,7 +46,7 @@ pub(super) struct Hit {
 pub(super) struct Piece {
     /// The events, in revision order.
     pub events: Vec<Event>,
-    /// The matches, in event order.
+    /// The matches between events and watched intervals, in event order.
     pub hits: Vec<Hit>,
     /// The last revision that was read completely.
     pub reached: i64,
@@ -68,8 +70,8 @@ impl Piece {
         Ok(is_whole.then_some(piece))
     }
 
-    /// Reads the events that match `index`, without their previous records. Without an index, reads all events and
-    /// records no hits.
+    /// Reads the events whose keys are in one of the intervals in `index`, without their previous records. If `index`
+    /// is `None`, reads all events and leaves `hits` empty.
     pub(super) fn read_rows(
         view: &ReadView<'_>,
         index: Option<&IntervalIndex>,
@@ -121,7 +123,7 @@ impl Piece {
         }))
     }
 
-    /// Recomputes the hits against `index`.
+    /// Recomputes `hits` by matching the events against the intervals in `index`.
     pub(super) fn find_hits(&mut self, index: &IntervalIndex) {
         self.hits.clear();
         for (event, found) in (0..).zip(&self.events) {
@@ -142,9 +144,9 @@ impl Piece {
             .collect()
     }
 
-    /// Looks up the previous records of the events in `lacking`. The chunk is truncated if they exceed its size limit,
-    /// because a delete event is small but the deleted record may be large. Returns `false` if the rows cannot be read
-    /// from `source`.
+    /// Looks up the previous records of the events in `lacking`. If those records take the chunk over its size limit,
+    /// the chunk is truncated. This can happen because a delete event is small, whereas the deleted record may be
+    /// large. Returns `false` if the rows cannot be read from `source`.
     pub(super) fn add_previous(
         &mut self,
         view: &ReadView<'_>,

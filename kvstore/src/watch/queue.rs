@@ -26,12 +26,13 @@ pub(super) struct State {
     bytes_max: usize,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Size of the most recently dequeued notification. The sender holds it until it asks for the next one.
+    /// Size in bytes of the most recently dequeued notification. The sender task keeps that notification in memory
+    /// until it asks for the next one.
     in_hand: usize,
-    /// The limit that caused events to be rejected. Cleared once the queue has space again.
+    /// The byte limit that was in force when events were last rejected. Cleared once the queue has space again.
     refused_at: Option<usize>,
     waker: Option<Waker>,
-    /// Whether the events of a watcher cannot be read.
+    /// Whether the events for one of the stream's watchers could not be read from the store.
     is_broken: bool,
 }
 
@@ -73,8 +74,8 @@ impl Queue {
         wakers.extend(state.waker.take());
     }
 
-    /// Returns whether [`Self::break_off`] has been called. That call also wakes the waker registered by
-    /// [`Self::take`].
+    /// Returns whether the stream has been marked as broken by [`Self::break_off`]. There is no need to poll this,
+    /// because `break_off` wakes the waker registered by [`Self::take`].
     pub(super) fn is_broken(&self) -> bool {
         self.0.lock().is_broken
     }
@@ -172,8 +173,8 @@ impl State {
         wakers.extend(self.waker.take());
     }
 
-    /// Returns the bytes that count against `limit`. A tight limit also counts the notification being sent, so a slow
-    /// client gets only one large revision at a time.
+    /// Returns the number of bytes that count against `limit`. If `limit` is below the queue's normal limit, the
+    /// notification that is being sent counts too. A slow client then gets only one large revision at a time.
     fn held(&self, limit: usize) -> usize {
         self.bytes
             + if limit < self.bytes_max {

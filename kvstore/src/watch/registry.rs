@@ -23,7 +23,8 @@ use crate::mvcc::{
     keyspace::{FIRST_REVISION, Keyspace},
 };
 
-/// Maximum number of compaction-canceled watch IDs that a stream remembers, because the client may still cancel them.
+/// Maximum number of IDs that a stream remembers for watchers that were canceled by a compaction. The client may still
+/// send cancel requests for them.
 const ENDED_IDS_MAX: usize = 1024;
 
 /// Whether a watcher is up to date.
@@ -63,7 +64,7 @@ pub(super) struct Watcher {
 pub(super) struct Group {
     pub interval: Interval,
     pub members: Vec<u32>,
-    /// Number of members that want the previous record of each key.
+    /// Number of watchers in this group that want the previous record of each key.
     pub prev_kv: u32,
 }
 
@@ -77,19 +78,20 @@ pub(super) struct Stream {
     pub progress_requested: bool,
 }
 
-/// The delivery position of the synced watchers. It pins its revision, so compaction cannot pass it.
+/// The revision up to which events have been delivered to the synced watchers. That revision is pinned, so compaction
+/// cannot pass it.
 pub(super) struct Head {
     pub keyspace: Arc<Keyspace>,
     /// Every synced watcher has been sent all events up to this revision.
     pub delivered: i64,
-    /// Some synced watchers have been sent the events up to this revision. The others receive them before anything
-    /// newer is delivered.
+    /// Set if a delivery was cut short, so that only some synced watchers have been sent the events up to this
+    /// revision. The others receive those events before anything newer is delivered.
     pub partly_delivered: Option<i64>,
     _pin: Pin,
 }
 
 impl Head {
-    /// Creates a head at the currently published revision.
+    /// Creates a delivery position at the currently published revision.
     fn now(keyspace: &Arc<Keyspace>) -> Head {
         let mut delivered = FIRST_REVISION;
         let pin = keyspace.index.pin(|| {
@@ -104,7 +106,7 @@ impl Head {
         }
     }
 
-    /// Moves the head forward.
+    /// Advances the delivery position to revision `delivered`.
     pub(super) fn advance(&mut self, delivered: i64) {
         if delivered > self.delivered {
             self.delivered = delivered;
@@ -113,7 +115,7 @@ impl Head {
     }
 }
 
-/// Refers to a watcher that may have been removed since.
+/// A reference to a watcher, which may have been removed since the reference was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WatcherRef {
     pub key: u32,
@@ -125,7 +127,7 @@ pub(super) struct WatcherRef {
 pub(super) struct Registry {
     pub limits: Limits,
     pub batched: BatchedBytes,
-    /// `None` while there are no watchers.
+    /// The delivery position of the synced watchers, or `None` while there are no watchers.
     pub head: Option<Head>,
     pub index: IntervalIndex,
     pub groups: Slab<Group>,
@@ -141,7 +143,7 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Returns the limits that apply at the queues' current memory usage.
+    /// Returns the limits that currently apply. They are tighter while the queues exceed their total memory limit.
     pub(super) fn limits_now(&self) -> Limits {
         match self.batched.get() < self.limits.total_bytes {
             true => self.limits,
@@ -149,8 +151,9 @@ impl Registry {
         }
     }
 
-    /// Returns the head for the currently published keyspace. If a snapshot has been installed, the watchers become
-    /// unsynced, because this member never published the revisions in between.
+    /// Returns the delivery position for the currently published keyspace. If a snapshot has been installed since the
+    /// last call, the watchers become unsynced, because this member never published the revisions that the snapshot
+    /// skipped over.
     pub(super) fn head_on(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {
         let old = self.head.take();
         match old {
@@ -160,7 +163,7 @@ impl Registry {
         }
     }
 
-    /// Moves the head to the published revision. Synced watchers that would miss events become unsynced.
+    /// Moves the delivery position to the published revision. Synced watchers that would miss events become unsynced.
     pub(super) fn restart_head(&mut self, old: &Head, keyspace: &Arc<Keyspace>) -> &mut Head {
         let head = Head::now(keyspace);
         for (key, watcher) in &mut self.watchers {
@@ -250,7 +253,7 @@ impl Registry {
         }
     }
 
-    /// Drops the head, so that it no longer blocks compaction. Call this when there are no watchers.
+    /// Drops the delivery position, so that it no longer blocks compaction. Call this when there are no watchers.
     pub(super) fn release(&mut self) {
         self.head = None;
         self.ready = VecDeque::new();

@@ -23,9 +23,9 @@ use crate::{
     pb::etcdserverpb::{RangeRequest, range_request::SortTarget},
 };
 
-/// The work budget, in bytes, for a batch whose records are only being measured or sorted.
+/// Maximum work per batch, measured in bytes, when records are only being measured or sorted rather than sent.
 pub(super) const BATCH_WORK: usize = if cfg!(test) { 512 } else { 256 << 10 };
-/// Maximum number of records in such a batch.
+/// Maximum number of records in a batch that is limited by `BATCH_WORK`.
 pub(super) const BATCH_RECORDS: usize = BATCH_WORK / KEY_BYTES;
 
 /// A compact, 16-byte reference to a put's row: its revision and length.
@@ -46,10 +46,11 @@ impl RowRef {
     }
 }
 
-/// A record that passes the filters.
+/// A key-value record that passes the request's revision filters.
 pub(super) struct Found {
     pub row: RowRef,
-    /// Only valid if the request uses `keys_only`, or filters or sorts by create revision or version.
+    /// The key's create revision and version. Only valid if the request uses `keys_only`, or filters or sorts by one of
+    /// these two fields.
     pub generation: Generation,
     /// The lease ID, and the key's position in the batch's key buffer. Only valid with `keys_only`.
     lease: i64,
@@ -62,7 +63,7 @@ pub(super) struct Batch {
     pub found: Vec<Found>,
     /// The number of bytes that must be read to return these records, plus a fixed cost per visited key.
     pub work: usize,
-    /// Whether the entire range has few enough records to cache.
+    /// Whether the entire range has few enough records to use the row cache.
     pub is_few: bool,
     is_keys_only: bool,
     keys: Vec<u8>,
@@ -101,7 +102,7 @@ pub(super) struct Cursor {
     /// The remaining range. Its `key` is the first key that has not been visited yet.
     request: RangeRequest,
     end: Revision,
-    /// How many more records are wanted.
+    /// Number of records that the cursor has yet to return.
     pub wanted: usize,
     visited: usize,
     is_at_end: bool,
@@ -139,8 +140,8 @@ impl Cursor {
         })
     }
 
-    /// Visits keys until the budget `work`, which must not be 0, is used up. The batch may be empty if the filters
-    /// exclude every key.
+    /// Returns the next batch, visiting keys until the byte budget `work` is used up. `work` must not be 0. The batch
+    /// may be empty if the filters exclude every key.
     pub(super) fn next(&mut self, view: &ReadView<'_>, work: usize) -> Result<Batch, ApplyError> {
         let request = &self.request;
         let mut batch = Batch {

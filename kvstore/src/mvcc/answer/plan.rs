@@ -24,7 +24,8 @@ use crate::{
     pb::etcdserverpb::{RangeResponse, TxnResponse, response_op::Response},
 };
 
-/// Maximum size of the `keys_only` records that are retained while measuring, so that a short range is not read twice.
+/// Maximum total size of the `keys_only` records that are kept in memory while the response's length is computed.
+/// Keeping them avoids reading a short range twice.
 const KEPT_BYTES_MAX: usize = if cfg!(test) { 256 } else { 256 << 10 };
 
 /// Returns the tag of a length-delimited field.
@@ -47,7 +48,7 @@ fn field_of(response: &Response) -> u8 {
     })
 }
 
-/// The parts of a message, or of some of its fields.
+/// An encoded protobuf message, or some of its fields, as a sequence of parts with a known total length.
 #[derive(Default)]
 pub(super) struct Layout {
     pub parts: VecDeque<Part>,

@@ -19,15 +19,15 @@ use crate::{
     pb::etcdserverpb::{RangeRequest, range_request::SortTarget},
 };
 
-/// Total number of value bytes compared in one pass, and the minimum number per value.
+/// Total number of value bytes compared in one sorting pass. Each value gets at least `WINDOW_BYTES_MIN` bytes.
 const WINDOWS_BYTES: usize = if cfg!(test) { 256 } else { 16 << 20 };
 const WINDOW_BYTES_MIN: usize = 8;
 /// Memory per record: its list entry, plus a copy while the list grows or is sorted.
 const RECORD_BYTES: usize = 2 * size_of::<Ranked>();
 /// Maximum encoded size of a record, excluding its key and value.
 const HEAD_BYTES: usize = 48;
-/// Additional memory per record when sorting by value, excluding the window itself: the window's handle, and an entry
-/// in the list of rows to read.
+/// Additional memory per record when sorting by value. It covers the pointer to the record's `Window` and an entry in
+/// the list of rows to read, but not the window's contents.
 const VALUE_BYTES: usize = 96;
 
 /// A record that is being sorted.
@@ -169,7 +169,7 @@ fn sort_by_value(
         let window = |record: &Ranked| &windows[record.rank as usize];
         group.sort_by(|a, b| order.apply(window(a).cmp(window(b))));
         for tied in group.chunk_by(|a, b| window(a) == window(b)) {
-            // A short window means that the values have ended, so they are equal.
+            // A window shorter than `width` reaches the end of its value, so the tied values are equal.
             if tied.len() > 1 && window(&tied[0]).len() == width {
                 ties.push((place..place + tied.len(), offset + width.max(common)));
             }

@@ -1,8 +1,8 @@
 //! Audits the entries whose revisions have been compacted. For those revisions, only the last write to each key still
 //! has a row.
 //!
-//! Invariant: a key that is not in `written` was unchanged from the current entry up to the compaction, unless its
-//! lease was revoked.
+//! Invariant: a key that is not in `written` did not change between the entry being audited and the compaction
+//! revision, unless its lease was revoked.
 
 use super::{
     History, is_row_of,
@@ -18,10 +18,10 @@ use crate::{
 /// Maximum number of keys checked per range delete, so that the cost does not depend on the size of the range.
 const DELETED_KEYS_MAX: usize = 16;
 
-/// The audit state for compacted entries, which are processed from last to first.
+/// Tracks the audit of the entries whose revisions have been compacted. They are processed from last to first.
 pub(super) struct Compacted<'h> {
     history: &'h History<'h>,
-    /// The keys that a later entry may have written.
+    /// The keys that may have been written by entries after the one being audited.
     written: KeySet<'h>,
     /// The oldest revision that an entry is known to have written. The entries must account for all later rows.
     oldest: i64,
@@ -36,8 +36,9 @@ impl<'h> Compacted<'h> {
         }
     }
 
-    /// Returns whether the keys at the compaction revision are consistent with the entry: either they reflect its
-    /// changes, or it may have made none. `is_compacted` is true if the entry cannot have written a later revision.
+    /// Returns whether the keys at the compaction revision are consistent with an entry. They are if they reflect the
+    /// entry's changes, or if the entry may have changed nothing. `is_compacted` is true if the entry cannot have
+    /// written a revision after the compaction revision.
     pub(super) fn step(&mut self, step: &'h Step, is_compacted: bool) -> Result<bool, ApplyError> {
         let is_txn = |operation: &_| matches!(operation, &&request_op::Request::RequestTxn(_));
         let is_nested = step.operations().iter().any(is_txn);
@@ -72,8 +73,8 @@ impl<'h> Compacted<'h> {
         Ok(fits)
     }
 
-    /// Returns whether this row must have been written by one of the entries seen so far, but none of them could have
-    /// written it.
+    /// Returns whether the row for `key` at `revision` is unexplained: its revision is in the range that the audited
+    /// entries cover, but none of them could have written the key.
     pub(super) fn lacks_writer(&self, key: &[u8], revision: i64) -> bool {
         (self.oldest..=self.history.floor).contains(&revision) && !self.written.contains(key)
     }

@@ -1,8 +1,9 @@
 //! Decodes the entries' requests, and determines whether each was rejected because of an alarm, auth or a missing
 //! lease.
 //!
-//! The database only has the latest state of alarms, auth and leases, which is valid back to the entry that last
-//! changed it. For earlier entries, the log may contain a previous change. If it does not, the outcome is unknown.
+//! The database only holds the latest alarms, auth state and leases, so it can only decide this for entries after their
+//! last change. For an earlier entry, the outcome is derived from preceding changes in the log. If the log has none,
+//! the outcome is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,8 @@ use crate::{
     request::Request,
 };
 
-/// Whether a request was accepted (`Open`) or rejected (`Shut`). When several checks apply, the greatest value wins.
+/// Whether a request was accepted (`Open`), was rejected (`Shut`), or cannot be shown to be either (`Unknown`). The
+/// results of several checks are combined by taking their maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Gate {
     Open,
@@ -128,23 +130,23 @@ impl Step {
     }
 }
 
-/// The decoded entries before and after a state's consistent index.
+/// The decoded raft entries, both before and after the database's consistent index.
 pub(super) struct Steps {
     reader: Reader,
     all: Vec<Step>,
-    /// Number of entries in `all` that the state contains.
+    /// Number of entries in `all` that have been applied to the database.
     applied: usize,
-    /// Lease grants and revocations, keyed by lease ID and entry index. Each value holds whether it is a grant, and its
-    /// gate.
+    /// Lease grants and revocations, keyed by lease ID and entry index. Each value holds whether the entry is a grant,
+    /// and whether it was accepted.
     leases: BTreeMap<(i64, u64), (bool, Gate)>,
     /// The keys that an entry may have attached to a lease.
     leased: BTreeSet<Bytes>,
-    /// Index of the last entry that revokes a lease granted before these entries.
+    /// Index of the last entry that revokes a lease whose grant is not among the decoded entries.
     older_lease: u64,
 }
 
 impl Steps {
-    /// Decodes the entries. `index` is the last entry contained in the state of `reader`.
+    /// Decodes the entries. `index` is the last entry that has been applied to the database behind `reader`.
     pub(super) fn decode(reader: &Reader, index: u64, entries: &[&Entry]) -> Steps {
         let mut all = Vec::new();
         let is_normal = |entry: &&&Entry| entry.kind() == Some(EntryType::Normal);
@@ -174,7 +176,7 @@ impl Steps {
         steps
     }
 
-    /// Returns the entries that are in the state.
+    /// Returns the entries that have been applied to the database.
     pub(super) fn applied(&self) -> &[Step] {
         &self.all[..self.applied]
     }
@@ -242,7 +244,8 @@ impl Steps {
         }
     }
 
-    /// Determines whether a lease existed at entry `index`. An ID of 0 means no lease, and always passes.
+    /// Returns whether the lease existed at entry `index`: `Open` if it did, `Shut` if it did not, and otherwise
+    /// `Unknown`. An ID of 0 means no lease, and always gives `Open`.
     pub(super) fn lease_gate(&self, id: i64, index: u64) -> Gate {
         let earlier = self.leases.range((id, 0)..(id, index)).next_back();
         let later = self.leases.range((id, index)..=(id, u64::MAX)).next();
@@ -267,8 +270,8 @@ impl Steps {
         index < self.older_lease || self.leased.contains(key)
     }
 
-    /// For each lease whose last entry was accepted, returns the lease ID, that entry's index, and whether it is a
-    /// grant.
+    /// Returns the last grant or revocation of each lease, if that request is known to have been accepted. Each item
+    /// holds the lease ID, the entry's index, and whether the entry is a grant.
     pub(super) fn last_of_leases(&self) -> impl Iterator<Item = (i64, u64, bool)> {
         let mut before = None;
         let last =
@@ -286,8 +289,8 @@ impl Steps {
         })
     }
 
-    /// Returns the last entry that requests a compaction at this revision. Later entries are searched too, because etcd
-    /// may persist a compaction before it persists the entry's index.
+    /// Returns the last entry that requests a compaction at this revision. Entries after the consistent index are
+    /// searched too, because etcd may persist a compaction before it persists the entry's index.
     pub(super) fn last_compaction_at(&self, revision: i64) -> Option<u64> {
         let compacts = |step: &&Step| matches!(&step.request, Request::Compaction(request) if request.revision == revision);
         self.all.iter().rfind(compacts).map(|step| step.index)

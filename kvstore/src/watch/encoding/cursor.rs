@@ -10,7 +10,8 @@ use crate::{fields::field_len, mvcc::Event};
 
 /// An incremental encoder for a [`WatchMessage`]. A chunk may end in the middle of a row.
 pub struct MessageCursor<'a> {
-    /// The unwritten remainder of the leading fields or of the current event. Rows are shared with their batch.
+    /// The bytes that have yet to be written for the message's leading fields or for the current event. Rows are shared
+    /// with the event batch rather than copied.
     begun: VecDeque<Bytes>,
     events: &'a [Event],
     prev_kv: bool,
