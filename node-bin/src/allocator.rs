@@ -18,8 +18,8 @@ pub(crate) fn refuse_huge_pages() {
 /// Periodically returns freed memory to the OS, until the future is dropped. mimalloc has no background thread, and
 /// otherwise does this only during later allocator calls.
 ///
-/// Each collection releases the free memory shared by all threads and that cached by the calling thread. Every other
-/// thread keeps a few MB for its next allocations.
+/// Each collection releases the free memory that all threads share, as well as the calling thread's own cache. Every
+/// other thread keeps a few MB for its next allocations.
 pub(crate) async fn return_freed_memory() {
     loop {
         tokio::time::sleep(RETURN_INTERVAL).await;

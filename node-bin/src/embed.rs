@@ -20,7 +20,7 @@ use node_telemetry::{log, metrics::Metrics};
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct MemberBuilder {
-    /// Comma-separated, as in the flags.
+    /// The peer URLs to listen on, separated by commas as in `--listen-peer-urls`.
     listen_peer_urls: String,
     listen_client_urls: String,
     /// All other settings, as `--name=value`.
@@ -78,8 +78,8 @@ impl MemberBuilder {
     }
 
     /// Adds any etcd flag with its value, such as `--snapshot-count=1000`. Log output flags have no effect, because the
-    /// member logs through `tracing`. It does so from all its threads, so a subscriber that blocks can trigger a leader
-    /// election. [`log::init_queued`] installs a non-blocking one.
+    /// member logs through `tracing`. All of the member's threads emit log events, so a subscriber that blocks can
+    /// trigger a leader election. [`log::init_queued`] installs a non-blocking subscriber.
     pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.flags.push(flag.into());
         self
@@ -116,7 +116,7 @@ impl MemberBuilder {
         let clients = ["listen-client-urls", "advertise-client-urls"];
         let mut flags = url_flags(peers, &self.listen_peer_urls);
         flags.extend(url_flags(clients, &self.listen_client_urls));
-        // The last occurrence of a flag wins, so these can override the advertised URLs.
+        // The last occurrence of a flag wins, so append the user's flags last to let them override the advertised URLs.
         flags.extend(self.flags);
         flags
     }

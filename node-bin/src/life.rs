@@ -86,8 +86,8 @@ impl Failure {
 /// Runs the member, restarting it as needed, until `signal` resolves with a signal name or the member terminates
 /// permanently.
 ///
-/// `network` is called each time the peer port is opened. `beside` runs concurrently with each member from the moment
-/// it starts.
+/// `network` is called each time the peer port is opened. `beside` is a companion task that runs concurrently with the
+/// member, and is started again after each restart.
 pub async fn live(
     config: Config,
     network: impl Fn() -> PeerNetwork,
@@ -126,7 +126,7 @@ pub async fn live(
         };
         let stopped = timeout(STOP_MAX, running.stop()).await;
         finding = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
-            // Ignore a shutdown error here: it is the failure that is about to be healed.
+            // Ignore a shutdown error here, because it only repeats the failure that self-healing is about to repair.
             (Outcome::Restarts(finding), _) => finding,
             (Outcome::Ends(end), Ok(())) => return Ok(end),
             (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
@@ -138,7 +138,8 @@ pub async fn live(
 /// What to do after a member has stopped.
 enum Outcome {
     Ends(End),
-    /// Restart. If there is no finding, the next startup checks the files.
+    /// Restart the member. Holds the damage that was found, or `None` if the next startup should check the files
+    /// itself.
     Restarts(Option<Finding>),
 }
 
@@ -163,7 +164,8 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 true => self.prepare(healer, finding, &metrics).await?,
                 false => healer.restart().await?,
             };
-            // A startup that writes files and then fails must not be retried forever.
+            // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
+            // fails would be retried forever.
             healer.note_files(!has_failed).await?;
             (is_empty, finding) = match start::launch(config, metrics, (self.network)()).await {
                 Ok(running) => return Ok(running),
@@ -181,8 +183,8 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         }
     }
 
-    /// Logs etcd's messages for a failed startup. This is done only for a final failure, because some have level
-    /// `fatal`.
+    /// Logs etcd's messages for a failed startup. Some of them have level `fatal`, so they are only logged for a
+    /// failure that will not be retried.
     fn log_failure(&self, failure: &Failure) {
         if let Failure::Start(EmbedError::Start(error)) = failure {
             failure_log::exiting(&self.config, error);
@@ -257,7 +259,8 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
     }
 }
 
-/// Files are moved aside only if the member's own files prove the damage.
+/// Returns a finding only if the member's own files prove the damage, because a finding causes those files to be moved
+/// aside.
 fn finding_of(damage: Option<Damage>, reason: &dyn Display) -> Option<Finding> {
     let (cause, reason) = (Cause::Damaged, reason.to_string());
     (damage?.is_proved_locally()).then_some(Finding { cause, reason })

@@ -44,7 +44,8 @@ fn run_program() -> ExitCode {
     let variables: Vec<(String, String)> = variables.collect();
     let mut notes = Vec::new();
     let flags = args.get(1..).unwrap_or_default();
-    // After a repeated name, earlier releases dropped that name and kept the first flag.
+    // Earlier releases mistook a leading flag for the program name and dropped it. If the name is repeated, they
+    // dropped the name instead, so the check is not needed.
     if !repeats_name && let Err(error) = config::dropped_flag::check(flags, &variables) {
         return ExitCode::from(log::report(&error, &notes, &args));
     }

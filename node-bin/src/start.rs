@@ -104,7 +104,7 @@ pub(crate) async fn launch(
     metrics: Metrics,
     network: PeerNetwork,
 ) -> Result<Running, LaunchError> {
-    // `main` does not run for an embedded member.
+    // Set the commit here, because `main` does not run for an embedded member.
     node_config::version::set_commit(env!("NODE_BIN_COMMIT"));
     let config = Arc::new(config);
     let recorder = metrics.recorder();
@@ -276,7 +276,7 @@ fn start_raft(
     let recorded = recorded.map(|metadata| metadata.index);
     databases.tidy(recorded.filter(|index| *index > store.applied().0));
 
-    // The transport starts before the node, and delivers messages to it once this is set.
+    // The transport starts before the Raft node, and begins delivering messages once the node is stored in this cell.
     let later = Arc::new(OnceLock::new());
     let inbound = Inbound {
         reader: reader.clone(),

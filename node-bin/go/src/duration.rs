@@ -37,8 +37,8 @@ pub fn parse(text: &str) -> Option<Duration> {
     (total <= MAX_NS).then(|| Duration::from_nanos(total as u64))
 }
 
-/// Parses a setting's value. Negative durations are treated as 0, because etcd accepts them and gives them no other
-/// meaning.
+/// Like [`parse`], but treats a negative duration as 0. etcd accepts negative durations in its settings, and gives them
+/// no special meaning.
 pub fn parse_setting(text: &str) -> Option<Duration> {
     match text.strip_prefix('-').filter(|rest| !rest.starts_with('+')) {
         Some(rest) => parse(rest).map(|_| Duration::ZERO),

@@ -4,9 +4,9 @@
 
 /// Returns the items of all occurrences of a list flag, without their quotes.
 ///
-/// As in pflag, `""` inside a quoted item is one quote, and only the first line of a value counts. In addition, spaces
-/// around an item are ignored, and so is a line break next to a comma. A value with misplaced quotes is returned as a
-/// single item, so that the caller's error shows it as it was typed.
+/// As in pflag, `""` inside a quoted item stands for one quote, and only the first line of a value is parsed. In
+/// addition, this function ignores spaces around an item and a line break next to a comma. A value with misplaced
+/// quotes is returned as a single item, so that the caller's error message shows the value as it was typed.
 pub fn items(values: &[impl AsRef<str>]) -> Vec<String> {
     let values = values.iter().map(AsRef::as_ref);
     values

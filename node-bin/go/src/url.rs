@@ -42,7 +42,7 @@ impl Url {
         self.0.split(':').next().unwrap_or_default()
     }
 
-    /// `host:port` to dial or listen on; for Unix sockets the path.
+    /// Returns the `host:port` to dial or listen on, or the path of a Unix socket.
     pub fn address(&self) -> &str {
         let (_, address) = self.0.split_once(':').unwrap_or_default();
         address.strip_prefix("//").unwrap_or(address)
@@ -58,7 +58,7 @@ impl Url {
         self.scheme().starts_with("unix")
     }
 
-    /// The host without port and brackets, and the port; `None` for Unix sockets.
+    /// Returns the host (without IPv6 brackets) and the port, or `None` for a Unix socket.
     pub fn host_port(&self) -> Option<(&str, &str)> {
         if self.is_unix() {
             None
@@ -152,7 +152,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// The printed form of each URL, in the given order.
+/// Converts the URLs to strings, preserving their order.
 pub fn strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }

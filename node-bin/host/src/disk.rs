@@ -1,11 +1,13 @@
 //! The free space of a file system, as far as this process can use it.
 //!
-//! `statvfs` reports all free blocks and those available to ordinary users. The difference is usable only by the real
-//! root user on ext2, ext3 and ext4. Root in a user namespace cannot use it, and on btrfs it is space that no one can
-//! allocate. Invariant: blocks beyond `f_bavail` count only if the kernel is known to grant them.
+//! `statvfs` reports both the total number of free blocks and the number available to ordinary users. On ext2, ext3 and
+//! ext4, the remaining blocks are reserved for the real root user; root in a user namespace cannot use them. On btrfs,
+//! no one can allocate them. Invariant: blocks beyond `f_bavail` count as free only if the kernel is known to grant
+//! them to this process.
 //!
-//! btrfs also updates these numbers only when it commits a transaction, by default every 30 s, and `fsync` does not
-//! force that. A busy member can fill the disk in less time, so a commit is forced whenever the delay could matter.
+//! btrfs updates its free space figures only when it commits a transaction, by default every 30 s, and `fsync` does not
+//! force a commit. A busy member can fill the disk in less time, so this module forces a commit whenever stale figures
+//! could matter.
 
 use std::{
     fs::{self, File},
@@ -23,12 +25,12 @@ const COMMIT_BYTES_MIN: u64 = 4 << 20;
 /// Interval between forced commits while space is short, so that freed space is noticed without further writes.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The size of a file system in bytes. Both are 0 if it does not report them.
+/// The capacity and free space of a file system, in bytes. Both are 0 if the file system does not report them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Space {
     /// The capacity.
     pub total: u64,
-    /// What this process can still write.
+    /// The number of bytes that this process can still write.
     pub free: u64,
 }
 
@@ -42,7 +44,8 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Finds out what kind of file system this is, and what this process may use of it.
+    /// Detects the type of the file system that holds `dir`, and whether this process may use the blocks reserved for
+    /// root.
     pub fn of(dir: PathBuf) -> Volume {
         let is_real_root = is_initial_namespace(&read("/proc/self/uid_map")) && geteuid().is_root();
         let reserves_for_root = |dir: rustix::fs::Stat| {
@@ -56,10 +59,11 @@ impl Volume {
         }
     }
 
-    /// Measures the space. On btrfs the result can lag, but by only a few MiB once `margin` bytes or less are free.
+    /// Measures the capacity and free space. On btrfs the result can be stale, but once `margin` bytes or less are
+    /// free, it is off by only a few MiB.
     ///
     /// # Errors
-    /// Those of `statvfs`.
+    /// Returns any error from `statvfs`.
     pub fn space(&mut self, margin: u64) -> io::Result<Space> {
         let space = self.reported()?;
         let Some((at, written_before)) = self.committed_at else {
@@ -96,7 +100,7 @@ impl Volume {
 
 /// Whether the reported space may be wrong by enough to matter, given the writes and the time since the last commit.
 fn needs_commit(headroom: u64, written: u64, elapsed: Duration) -> bool {
-    // Half, because the file system needs more space than the bytes that were written.
+    // Use half of the headroom as the threshold, because a write takes up more space on disk than its own size.
     written >= (headroom / 2).max(COMMIT_BYTES_MIN) || (headroom == 0 && elapsed >= COMMIT_INTERVAL)
 }
 
@@ -105,7 +109,8 @@ fn read(path: &str) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// An upper bound of what this process has written to files since it started. It includes sockets and pipes.
+/// Returns an upper bound on the bytes that this process has written to files since it started. The count also includes
+/// writes to sockets and pipes.
 fn bytes_written() -> u64 {
     let counters = read("/proc/self/io");
     let mut lines = counters.lines();
@@ -139,7 +144,8 @@ fn is_initial_namespace(uid_map: &str) -> bool {
     uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// Whether the device has an ext file system whose reserve has not been given to another user with `resuid`.
+/// Whether the device holds an ext file system whose reserved blocks belong to root. The `resuid` mount option can
+/// assign them to another user.
 fn reserves_for_root(mountinfo: &str, device: &str) -> bool {
     let is_device = |line: &&str| line.split(' ').nth(2) == Some(device);
     let mount = mountinfo.lines().find(is_device);

@@ -201,7 +201,7 @@ fn bind_to(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // The system's default depends on its configuration.
+        // Set this explicitly, because the default for `IPV6_V6ONLY` depends on the system's configuration.
         socket.set_only_v6(false)?;
     }
     socket.set_nonblocking(true)?;

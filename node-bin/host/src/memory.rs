@@ -39,7 +39,7 @@ fn limit_below(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let mounts = root.join("sys/fs/cgroup");
     let files = groups.lines().flat_map(|line| limit_files(&mounts, line));
-    // Version 2 shows "no limit" as `max`.
+    // cgroup v2 reports "no limit" as `max`, which does not parse as a number and is skipped.
     let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
     limits.filter(|limit| *limit < NO_LIMIT).min()
 }

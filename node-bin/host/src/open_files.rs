@@ -10,18 +10,20 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for the WAL, the store, snapshots, and outgoing connections to eight peers.
 const OWN: u64 = 90;
-/// Minimum share for incoming peer connections: enough for the streams, probes and posted messages of eight peers.
+/// Minimum number of descriptors for incoming peer connections. This is enough for the Raft streams, probes and
+/// pipeline requests of eight peers.
 const PEERS_MIN: u64 = 50;
-/// Maximum share for incoming peer connections.
+/// Maximum number of descriptors for incoming peer connections.
 const PEERS_MAX: u64 = 1024;
-/// Minimum share for `--listen-metrics-urls`, so that probes still work when clients have used up theirs.
+/// Minimum number of descriptors for `--listen-metrics-urls`, so that probes still work when clients have used up all
+/// of their descriptors.
 const MONITORING_MIN: u64 = 10;
-/// Maximum share for `--listen-metrics-urls`. A large cluster may run a scraper on every node.
+/// Maximum number of descriptors for `--listen-metrics-urls`. A large cluster may run a scraper on every node.
 const MONITORING_MAX: u64 = 1024;
-/// Other ports get more than their minimum only once clients have this many descriptors. Up to that point, clients get
-/// as many as in etcd.
+/// The peer and metrics ports get more than their minimum only once clients have this many descriptors. Up to that
+/// point, clients get as many descriptors as they would in etcd.
 const CLIENTS_FIRST: u64 = 8192;
-/// The client share if the system has no limit.
+/// Number of descriptors for client connections if the system sets no open file limit.
 const CLIENTS_MAX: u64 = 1 << 20;
 
 /// The limit leaves no file descriptors for clients. The message is etcd's.
@@ -63,12 +65,12 @@ pub struct ConnectionShares {
 }
 
 impl ConnectionShares {
-    /// The shares under the current limit.
+    /// Divides the process's current open file limit among the port types.
     pub fn current() -> Result<ConnectionShares, TooFewFiles> {
         ConnectionShares::of(getrlimit(Resource::Nofile).current)
     }
 
-    /// The shares for a given limit; `None` means no limit.
+    /// Divides `limit` among the port types. `None` means that there is no limit.
     fn of(limit: Option<u64>) -> Result<ConnectionShares, TooFewFiles> {
         let needed = OWN + PEERS_MIN + MONITORING_MIN;
         let limit = limit.unwrap_or(needed + PEERS_MAX + MONITORING_MAX + CLIENTS_MAX);

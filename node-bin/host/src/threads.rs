@@ -7,9 +7,10 @@ use std::thread::available_parallelism;
 
 use crate::memory;
 
-/// Memory limit required per core. The threads of a busy core hold about a tenth of this.
+/// Bytes of the memory limit that are needed for each core that is counted. The threads of a busy core use about a
+/// tenth of this amount.
 const MEMORY_PER_CORE: u64 = 128 << 20;
-/// The memory limit never reduces the count below this, so that one long read cannot occupy every thread.
+/// A low memory limit never reduces the core count below this, so that one long read cannot occupy every thread.
 const CORES_MIN: usize = 2;
 
 /// The available cores, or fewer if the memory limit is low. Reads files in `/proc` and `/sys`.

@@ -57,7 +57,8 @@ pub fn first_pem(file: &[u8]) -> Option<Vec<u8>> {
     first_pem_block(file).or_else(|| reflowed_pem(file))
 }
 
-/// Decodes a block that is indented or has lost its line breaks. etcd rejects it, but earlier releases accepted it.
+/// Decodes a PEM block that is indented or has lost its line breaks. etcd rejects such a block, but earlier node-bin
+/// releases accepted it.
 fn reflowed_pem(file: &[u8]) -> Option<Vec<u8>> {
     const DASHES: &str = "-----";
     let text = std::str::from_utf8(file).ok()?;

@@ -55,7 +55,8 @@ impl Tokens {
         })
     }
 
-    /// Adds or revokes tokens after an entry is applied. A `duty` that does not concern tokens is ignored.
+    /// Adds or revokes tokens after an entry is applied. `duty` is the follow-up action that the store requested for
+    /// the entry, and is ignored if it does not concern tokens.
     pub fn apply(&self, duty: &Duty) {
         let Tokens::Simple(tokens) = self else {
             return;
@@ -70,8 +71,8 @@ impl Tokens {
         }
     }
 
-    /// Revokes all tokens. This is needed after installing a snapshot, because the skipped entries may have revoked
-    /// some.
+    /// Revokes all tokens. This is needed after installing a snapshot, because the log entries that the snapshot
+    /// replaces may have revoked some tokens.
     pub fn forget_all(&self) {
         self.apply(&Duty::ForgetTokens(None));
     }

@@ -65,7 +65,8 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         None
     }
 
-    /// Whether new proposals are currently held back from Raft. Dropping a held proposal withdraws it.
+    /// Whether new proposals are currently queued instead of being passed to Raft. Dropping the future of a queued
+    /// proposal withdraws it.
     #[doc(hidden)]
     fn holds_proposals(&self) -> bool {
         self.status().leader.is_none()
@@ -83,8 +84,9 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Read access to the store.
     fn reader(&self) -> &Reader;
 
-    /// Returns the storage version, or `None` while the cluster version is undecided. During a downgrade it lags behind
-    /// the cluster version, until servers of the lower version can start on this member's data.
+    /// Returns the storage version, or `None` while the cluster version is undecided. During a downgrade, the storage
+    /// version is lowered later than the cluster version: only once a server of the lower version can start on this
+    /// member's data.
     fn storage_version(&self) -> Option<Version> {
         reported_storage_version(self.reader().cluster_version())
     }
@@ -240,7 +242,8 @@ pub trait MembershipBackend {
     }
 }
 
-/// Converts the error for backends that only implement the stable methods and not their `try_` variants.
+/// Awaits `call` and converts its error to a `CallError`. This serves backends that implement only the stable methods
+/// and not their `try_` variants.
 async fn typed<T>(call: impl Future<Output = Result<T>>) -> Result<T, CallError> {
     call.await.map_err(MemberError::into_typed)
 }
@@ -263,8 +266,8 @@ pub struct SecureClient {
 /// etcdserver/v3_server.go, `AuthInfoFromCtx`).
 ///
 /// # Errors
-/// Returns `InvalidAuthToken` for an invalid token, or a timeout if this member cannot catch up to the token's entry in
-/// time.
+/// Returns `InvalidAuthToken` for an invalid token. Returns a timeout error if this member does not apply the log entry
+/// that issued the token in time.
 pub async fn identify(
     backend: &impl ServerBackend,
     token: Option<&[u8]>,
@@ -317,8 +320,9 @@ async fn user_of(
     }
     let index = index_of(token).ok_or(ApplyError::InvalidAuthToken)?;
     if index >= backend.status().applied {
-        // The client received the token after its entry was committed, so a linearizable read waits for that entry.
-        // This also limits the wait for a forged index; etcd waits until the client gives up.
+        // The client received the token after the login entry was committed, so a linearizable read waits for that
+        // entry. The read also bounds the wait if the index in the token is forged. Upstream etcd, by contrast, waits
+        // until the client gives up.
         Box::pin(backend.try_linearizable()).await?;
     }
     Ok(user().ok_or(ApplyError::InvalidAuthToken)?)

@@ -21,7 +21,8 @@ pub(crate) fn of_received(error: &ReceivedError) -> Option<Damage> {
         ReceivedError::Backend(source) => of_backend(source),
         ReceivedError::Damaged(_) => Some(Damage::Corrupt),
         ReceivedError::IndexMismatch { .. } => Some(Damage::Mismatch),
-        // The document passed its checksum, so it may have been written by a different version rather than corrupted.
+        // The v2 store document passed its checksum, so it may have been written by a different version rather than
+        // corrupted.
         ReceivedError::Document(_) => None,
     }
 }

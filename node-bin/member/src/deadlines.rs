@@ -1,9 +1,9 @@
 //! Request deadlines that avoid creating a timer per request.
 //!
-//! tokio keeps all timers under one lock, which each timer takes twice, yet nearly all requests finish long before
-//! their deadline. A request therefore first waits for a shared periodic tick, in a per-thread list, and only creates a
-//! timer if it is still running at that tick. An idle member does not tick. A request that finds the ticker stopped
-//! creates a timer and restarts the ticker.
+//! tokio keeps all timers under one lock, which is taken twice for each timer. That cost is usually wasted, because
+//! nearly all requests finish long before their deadline. A request therefore first waits, in a per-thread list, for a
+//! shared periodic tick. It creates a timer only if it is still running at that tick. The ticker stops while the member
+//! is idle. A request that finds the ticker stopped creates a timer and restarts the ticker.
 //!
 //! Invariant: a request times out exactly as it would with its own timer, even if the ticker has stopped.
 
@@ -55,7 +55,7 @@ impl Deadlines {
         deadline: Instant,
         mut call: Pin<&mut F>,
     ) -> Option<F::Output> {
-        // Create this before reading the flag, so that it cannot miss the final tick.
+        // Register for the tick before checking whether the ticker is running, so that the final tick cannot be missed.
         let mut tick = pin!(self.ticks.own().notified());
         if !self.is_ticking.load(SeqCst) {
             self.wanted.notify_one();

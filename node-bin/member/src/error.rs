@@ -68,10 +68,11 @@ pub enum MemberError {
     Other(String),
 }
 
-/// Why a request failed, with typed variants for the causes that the exhaustive [`MemberError`] only carries as text.
+/// Why a request failed. [`MemberError`] is exhaustive and cannot gain variants, so it carries some causes only as
+/// text. This type has a variant for each of those causes.
 ///
-/// The server makes its decisions based on this type. Functions in the stable API convert it, and each has a `try_…`
-/// variant that returns it unchanged.
+/// The server uses this type internally to decide how to handle an error. Functions in the stable API convert it to
+/// `MemberError`, and each of them has a `try_…` variant that returns it unchanged.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -110,7 +111,8 @@ impl MemberError {
         matches!(self.clone().into_typed(), CallError::Unwell(_))
     }
 
-    /// Recovers the typed fault from an error that was passed through the stable API.
+    /// Converts an error from the stable API back into a `CallError`, recovering the type of a fault that was carried
+    /// as text.
     #[doc(hidden)]
     pub fn into_typed(self) -> CallError {
         if !matches!(self, MemberError::DiskFull | MemberError::Other(_)) {

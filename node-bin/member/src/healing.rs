@@ -7,8 +7,8 @@
 //!
 //! Invariants, checked by `cargo xtask simulate --mistakes`:
 //! - A member only joins a cluster that its own flags or files identify.
-//! - It only bootstraps a cluster if all initial members are empty, and never assumes an ID that it knows has run
-//!   before.
+//! - A member only bootstraps a cluster if all initial members are empty. It never starts afresh under a member ID that
+//!   it knows has run before.
 //! - A directory is only moved aside because of a missing or corrupt file, and nothing that was moved aside is deleted.
 //! - A learner that is awaiting promotion does not report itself as ready.
 
@@ -50,8 +50,8 @@ use crate::peer_port::PeerSecurity;
 
 /// Delay before querying the other members again.
 const RETRY: Duration = Duration::from_millis(500);
-/// How long newly appeared files must stay unchanged. Starting on a half-finished copy would mistake it for a torn
-/// write.
+/// How long newly appeared data files must stay unchanged before the member starts on them. If they were still being
+/// copied, startup would mistake the incomplete copy for a torn write.
 const REST: Duration = Duration::from_secs(10);
 
 /// Why a member's data is not usable.
@@ -78,11 +78,13 @@ pub enum Cause {
 
 /// The action to take after one round of querying the other members.
 enum Next {
-    /// Wait and retry. Holds the step for the metric and a description of what is missing.
+    /// Wait and retry. Holds the name of the current step, for the metric, and a description of what the member is
+    /// waiting for.
     Wait(&'static str, String),
     /// Start the member, after saving the plan if there is one.
     Start(Box<Config>, Option<Plan>),
-    /// Start executing a plan. Also holds the size of the database to be received.
+    /// Start executing a replacement plan. The number is the size in bytes of the database that the new member will
+    /// receive.
     Begin(Plan, u64),
     Proceed,
     Inquire,
@@ -141,7 +143,8 @@ impl Healer {
         }))
     }
 
-    /// Registers the metrics. Each start of the member has its own recorder.
+    /// Registers the self-healing metrics with `recorder`. Call this on every start of the member, because each start
+    /// creates a new recorder.
     pub fn show_on(&self, recorder: &SharedRecorder) {
         self.shown.lock().1 = HealMetrics::register(recorder);
     }
@@ -160,7 +163,7 @@ impl Healer {
         }
     }
 
-    /// Whether the WAL is missing or a plan is in progress.
+    /// Whether the WAL is missing or self-healing is already in progress.
     pub fn has_work(&self) -> bool {
         !self.files.has_log() || self.is_healing()
     }
@@ -170,8 +173,8 @@ impl Healer {
         self.files.plan_path().exists()
     }
 
-    /// Returns the configuration for restarting on the existing WAL. If there is no WAL, that start fails with
-    /// `BootError::Unlisted`.
+    /// Returns the configuration for restarting on the existing WAL. If there is no WAL, starting with this
+    /// configuration fails with `BootError::Unlisted`.
     #[doc(hidden)]
     pub async fn restart(&self) -> Result<Config, HealError> {
         let named = self.settings.cluster_id;
@@ -180,9 +183,9 @@ impl Healer {
         Ok(self.starting(FirstStart::Refused, None, promotes))
     }
 
-    /// Records the identity of the data files before a member starts or stops. If different files appear later, they
-    /// must be checked by a new start (TOCTOU). If `writes_count` is set, any modification counts as a different file;
-    /// otherwise only a new inode does.
+    /// Records the identity of the data files before a member starts or stops. This guards against a time-of-check to
+    /// time-of-use race: files that appear later must be validated by a new start. If `writes_count` is set, any
+    /// modification makes a file count as different. Otherwise, only a new inode does.
     #[doc(hidden)]
     pub async fn note_files(&self, writes_count: bool) -> Result<(), HealError> {
         *self.seen.lock() = Some((self.files.run(Files::identity).await?.0, writes_count));
@@ -221,8 +224,8 @@ impl Healer {
         }
         let mut next = Next::Proceed;
         loop {
-            // A late mount or an operator can supply different files at any time, and only a full start can validate
-            // them.
+            // A late mount or an operator can replace the data files at any time, and only a full startup can validate
+            // the new ones.
             if self.files.run(Files::identity).await? != judged {
                 self.show("waiting", "files are arriving; waiting until they rest");
                 let mut last = None;
@@ -283,7 +286,7 @@ impl Healer {
                 ("removing", removed.await.map(log))
             }
             Replacement::Vacant => ("joining", others.add_learner(&view, plan).await),
-            // The replacement member has already started, so its WAL has been lost as well.
+            // The replacement member has run before, yet there is no usable WAL, so its data has been lost as well.
             Replacement::New(new) if has_started(new) => return Ok(Next::Inquire),
             Replacement::New(&Member { id, .. }) => {
                 tracing::info!(new_id = %id, cluster_id = %cluster, "healing: joining as a learner");

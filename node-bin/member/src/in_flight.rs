@@ -1,13 +1,13 @@
 //! Admission control and load shedding: a single budget for everything in flight between clients and this member.
 //!
-//! Each connection has an [`Account`], and its requests hold permits ([`Share`]) for several resources ([`Kind`]). Four
-//! of these resources are memory. Each of them has a small reserve, and may also use any free memory. The others limit
-//! concurrent proposals and reads. A request that cannot get a permit waits in a fair queue, in which each connection's
-//! small requests form a separate flow.
+//! Each connection has an [`Account`], and its requests hold permits ([`Share`]) for several kinds of resource
+//! ([`Kind`]). Four kinds represent memory. Each memory kind has a small reserve of its own, and may also use any free
+//! memory in the budget. The remaining kinds limit concurrent proposals and reads. A request that cannot get a permit
+//! waits in a fair queue, in which each connection's small requests form a separate flow.
 //!
 //! Invariants:
 //! - While total usage is below a quarter of the budget, no request waits for memory or is rejected.
-//! - Memory is only granted while the budget has room, but a granted permit may be of any size.
+//! - A memory permit is only granted while the budget has some room left, but the permit may be larger than that room.
 //! - An account holds at most `FREE_FACTOR` times the remaining free memory, so one client cannot take all of it.
 //! - A request acquires its permits in the order of [`Kind`]. Together with the reserves, this prevents deadlock.
 //! - An account's first [`QUIET_BYTES`] of each kind are not counted. Acquiring them never waits and takes no lock.
@@ -50,22 +50,23 @@ pub const PIECE_BYTES: usize = 256 << 10;
 #[doc(hidden)]
 pub const SMALL_BYTES: usize = 16 << 10;
 
-/// The fixed cost of a proposal, in addition to its size. A small put costs the cluster as much time as 4 KiB of a
-/// large one.
+/// The fixed cost of a proposal, which is added to its size. Processing a small put takes the cluster about as long as
+/// processing 4 KiB of a large put.
 const PROPOSAL_BYTES: usize = 4 << 10;
-/// Total cost of the proposals that an account may have in flight uncounted: three small ones, or one of 12 KiB.
+/// Total cost of the proposals that an account may have in flight without being counted against the budget. This allows
+/// for three small proposals, or one of 12 KiB.
 #[doc(hidden)]
 pub const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
-/// The multiple of the free memory that one account may hold. A sole account can therefore use eight ninths of the
-/// total.
+/// An account may hold at most this many times the memory that is still free. If there is only one account, it can
+/// therefore use eight ninths of the total.
 const FREE_FACTOR: usize = 8;
 /// The budget divided by this number is reserved for urgent requests, and the same amount for small responses.
 const HEADROOM_PARTS: usize = 32;
-/// A connection with more unsent bytes than this gets small chunks, because its small responses queue behind one chunk
-/// from each stream.
+/// If a connection has more unsent bytes than this, its large responses are sent in smaller chunks. This reduces the
+/// delay for its small responses, which queue behind one chunk from each stream.
 const QUEUED_BYTES: usize = 4 << 20;
-/// Queues for memory or for the store time out after this many times `patience` without progress. A single slow upload
-/// can take minutes.
+/// A queue for memory or store reads times out after making no progress for `patience` multiplied by this factor. The
+/// timeout is long because a single slow upload can hold its memory for minutes.
 const LONG_TIMEOUT_FACTOR: u32 = 100;
 
 /// The resource that a permit is for. Requests acquire permits in this order.
@@ -90,8 +91,8 @@ pub enum Kind {
     HeadStart,
     /// Permits for long reads. Hold one while reading a chunk, but never while waiting for the client.
     Read,
-    /// Permits for work on an entire range, such as counting, measuring or sorting many keys. Each counts as one chunk.
-    /// Chunk reads do not wait for these permits.
+    /// Permits for work on an entire range, such as counting, measuring or sorting many keys. Each such operation is
+    /// charged the size of one response chunk. Reading a chunk does not require one of these permits.
     Scan,
 }
 
@@ -120,7 +121,8 @@ pub struct InFlightOptions {
     /// How long the proposal queue may make no progress before proposals are rejected.
     #[doc(alias = "timeout")]
     pub patience: Duration,
-    /// How long a client may neither read nor send before its request is cancelled, if other clients are waiting.
+    /// How long a client may go without reading or sending before its request is cancelled. This applies only while
+    /// other clients are waiting.
     pub stall: Duration,
 }
 
@@ -139,7 +141,7 @@ impl InFlightOptions {
         let long = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
         let cores = node_host::threads::cores();
         let (limit, timeout) = match kind {
-            // Requests are accounted here while they wait for the other kinds.
+            // Requests are charged to `Arrived` while they wait for permits of the other kinds.
             Kind::Arrived => (self.bytes / 4, long),
             Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long),
             Kind::Proposal => (self.window().bytes(), self.patience),
@@ -159,8 +161,8 @@ impl InFlightOptions {
         }
     }
 
-    /// The upper limit for one kind of memory. Large requests queue for Raft anyway, so admitting more would only use
-    /// up the memory that waiting requests need.
+    /// Returns the upper limit for one kind of memory. Large requests are limited to a third of the budget. They have
+    /// to queue for Raft anyway, so admitting more of them would only use up the memory that waiting requests need.
     fn most(&self, kind: Kind) -> usize {
         self.bytes / if kind == Kind::Request { 3 } else { 1 }
     }
@@ -273,7 +275,8 @@ struct AccountState {
     remote: SocketAddr,
     /// Total bytes of all permits held, by kind.
     held: [AtomicUsize; KINDS.len()],
-    /// For each queue, the start tags with which the account's small and large requests rejoin it.
+    /// The fair-queuing start tags that this account uses when it next joins each kind's queue: one for small requests
+    /// and one for large requests.
     start_tags: [[AtomicU64; 2]; KINDS.len()],
     transfer: Transfer,
 }
@@ -285,8 +288,8 @@ impl Account {
         self.0.remote
     }
 
-    /// Acquires a permit, waiting if necessary. Dropping the future leaves the queue. Fails with `TooManyRequests` if
-    /// the queue makes no progress for too long.
+    /// Acquires a permit, waiting if necessary. Dropping the future removes the request from the queue. Fails with
+    /// `TooManyRequests` if the queue makes no progress for too long.
     #[doc(alias = "acquire")]
     pub fn take(&self, kind: Kind, bytes: usize) -> Taking {
         Taking::new(self, kind, bytes)
@@ -305,7 +308,7 @@ impl Account {
         share
     }
 
-    /// Whether the account's usage of `kind` is small enough not to be counted.
+    /// Whether the account's usage of `kind` is small enough not to be counted against the budget.
     pub fn is_quiet(&self, kind: Kind) -> bool {
         self.held(kind).load(Relaxed) < self.semaphore(kind).step()
     }
@@ -320,7 +323,7 @@ impl Account {
         }
     }
 
-    /// Whether the account has used up its uncounted allowance and cannot acquire more.
+    /// Whether the account has used up its free allowance of `kind`, and the budget has no room to grant it more.
     pub fn is_full(&self, kind: Kind) -> bool {
         !self.is_quiet(kind) && !self.has_room(kind)
     }
@@ -348,8 +351,8 @@ impl Account {
         &self.0.transfer
     }
 
-    /// Whether a newly arrived request may be queued rather than shed. The largest accounts are shed first, and urgent
-    /// requests last.
+    /// Whether a newly arrived request may be queued rather than shed. Requests from the connections that hold the most
+    /// memory are shed first, and urgent requests are shed last.
     pub fn may_wait(&self, is_urgent: bool) -> bool {
         !self.is_full(Kind::Arrived) || is_urgent && self.0.budget.has_headroom(Kind::Arrived)
     }
@@ -392,8 +395,8 @@ impl Account {
         loop {
             let is_alone = self.semaphore(kind).used() == 0;
             let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
-            // Check this while holding the permit, so that the budget is exceeded by at most one window's worth of
-            // write responses.
+            // Check for room for the response while holding the permit. Write responses can then exceed the budget by
+            // no more than the responses to one full proposal window.
             if is_urgent || self.may_answer() {
                 return Ok(ProposalTurn {
                     begun: (!self.is_quiet(kind)).then(Instant::now),
@@ -419,14 +422,15 @@ impl Account {
 #[doc(alias = "ProposalPermit")]
 pub struct ProposalTurn {
     share: Share,
-    /// `None` for a proposal that is not counted.
+    /// When the proposal was admitted, or `None` if it is not counted against the budget.
     begun: Option<Instant>,
     /// Whether no other counted proposal was in flight when this one was admitted.
     is_alone: bool,
 }
 
 impl ProposalTurn {
-    /// Whether the proposal fits within its client's uncounted allowance, and so does not make others wait.
+    /// Whether the proposal fits within its client's free allowance. Such a proposal is not counted against the budget,
+    /// and so does not make others wait.
     pub fn is_quiet(&self) -> bool {
         self.begun.is_none()
     }
@@ -437,7 +441,7 @@ impl ProposalTurn {
             return;
         };
         let account = &self.share.account;
-        // Skip this sample if another thread is adding one.
+        // Skip this latency sample if another thread is currently recording one.
         let Some(mut window) = account.0.budget.window.try_lock() else {
             return;
         };

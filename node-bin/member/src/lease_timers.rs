@@ -20,7 +20,7 @@ use self::sent_changes::SentChanges;
 /// [`promote`](LeaseTimers::promote), which starts every timer.
 pub struct LeaseTimers {
     state: Mutex<State>,
-    /// The term in which this member is the leader. Also notifies when the first timer is started.
+    /// The term in which this member is the leader. Receivers are also notified when the first lease timer is started.
     term: watch::Sender<Option<u64>>,
     pub(crate) sent: SentChanges,
 }
@@ -39,9 +39,9 @@ struct State {
 struct QuorumClock {
     /// How long the clock keeps running after contact with a quorum.
     grace: Duration,
-    /// The real time at which it pauses unless there is further contact.
+    /// The real time at which the clock pauses unless there is further contact with a quorum.
     runs_until: Instant,
-    /// The total time it was paused before the last contact.
+    /// The total time for which the clock was paused, up to the last contact with a quorum.
     stood: Duration,
 }
 
@@ -92,7 +92,8 @@ impl LeaseTimers {
         let mut state = self.state.lock();
         let had_timers = state.lessor.has_timers();
         if !had_timers {
-            // Leadership is not confirmed while there are no leases, but a quorum has just committed this entry.
+            // The leader does not confirm its leadership while there are no leases, so the clock may be paused. A
+            // quorum has just committed this entry, which counts as contact.
             state.clock.heard(Instant::now());
         }
         let (lessor, now) = state.now();

@@ -96,7 +96,7 @@ impl RunningMember {
         let outcome = self.promote_as_leader(id).await;
         match &outcome {
             Ok(_) => self.metrics.learner_promote_successes.increment(1),
-            // The request is counted on the leader instead.
+            // Do not count this as a failure here, because the leader records the request in its own metrics.
             Err(CallError::Member(MemberError::NotLeader)) => {}
             // Using arbitrary messages as label values would create an unbounded number of time series.
             Err(CallError::Member(MemberError::Other(_)) | CallError::Unwell(_)) => {

@@ -3,8 +3,9 @@
 //! The threads that serve sockets must not run long computations or block on the disk, so that work is offloaded here.
 //!
 //! Invariants: the number of concurrent long reads is bounded, and a read stops as soon as its request is cancelled.
-//! Reads that are blocked on the disk always leave threads for computations. Permits are awaited in spawned tasks,
-//! because a stream is not polled while its client is paused, and would hold on to a permit granted in the meantime.
+//! Some threads always remain available for computations, even if reads are blocked on the disk. Permits are awaited in
+//! spawned tasks rather than in response streams. A stream is not polled while its client is not reading, so it would
+//! hold on to any permit that it was granted during that time.
 
 use std::{
     io,
@@ -65,7 +66,8 @@ impl Offload {
         Ok(Offload::on(runtime.handle().clone(), Some(runtime)))
     }
 
-    /// Uses the current runtime, for tests in simulated time. A paused clock only waits for its own runtime's threads.
+    /// Runs offloaded work on the current runtime instead of a separate one. This is for tests in simulated time,
+    /// because tokio's paused clock only waits for the threads of its own runtime.
     #[doc(hidden)]
     pub fn on_current_runtime() -> Offload {
         Offload::on(Handle::current(), None)
@@ -110,8 +112,8 @@ impl Offload {
         &self.disk
     }
 
-    /// Reads the store. A read that turns out to be long is restarted once it has a permit, so short reads never wait
-    /// for long ones.
+    /// Reads the store. If the read turns out to be long, it is aborted, waits for a long-read permit, and then starts
+    /// again. Short reads therefore never wait for long ones.
     ///
     /// # Errors
     /// Returns any error from `read` or [`DiskThreads::run`].
@@ -172,8 +174,8 @@ pub struct DiskThreads {
 }
 
 impl DiskThreads {
-    /// Runs work that reads the database. If all threads are busy, it waits without occupying one, and cancelling it
-    /// leaves nothing queued.
+    /// Runs work that reads the database. If all threads are busy, the future waits without occupying a thread.
+    /// Dropping a waiting future leaves no work queued.
     ///
     /// # Errors
     /// Returns any error from [`Offload::serve`], or a stalled-disk error if no thread becomes available within a

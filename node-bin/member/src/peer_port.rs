@@ -35,8 +35,8 @@ use super::{
     server::RunningMember,
 };
 
-/// Additional peer endpoints provided by a higher-level crate. Given a method and path, it returns the response if it
-/// handles that path.
+/// A handler for additional peer endpoints, provided by a higher-level crate. It is called with a method and a path,
+/// and returns the response if it handles that path.
 pub type MoreEndpoints =
     Arc<dyn Fn(&Method, &str) -> Option<BoxFuture<'static, Response<Bytes>>> + Send + Sync>;
 

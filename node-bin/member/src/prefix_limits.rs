@@ -1,7 +1,8 @@
 //! Per-prefix quotas (`--quota-prefix`): rejects new keys under a prefix that has reached its size limit.
 //!
 //! Invariant: limits are checked before proposing and never while applying, because apply must be deterministic across
-//! members. The limits are therefore soft: puts through other members only count from the next measurement on.
+//! members. The limits are therefore soft: a put sent to another member is only counted when this member next measures
+//! the prefix.
 
 use std::{
     sync::{
@@ -25,7 +26,7 @@ use crate::{backend::ServerBackend, error::Result};
 
 /// Minimum delay between two measurements.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The delay is at least this many times the duration of the last measurement.
+/// The delay between two measurements is at least this many times the duration of the last measurement.
 const PAUSE_FACTOR: u32 = 20;
 /// Approximate size of a key's record in addition to the key and value.
 const RECORD_BYTES: u64 = 16;
@@ -91,7 +92,8 @@ impl PrefixLimits {
         })
     }
 
-    /// Accounts for the puts, or returns the limit that rejects one of them.
+    /// Adds the growth caused by the puts to their prefixes' usage. If a put would create a key under a full prefix,
+    /// adds nothing and returns that prefix's limit.
     fn count(&self, reader: &Reader, puts: &[&PutRequest]) -> Option<&Limit> {
         let mut growths = Vec::new();
         for limit in &self.0 {

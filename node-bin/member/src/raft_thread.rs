@@ -83,8 +83,8 @@ impl RaftThread {
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
         let _here = self.runtime.handle().enter();
         let transport = Arc::new(LeaseTrackingTransport { transport, leases });
-        // Many clients only know one member. As in etcd, a disk that stalls for a few seconds should delay their
-        // requests rather than fail them.
+        // Many clients know only one member and cannot fail over. If the disk stalls for a few seconds, their requests
+        // should therefore be delayed rather than fail, as in etcd.
         Node::start(config, log, machine, transport).inspect(Node::let_callers_wait)
     }
 

@@ -68,7 +68,8 @@ pub struct RunningMember {
     pub leader_elected: Mutex<Option<Instant>>,
     /// Notified when an entry sets the cluster version.
     pub cluster_version_changed: Notify,
-    /// The server version that can start on this member's data. It trails the cluster version.
+    /// The server version that can start on this member's data. It is updated after the cluster version changes, so it
+    /// can lag behind.
     pub data_version: Mutex<Option<Version>>,
 }
 

@@ -1,7 +1,8 @@
 //! The Raft state machine: applies committed entries to the store and triggers their side effects.
 //!
-//! Membership changes reach the transport in log order, so a message for a new member always finds its peer. Invariant:
-//! only the apply thread calls this code. An entry that cannot be applied terminates the process and is never skipped.
+//! Membership changes reach the transport in log order, so the transport knows a new member before any message is sent
+//! to it. Invariant: only the apply thread calls this code. An entry that cannot be applied terminates the process and
+//! is never skipped.
 
 use std::{
     fmt::Display,
@@ -80,7 +81,8 @@ pub struct KvStateMachine {
     leases: Arc<LeaseTimers>,
     /// A removed member that stays connected until Raft has processed the removal.
     leaving: Option<MemberId>,
-    /// The queue slot reserved for this member's removal, which no later entry would trigger again.
+    /// The slot in the follow-up queue that is reserved for this member's removal. That follow-up must not be dropped,
+    /// because no later entry would trigger it again.
     removal: Option<mpsc::OwnedPermit<Followup>>,
     log: ApplyLog,
     /// The damage that caused a snapshot installation to fail, if any.
@@ -173,14 +175,14 @@ impl KvStateMachine {
     }
 
     fn removed(&mut self) {
-        // Sent once: the member stops after it.
+        // This follow-up is only sent once, because it makes the member stop.
         if let Some(permit) = self.removal.take() {
             permit.send(Followup::SelfRemoved);
         }
     }
 
-    /// Disconnects a removed member. Until Raft has completed the removal, that member still needs its connections to
-    /// learn about the removal or to tell the others.
+    /// Disconnects a removed member once Raft has completed the removal. Until then, the removed member still needs its
+    /// connections, either to learn about the removal or to tell the other members about it.
     fn complete_removal(&mut self) {
         match self.leaving.take() {
             Some(id) if id == self.options.local => self.removed(),
@@ -218,8 +220,8 @@ impl KvStateMachine {
 
 /// Terminates the apply thread, and with it the process, because a committed entry cannot be applied.
 fn stop_applying(error: impl Display) -> ! {
-    // The node catches the unwind and reports the message as the reason for stopping. `panic!` would also log it here,
-    // ahead of that report.
+    // The Raft node catches the unwind and reports the message as its reason for stopping. Avoid `panic!`, which would
+    // log the message an extra time before that report.
     resume_unwind(Box::new(error.to_string()))
 }
 

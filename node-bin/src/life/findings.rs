@@ -1,8 +1,8 @@
 //! Classifies server failures by the [`Damage`] they indicate.
 //!
-//! Invariants: classification depends only on error types and files, never on error messages. A failure that a
-//! late-mounted volume or a wrong flag could explain is not considered proven locally. The matches have no wildcard
-//! arm, so every new error must be classified.
+//! Invariants: classification depends only on error types and files, never on error messages. If a late-mounted volume
+//! or a wrong flag could explain a failure, the member's own files are not considered proof of damage. The matches have
+//! no wildcard arm, so every new error must be classified.
 
 use std::{fs, path::Path};
 

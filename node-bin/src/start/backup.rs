@@ -14,8 +14,8 @@ use super::{Running, store::rules};
 
 /// Validates the backup flags and environment variables. Returns `None` if `--backup-url` is not set.
 ///
-/// A missing directory or file is reported later by the sender, so that after a power outage the cluster does not have
-/// to wait for a file server or a credentials agent.
+/// A missing directory or file is not an error here; the backup sender reports it later. After a power outage, the
+/// cluster can therefore start without waiting for a file server or a credentials agent.
 pub(super) fn destination(config: &Config) -> Result<Option<Destination>, BackupError> {
     let Some(backup) = &config.backup else {
         return Ok(None);
@@ -59,7 +59,8 @@ pub(super) fn observer(sender: &Sender) -> Box<dyn EntryObserver> {
     Box::new(BackupObserver(sender.queue()))
 }
 
-/// Spawns the sender. It stops after the Raft node, so its final segment includes the last entry.
+/// Spawns the backup sender. The sender is stopped after the Raft node, so that its final backup segment includes the
+/// last entry.
 pub(super) fn spawn(sender: Sender, running: &Running) {
     let node = running.member.node.clone();
     let read_index = move || {

@@ -98,7 +98,8 @@ pub enum EmbedError {
     Failed(String),
 }
 
-/// A startup error, including causes that cannot be added to the exhaustive public [`StartError`].
+/// An internal startup error. It wraps the public [`StartError`], which is exhaustive and cannot gain variants, and
+/// adds further causes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LaunchError {
     /// A cause covered by [`StartError`].

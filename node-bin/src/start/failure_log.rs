@@ -11,7 +11,8 @@ use transport_http::tls::TlsError;
 
 use super::StartError;
 
-/// Logs that the certificates of a port cannot be loaded or generated. [`StartError`] does not name the port.
+/// Logs that the certificates of a port cannot be loaded or generated. This is a separate function because
+/// [`StartError`] does not say which port is affected.
 pub(super) fn tls(config: &Config, audience: Audience, error: &TlsError) {
     match audience {
         Audience::Peers if config.peer_tls.auto => {
@@ -25,9 +26,11 @@ pub(super) fn tls(config: &Config, audience: Audience, error: &TlsError) {
     }
 }
 
-/// Logs what etcd would log before it exits for the same reason. Logs nothing if etcd would start, hang or panic.
+/// Logs the messages that etcd would log before exiting with the same error. Logs nothing if etcd would instead start,
+/// hang or panic.
 pub(crate) fn exiting(config: &Config, error: &StartError) {
-    // etcd checks this first, whereas here it surfaces as the error of a later step.
+    // etcd first checks that it can list the data directory. In node-bin, an unreadable directory only surfaces as an
+    // error in a later step.
     if let Err(error) = fs::read_dir(&config.data_dir)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -114,7 +117,8 @@ fn bootstrap_failed(error: &StartError) {
     discovery_failed(error);
 }
 
-/// Despite its text, this is etcd's last line after most failed starts, whether or not discovery is configured.
+/// Logs "discovery failed". Despite the wording, this is etcd's last log line after most failed starts, whether or not
+/// discovery is configured.
 fn discovery_failed(error: &StartError) {
     tracing::error!(fatal = true, %error, "discovery failed");
 }

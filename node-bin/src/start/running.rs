@@ -28,12 +28,12 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
 
-/// How long a member that has lost data waits to record that on disk before it terminates.
+/// Timeout for writing the marker file that records a data loss, after which the member terminates anyway.
 const RECORDING_MAX: Duration = Duration::from_secs(5);
 
 /// A running member. Dropping it leaves the member running.
 pub struct Running {
-    /// The member without its ports.
+    /// The core of the member, excluding its listening sockets.
     pub member: Arc<RunningMember>,
     pub(super) clients: Arc<ClientUrls>,
     pub(super) stop_peers: CancellationToken,

@@ -103,7 +103,8 @@ pub(super) fn node_config(
     node.request_timeout = config.request_timeout();
     node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
     if let Some(limit) = memory::limit() {
-        // The log since the last snapshot is in memory.
+        // All entries since the last snapshot are held in memory, so scale the snapshot threshold and the buffers to
+        // the memory limit.
         let share = (limit / RAFT_SHARES).max(RAFT_SHARE_MIN);
         node.snapshot_bytes = share.min(node.snapshot_bytes);
         node.catch_up_bytes = (share / 2).min(node.catch_up_bytes);

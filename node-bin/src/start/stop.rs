@@ -40,7 +40,8 @@ impl Running {
         tokio::select! {
             biased;
             () = self.hand_over() => {}
-            // Peers reject a removed member, so it would never learn about the new leader.
+            // Stop waiting if this member has been removed. Peers reject a removed member, so it would never learn
+            // about the new leader.
             _ = self.member.transport.critical_error() => {}
         }
         self.clients.stop.cancel();
@@ -81,7 +82,8 @@ impl Running {
             }
             Ok(Some(to)) => {
                 // A new leader only learns the full commit index once it has committed an entry in its own term. In a
-                // two-member cluster it needs this member for that, so wait for it with a linearizable read.
+                // two-member cluster, that commit needs this member's acknowledgement, so wait for it with a
+                // linearizable read.
                 if !matches!(
                     timeout_at(deadline, member.linearizable()).await,
                     Ok(Ok(()))

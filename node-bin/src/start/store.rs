@@ -31,7 +31,8 @@ use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
 
-/// Below this quota, a full batch of 8 MiB is more than 3 % of it.
+/// Quotas below this size get a shorter commit interval, because a full uncommitted batch of 8 MiB would be more than 3
+/// % of the quota.
 const SMALL_QUOTA_BYTES: u64 = 256 << 20;
 
 /// Opens the store, and reconciles it with the WAL and the flags. Blocks, because it reads every row once.
@@ -46,7 +47,7 @@ pub(super) fn open(
     let mut settings = settings(config, recorder, ended);
     settings.member_id = log.metadata().node_id;
     log_quota(config.quota_backend_bytes);
-    // Opening is the final check: it reads the whole file before writing to it.
+    // Opening the store is the final check, because it reads the whole file before writing to it.
     let mut store = Store::open(settings)?;
     let id = log.metadata().node_id;
     store.defer_reads(move |request| RequestIds::is_of(id, request));
@@ -94,8 +95,8 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
     Ok(stored)
 }
 
-/// Fails if one meta page is invalid. The database then opens at an earlier commit, so the corruption would look like
-/// stale data.
+/// Fails if one of the database's two meta pages is invalid. The database would then open at an earlier commit, and the
+/// corruption would look like stale data.
 fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
     let remains = DatabaseFile::open_to_read(&path).and_then(Remains::on);
     if remains.is_ok_and(|remains| remains.lists().len() == 1) {
@@ -106,7 +107,8 @@ fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Validates and returns the received snapshot database, if one must replace a database whose last index is `applied`.
+/// Validates and returns the database received with a snapshot, if it must replace the current database. `applied` is
+/// the current database's applied index.
 fn to_install(
     config: &Config,
     log: &DurableLog,
@@ -135,7 +137,7 @@ fn force_new_cluster(
         let entries = log.committed_entries(store.applied().0);
         store.apply_alone(id, entries).map_err(OpenError::from)
     };
-    // The store must contain only what is durable in the log.
+    // Repair the log first, because the store must only apply entries that are durable in the log.
     log.repair()?;
     if let Some((database, metadata)) = to_install(config, log, store.applied().0)? {
         store.install(&database, &metadata)?;
@@ -174,8 +176,9 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
     Err(StartError::DatabaseMissing(path))
 }
 
-/// Checks that a non-empty database has its WAL. Otherwise startup would create a new WAL and then fail. Also prevents
-/// an empty cluster from being bootstrapped in place of one whose files were deleted.
+/// Checks that a non-empty database still has its WAL. Without this check, startup would create a new WAL and then
+/// fail. The check also prevents an empty cluster from being bootstrapped in place of a cluster whose files were
+/// deleted.
 pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<(), StartError> {
     if DurableLog::exists(options)? {
         return Ok(());
@@ -216,8 +219,8 @@ fn settings(
     if let Some(interval) = config.backend_batch_interval {
         store.flush_interval = interval;
     } else if config.snapshot_count < 1000 || quota.is_some_and(|quota| quota < SMALL_QUOTA_BYTES) {
-        // Snapshots wait for a commit, and the quota counts only committed data, so both need etcd's shorter interval
-        // in this case.
+        // With frequent snapshots or a small quota, use etcd's shorter commit interval. Snapshots wait for a commit,
+        // and the quota counts only committed data.
         store.flush_interval = Duration::from_millis(100);
     }
     if let Some(limit) = config.backend_batch_limit {
@@ -276,7 +279,7 @@ fn defragment(reader: &Reader, threshold: u64) {
     }
     let (ended, end) = mpsc::channel();
     reader.defragment(move |outcome| {
-        // Cannot fail: the receiver is below.
+        // Sending cannot fail, because this function waits on the receiver below.
         let _ = ended.send(outcome);
     });
     // A failure is harmless: the database just stays large.

@@ -1,7 +1,7 @@
 //! Chooses the server version that a member advertises.
 //!
-//! Invariant: unless the version is set by flag, a member never raises the cluster to the newest version, because older
-//! servers would then refuse to start.
+//! Invariant: unless its version is set by a flag, a member never causes the cluster version to rise to the newest
+//! supported version, because older servers would then refuse to start.
 
 use std::{future::ready, sync::Arc};
 
@@ -10,8 +10,8 @@ use node_config::{Config, version::Version};
 use node_member::{bootstrap::join, peers::peer_client::PeerClient};
 use transport_core::MemberId;
 
-/// Returns the configuration with a server version that matches the cluster. `stored` is the cluster version in the
-/// database. A joining member has none, and asks the `remotes` instead.
+/// Returns the configuration with its server version adjusted to match the cluster. `stored` is the cluster version in
+/// the database. A joining member has no stored version, so it queries the other members (`remotes`) instead.
 pub(super) async fn fitted(
     config: Arc<Config>,
     stored: Option<Version>,

@@ -15,7 +15,7 @@ pub enum ListeningSocket {
 }
 
 impl ListeningSocket {
-    /// The address and the port, or the path, for the log.
+    /// Returns the address and port, or the Unix socket path, for use in log messages.
     pub fn address(&self) -> String {
         match self {
             ListeningSocket::Tcp(listener) => {
@@ -64,7 +64,7 @@ impl Acceptor for PeerListener {
             PeerListener::Socket(socket) => Acceptor::accept(socket, user_timeout).await,
             PeerListener::Given(accepted) => match accepted.recv().await {
                 Some(accepted) => Ok(accepted),
-                // The program accepts no more connections.
+                // The embedding program has closed the channel, so no more connections will arrive.
                 None => std::future::pending().await,
             },
         }

@@ -100,7 +100,7 @@ impl JwtTokens {
         })
     }
 
-    /// Whether this member can sign tokens. A public key alone only verifies them.
+    /// Whether this member can sign tokens. A member that has only the public key can verify tokens, but not sign them.
     pub fn can_sign(&self) -> bool {
         self.keys.can_sign()
     }

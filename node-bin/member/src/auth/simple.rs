@@ -20,8 +20,8 @@ const TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// Number of random letters before the dot.
 const PREFIX_LETTERS: usize = 16;
 
-/// Maximum number of stored tokens, at about 200 bytes each. When the limit is reached, the eighth of the tokens
-/// closest to expiry is evicted.
+/// Maximum number of stored tokens, at about 200 bytes each. When the limit is reached, one eighth of the tokens is
+/// evicted, starting with those closest to expiry.
 const TOKENS_MAX: usize = 1 << 20;
 
 /// Minimum number of tokens before expired ones are swept.
@@ -129,7 +129,7 @@ impl TokenTable {
     }
 }
 
-/// Parses the Raft index in a token. A member that has applied a later entry has stored the token.
+/// Parses the Raft index in a token. Once a member has applied an entry beyond that index, it has stored the token.
 pub fn index_of(text: &[u8]) -> Option<u64> {
     let (_, index) = std::str::from_utf8(text).ok()?.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());

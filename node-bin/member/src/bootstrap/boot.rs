@@ -54,8 +54,8 @@ pub enum BootError {
     /// The cluster is already running, and this member has already been part of it.
     #[error("member {0} has already been bootstrapped")]
     Bootstrapped(MemberId),
-    /// The running cluster has no member with this name. With `--self-heal`, this means that the other members must be
-    /// consulted before starting.
+    /// The running cluster has no member with this name. With `--self-heal`, this error means that the member must
+    /// query the other members before it can start.
     #[error("couldn't find local name {0:?} among the members of the cluster")]
     Unlisted(String),
     /// The data directory belongs to a member with another name.
@@ -155,7 +155,7 @@ pub async fn boot(
     check_owner(config, node_id, &initial_members(config))?;
     v2_data::check(config.drop_v2_data, log.snapshot(), log.entries())?;
     if log.is_empty() {
-        // A database that cannot be read is reported when the store is opened.
+        // Ignore a read error here. An unreadable database is reported later, when the store is opened.
         if let Ok(Some(index)) = history::beyond_new_log(config) {
             let reason = format!("the log is empty, but the database has applied index {index}");
             return Err(history::unrelated(config, reason).into());
@@ -199,7 +199,8 @@ async fn first_start(
             let (id, members) = (*id, members.clone());
             let cluster = RemoteCluster { id, members };
             match check_versions(config, peers, &cluster, MemberId(own)).await {
-                // The cluster may need this initial member before it can commit its first entries and set a version.
+                // Join even if no cluster version is known. The cluster may need this initial member's vote to commit
+                // its first entries and set a version.
                 Err(JoinError::Incompatible(Incompatible::Unknown)) => {}
                 checked => checked?,
             }
@@ -373,9 +374,9 @@ fn initial_members(config: &Config) -> Vec<Member> {
 
 /// Checks that the data directory was not mixed up with that of another member.
 ///
-/// The log decides which member this is, and `--name` may change. But if another member already has the name, two
-/// processes would run as the same member. Call this with the members of `--initial-cluster`, and again with those of
-/// the store, which include members added later.
+/// The member ID comes from the WAL, so `--name` may change between starts. If the new name belongs to another member,
+/// however, two processes would run as the same member. Call this with the members of `--initial-cluster`, and again
+/// with the members recorded in the store, which include those added later.
 pub fn check_owner(config: &Config, found: MemberId, members: &[Member]) -> Result<(), BootError> {
     // The URLs in the flags may differ from the member's original ones, so it is not an error if the ID is not listed.
     let Some(member) = members.iter().find(|member| member.id == found) else {

@@ -38,8 +38,8 @@ pub enum Incompatible {
 /// Checks whether a member of version `own` may join: at least one member must report a cluster version, and every
 /// reported version must lie between 3.0 and `own`.
 ///
-/// During a downgrade only the next higher minor version is accepted, because `own` is then the target of the downgrade
-/// (etcd: etcdserver/cluster_util.go, `isCompatibleWithVers`).
+/// During a downgrade, `own` is the downgrade target, so the cluster version must instead be one minor version above
+/// `own` (etcd: etcdserver/cluster_util.go, `isCompatibleWithVers`).
 pub fn may_join(
     own: Version,
     others: impl IntoIterator<Item = Option<Versions>>,

@@ -1,5 +1,5 @@
-//! Checks that the WAL and the database belong to the same history. With `--wal-dir`, either one can be replaced
-//! without the other.
+//! Checks that the WAL and the database belong together. With `--wal-dir`, either one can be replaced without the
+//! other.
 //!
 //! Invariant: the checks do not modify any file.
 
@@ -34,14 +34,16 @@ pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
 pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
     let (index, _) = Stored::read(&config.database_path())?.applied();
     let members = match config.starts_by_flags() {
-        // A member that has data must not tell the other initial members that it is empty.
+        // Treat any applied entry as existing data, because a member that has data must not tell the other initial
+        // members that it is empty.
         false => 0,
         true => config.initial_cluster.split(',').count() as u64,
     };
     Ok(Some(index).filter(|index| *index > members))
 }
 
-/// Checks that the WAL continues from the database, or that a received snapshot database is there to replace it.
+/// Checks that the WAL continues from the database's applied index, or that a database received with a snapshot is
+/// available to replace the current one.
 pub fn check(config: &Config, log: &DurableLog, stored: &Stored) -> Result<(), DurableLogError> {
     difference(config, log, stored).map_or(Ok(()), |reason| Err(unrelated(config, reason)))
 }
@@ -68,8 +70,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     }
     // A restore writes both a WAL that starts with a snapshot in term 1 and a database at that snapshot's index.
     let begin_together = index == first && log.term(index) == Some(1);
-    // A stale term in the database is corrected later, because etcd 3.4 does not update it. The same goes for any term
-    // right after a restore.
+    // Only reject a database whose term is higher than the WAL's. A lower term is corrected later, because etcd 3.4
+    // does not update the term in the database. Right after a restore, any term is accepted and corrected later.
     if let Some(logged) = log
         .term(index)
         .filter(|logged| *logged < term && !begin_together)
@@ -82,8 +84,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         let started = started_path(config);
         let is_known = match record(config) {
             Some(record) => record == Record::Started,
-            // etcd does not write this record, but a WAL inside the data directory was restored together with the
-            // database.
+            // etcd does not write the record file. Without it, a WAL inside the data directory is taken to have been
+            // restored together with the database.
             None => begin_together && config.wal_dir().starts_with(config.member_dir()),
         };
         return (stored.lacks_requests(log.entries()) && !is_known).then(|| {
@@ -121,8 +123,8 @@ fn logged_members(log: &DurableLog, index: u64) -> Vec<MemberId> {
 
 /// The path of the file that stores the [`Record`] of a restored database.
 ///
-/// A cluster's old WAL has the same IDs and initial entries as the restored one. This file is therefore the only way to
-/// tell it from a restored WAL that is ahead of the database after a crash.
+/// The WAL from before a restore has the same IDs and initial entries as the WAL that the restore creates. Only this
+/// file distinguishes such a leftover WAL from a restored WAL that is ahead of the database after a crash.
 fn started_path(config: &Config) -> PathBuf {
     config.snap_dir().join("db.started")
 }
@@ -132,12 +134,12 @@ fn started_path(config: &Config) -> PathBuf {
 pub enum Record {
     /// The database was started with this WAL. The record file is empty.
     Started,
-    /// The database has since stored later entries, so a freshly restored database here must come from a different
-    /// restore.
+    /// The restored database has since stored later entries. If a freshly restored database is found in this directory,
+    /// it must therefore come from a different restore.
     MovedOn,
 }
 
-/// Reads this directory's record, if a restored database was ever started in it.
+/// Reads the record file. Returns `None` if no restored database was ever started in this directory.
 pub fn record(config: &Config) -> Option<Record> {
     Some(match fs::metadata(started_path(config)).ok()?.len() {
         0 => Record::Started,
@@ -145,7 +147,7 @@ pub fn record(config: &Config) -> Option<Record> {
     })
 }
 
-/// Replaces the record.
+/// Overwrites the record file with `record`.
 pub fn set_record(config: &Config, record: Record) -> io::Result<()> {
     let file = RealDisk.create(&started_path(config))?;
     if record == Record::MovedOn {
@@ -163,14 +165,15 @@ pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
     }
 }
 
-/// The path of an empty marker file. It shows that the last start kept its WAL in `wal_dir`, inside the member
-/// directory.
+/// Returns the path of an empty marker file. If the file exists, the member last ran with its WAL in `wal_dir`, inside
+/// the member directory.
 fn inside_path(wal_dir: &Path) -> PathBuf {
     wal_dir.with_extension("inside")
 }
 
-/// Records whether the WAL is inside the member directory. A failure, such as a full disk, does not prevent startup:
-/// without the marker, a missing WAL is merely not treated as proof of data loss.
+/// Records in a marker file whether the WAL is inside the member directory. A failure, such as a full disk, does not
+/// prevent startup. The only consequence of a missing marker is that a missing WAL is not treated as proof of data
+/// loss.
 #[doc(hidden)]
 pub fn note_place_of_log(config: &Config) {
     let usual = config.member_dir().join("wal");
@@ -188,14 +191,14 @@ pub fn note_place_of_log(config: &Config) {
         (false, true) => RealDisk.remove(&path),
         _ => Ok(()),
     };
-    // This sync also persists the removal of a lost-data marker by `--force-new-cluster`.
+    // If `--force-new-cluster` has removed the lost-data marker file, this sync also makes that removal durable.
     if let Err(error) = RealDisk.sync_dir(&config.member_dir()).and(changed) {
         tracing::warn!(path = %path.display(), %error, "failed to record where the WAL is");
     }
 }
 
-/// Whether the last start kept its WAL in `wal_dir`, on the same volume as the database. If not, a missing WAL may
-/// still be intact elsewhere: `--wal-dir` may be omitted or wrong, or its volume may not be mounted yet.
+/// Whether the member last ran with its WAL in `wal_dir`, on the same volume as the database. If not, a missing WAL may
+/// still be intact elsewhere: `--wal-dir` may be omitted or wrong, or the WAL's volume may not be mounted yet.
 #[doc(hidden)]
 pub fn had_log_in(wal_dir: &Path) -> bool {
     inside_path(wal_dir).exists()

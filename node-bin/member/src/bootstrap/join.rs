@@ -220,8 +220,8 @@ pub async fn check_versions(
     check_version_range(peers, cluster, own, own_version..=own_version, within).await
 }
 
-/// Like [`check_versions`], for a member that advertises the lowest version in `supported`, but can run as the highest
-/// if the cluster is newer.
+/// Like [`check_versions`], but for a member that supports a range of versions. It advertises the lowest version in
+/// `supported`, and switches to the highest if the cluster is newer.
 pub(super) async fn check_version_range(
     peers: &impl HttpGet,
     cluster: &RemoteCluster,
@@ -247,7 +247,7 @@ pub(super) async fn check_version_range(
     }
     let mut downgrade = false;
     for member in others() {
-        // Every member knows the state of a downgrade, so the first response decides.
+        // Every member knows whether a downgrade is in progress, so the first response is enough.
         if let Some(enabled) = downgrade_enabled(peers, member, within).await {
             downgrade = enabled;
             break;

@@ -16,8 +16,8 @@ const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other
     --initial-cluster-token, the same for all. If this member has the right data and the others do not, stop them, move their \
     directories away, start it once with --force-new-cluster, and add them again. If it is to begin a new cluster, stop the old one, and empty this member's directories";
 
-/// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. This cannot be
-/// shown for a WAL that starts with a snapshot, such as a restored or long one.
+/// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. Returns false
+/// if the WAL starts with a snapshot, as it does after a restore or a long run, because the early entries are gone.
 pub fn has_founded_alone(log: &DurableLog) -> bool {
     log.has_founded_alone()
 }
@@ -35,7 +35,7 @@ fn note_of(config: &Config, id: MemberId) -> PathBuf {
     marker::path(&config.member_dir(), id, marker::LOST)
 }
 
-/// Writes the marker file for the next start. This function blocks.
+/// Writes the marker file, which prevents the next start. This function blocks.
 pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
     let note = note_of(config, id);
     if let Err(error) = marker::write(&RealDisk, &note, &format!("{reason}\n")) {

@@ -1,8 +1,8 @@
 //! Raft entries that publish a member's name and client URLs to the cluster (etcd: etcdserver/server.go, `publishV3`;
 //! `publish` before 3.6).
 //!
-//! There are two encodings, and each one crashes some etcd versions. Invariant: no entry is proposed that would crash a
-//! known member.
+//! These entries have two encodings, and each encoding crashes some etcd versions. Invariant: no entry is proposed that
+//! would crash a known member.
 
 use bytes::Bytes;
 use kvstore::{
@@ -38,7 +38,8 @@ const V2_GONE: Version = Version::new(3, 7, 0);
 pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
     match cluster_version {
         Some(version) if version >= V3_SINCE => Some(Form::V3),
-        // A leader sets 3.0 while it does not know all members, so 3.0 says nothing about them.
+        // A leader sets cluster version 3.0 while it does not know every member's version, so 3.0 says nothing about
+        // which encoding the members support.
         Some(version) if version > kvstore::version::MIN_CLUSTER_VERSION => Some(Form::V2),
         _ => None,
     }
@@ -46,8 +47,9 @@ pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
 
 /// Chooses an encoding that crashes no known member, or returns `None` while too little is known.
 ///
-/// `members` holds the versions of the other members, with `None` for those that did not respond. If `has_timed_out` is
-/// set, those are assumed to be newer than 3.4, so that a member that is down cannot keep the others from serving.
+/// `members` holds the versions of the other members, with `None` for a member that did not respond. If `has_timed_out`
+/// is set, unresponsive members are assumed to be newer than 3.4, so that a member that is down cannot keep the others
+/// from serving.
 pub fn form(
     cluster_version: Option<Version>,
     members: &[Option<Version>],

@@ -1,8 +1,8 @@
 //! A passive listener on the peer port that records which members try to connect. It serves no Raft requests.
 //!
 //! Other members continually try to open their Raft streams. The request headers contain their cluster ID, the member
-//! ID they expect at this address, and their own URLs. Such a request is a hint about whom to query, and shows that a
-//! member's URL leads to this process. It does not prove anyone's identity.
+//! ID they expect at this address, and their own URLs. Such a request suggests which members to query, and shows that
+//! the expected member's peer URL leads to this process. It does not prove anyone's identity.
 
 use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
 

@@ -43,7 +43,7 @@ pub enum HealError {
     Again {
         /// The time since the last self-healing started.
         ago: Duration,
-        /// The file that records it.
+        /// The file that records the last self-healing.
         path: PathBuf,
     },
     /// There is not enough disk space for a new copy in addition to the old files.
@@ -88,7 +88,7 @@ pub enum HealError {
         /// The cluster ID in the data files.
         stored: ClusterId,
     },
-    /// A plan is left over from another cluster or directory.
+    /// The self-healing plan file was left behind by another cluster or data directory.
     #[error("{} is the plan of a healing that does not fit this directory or --self-heal-cluster-id; if they are right, delete it", .0.display())]
     #[doc(hidden)]
     Leftover(PathBuf),

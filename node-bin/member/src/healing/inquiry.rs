@@ -1,7 +1,7 @@
 //! Determines whether a member without a usable WAL may bootstrap a cluster, join one, or replace itself.
 //!
 //! Invariant: no decision is based on a missing response, and an incoming request is only a hint about whom to query.
-//! Without proof, the member waits and reports what is missing.
+//! Until one of the actions is proven safe, the member waits and reports what it is waiting for.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{bootstrap::boot, upkeep::files::rescued};
 
-/// How long to listen for an existing cluster before bootstrapping. Its members would try to connect ten times per
-/// second.
+/// How long to listen for connections from an existing cluster before bootstrapping. If such a cluster exists, its
+/// members try to connect ten times per second.
 const LISTEN: Duration = Duration::from_secs(2);
 
 fn wait(text: impl Into<String>) -> Next {
@@ -119,7 +119,8 @@ impl<'h> Inquiry<'h> {
             }
         }
         self.may_bootstrap &= own.is_empty() && !calling.contains(&self.derived);
-        // An unknown cluster that lists this member may be its own, because a restore changes the cluster ID.
+        // A restore changes the cluster ID, so a cluster with an unknown ID that lists this member may still be this
+        // member's cluster.
         let may_bootstrap = self.may_bootstrap && stranger.is_none();
         callers.say_empty((may_bootstrap && has_listened).then_some(self.derived));
         Ok(match own.pop() {

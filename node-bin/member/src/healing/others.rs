@@ -146,7 +146,8 @@ impl Others {
         join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// Merges the member lists from these peer URLs and from the members they list in turn. Some lists may be stale.
+    /// Fetches the member lists from `urls`, then from the members named in those lists, and merges the results. Some
+    /// lists may be stale.
     pub(super) async fn members(&self, cluster: ClusterId, urls: Vec<String>) -> Vec<Member> {
         let (mut all, mut asked, mut next) = (BTreeMap::new(), BTreeSet::new(), urls);
         for _ in 0..2 {
@@ -165,8 +166,8 @@ impl Others {
         all.into_values().collect()
     }
 
-    /// Filters `members` down to those that have a WAL and respond. Startup would otherwise wait for each unresponsive
-    /// member; the transport learns about them later.
+    /// Filters `members` down to those that have a WAL and respond, because startup would otherwise wait for each
+    /// unresponsive member. The transport learns about the omitted members later.
     pub(super) async fn answering(&self, members: Vec<Member>) -> Vec<Member> {
         let ask =
             |member: Member| async { self.lists(&member.peer_urls).await.next().map(|_| member) };
@@ -198,7 +199,8 @@ impl Others {
                 Err(refusal) => view.refusal = view.refusal.max(refusal),
             }
         }
-        // Prefer the leader. Other members would forward the request, which loses a user identified by a certificate.
+        // Prefer the leader. A follower would forward the request, and the identity of a user who authenticated with a
+        // certificate would be lost on the way.
         view.answers
             .sort_by_key(|answer| (answer.leader != answer.id, answer.is_learner));
         view.members = members;
@@ -289,8 +291,8 @@ impl Others {
     async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), ChangeError> {
         let alarms = self.change(view, AlarmRequest::default()).await?.alarms;
         let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
-        // When the last alarm of one type is cleared, etcd 3.5 stops enforcing both types, and would apply puts that
-        // other members reject.
+        // When the last NOSPACE alarm or the last CORRUPT alarm is cleared, etcd 3.5 stops enforcing both types. It
+        // would then apply puts that other members reject.
         if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
             tracing::warn!(old_id = %of, "healing: the old member's alarms stay, because NOSPACE and CORRUPT are both on; `etcdctl alarm disarm` ends them");
             return Ok(());

@@ -1,7 +1,7 @@
 //! The on-disk state of self-healing: the plan file, and the old data files that are set aside.
 //!
-//! Invariant: a saved plan alone never causes a file to be moved. After a crash during the move, the remaining files
-//! must fail their checks again before they are moved.
+//! Invariant: a saved plan alone never causes a file to be moved. If the process crashes while moving the files, the
+//! remaining files are checked again, and are moved only if that check also fails.
 
 use std::{
     fs,
@@ -81,7 +81,8 @@ pub(super) fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// A file's path with its device, inode, size and mtime. Files on two fresh volumes may differ only in the device.
+/// A file's path with its device, inode, size and mtime. The device is included because files on two freshly created
+/// volumes may be identical in every other respect.
 pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
 
 /// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
@@ -164,8 +165,8 @@ impl Files {
         load(&self.plan_path())
     }
 
-    /// Loads the plan if its old files have been moved aside. The plan must be for the `named` cluster, and any
-    /// existing WAL must belong to its learner.
+    /// Loads the plan, provided that the old files have already been moved aside. Fails if the plan is not for the
+    /// `named` cluster, or if there is a WAL that does not belong to the learner that the plan added.
     pub(super) fn fitting(&self, named: Option<ClusterId>) -> Result<Option<Plan>, HealError> {
         let Some(plan) = self.unfinished()?.filter(|plan| plan.is_moved) else {
             return Ok(None);
@@ -189,12 +190,13 @@ impl Files {
     ) -> Result<Plan, HealError> {
         self.check_room(room)?;
         match self.unfinished()? {
-            // A learner left by an earlier attempt may be standing in for a voter.
+            // The member being replaced may be a learner that an earlier attempt added in place of a voter. In that
+            // case, its replacement must still be promoted.
             Some(earlier) => plan.stays_learner &= earlier.stays_learner,
             // Save the plan first, so that the cluster ID survives while the WAL is moved.
             None => save(&self.plan_path(), &plan)?,
         }
-        // A volume may have been mounted during those syncs.
+        // Check the files again, because a volume may have been mounted while the plan was being synced.
         if self.identity()?.0 != old {
             let cause = io::Error::other("other files have arrived; start again");
             return Err(failed("move", &self.member_dir)(cause));
@@ -206,7 +208,7 @@ impl Files {
         save(&self.plan_path(), &plan).map(|()| plan)
     }
 
-    /// Saves the plan just before the learner starts, and a copy of it as the record of the last self-healing.
+    /// Saves the plan just before the learner starts. Also saves a copy, which records when the member was last healed.
     pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
         save(&self.plan_path(), plan).and_then(|()| save(&self.record_path(), plan))
     }
@@ -231,7 +233,8 @@ impl Files {
         !self.wal_dir.starts_with(&self.member_dir)
     }
 
-    /// Checks that the old files can be moved, and that there is room for a database of this size in addition to them.
+    /// Checks that the old files can be moved, and that the disk has room for a new database of `database_bytes` while
+    /// they are kept.
     fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
         let dir = &self.data_dir;
         RealDisk.create_dir(dir).map_err(failed("create", dir))?;
@@ -266,13 +269,14 @@ impl Files {
     fn move_aside(&self, began: u64) -> Result<Option<PathBuf>, HealError> {
         let time = Timestamp::from_second(began as i64).unwrap_or_default();
         let stamp = time.strftime(STAMP).to_string();
-        // A failed start leaves empty directories behind.
+        // Move the member directory only if it contains files, because a failed start leaves empty directories behind.
         let names =
             Vec::from_iter((!files_below(&self.member_dir).is_empty()).then(|| "member".into()));
         let mut kept = keep(&self.data_dir, &names, &format!("{KEPT}{stamp}"))
             .map_err(failed("move", &self.member_dir))?;
         if self.has_log_apart() && self.wal_dir.exists() {
-            // The WAL directory may be a mount point, so keep its files inside it. The WAL ignores hidden names.
+            // The WAL directory may be a mount point, so move the old segments into a hidden subdirectory of it. The
+            // WAL ignores hidden names.
             let mut names = RealDisk
                 .list(&self.wal_dir)
                 .map_err(failed("list", &self.wal_dir))?;

@@ -54,18 +54,18 @@ pub(super) struct LocalMember {
     pub called: Vec<MemberId>,
 }
 
-/// Whether a member has ever started. This checks the client URLs, because initial members have a name before they
-/// start.
+/// Whether a member has ever started. This checks for client URLs rather than for a name, because initial members have
+/// a name before they start.
 pub(super) fn has_started(member: &Member) -> bool {
     !member.client_urls.is_empty()
 }
 
-/// What to do in a cluster that the local flags or files identify as this member's.
+/// What this member should do once its flags or files have identified the cluster that it belongs to.
 #[derive(Debug)]
 pub(super) enum Decision {
     Join(MemberId),
     Replace(MemberId),
-    /// Wait and retry. The text says what is missing.
+    /// Wait and retry. The text describes what the member is waiting for.
     Wait(String),
 }
 
@@ -88,7 +88,8 @@ pub(super) fn decide(
         Some(missing) => Decision::Wait(missing),
         None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
         None if is_other => return Err(HealError::Readded(id)),
-        // A clone of the machine must not remove the original member.
+        // Wait until peers connect to this process under that ID, so that a clone of the machine cannot remove the
+        // original member.
         None if !own.called.contains(&id) => Decision::Wait(format!(
             "waiting until the others reach this process at {}",
             member.peer_urls.join(",")
@@ -107,15 +108,15 @@ fn other_learners(id: MemberId, view: &ClusterView) -> usize {
         .count()
 }
 
-/// Whether a running member with a corrupt database can stop and heal immediately. Unhealthy members are not counted,
-/// because they may stop too.
+/// Whether a running member with a corrupt database can stop and heal immediately. Unhealthy members do not count
+/// toward the remaining quorum, because they may stop too.
 pub(super) fn is_spared(id: MemberId, mut view: ClusterView, max_learners: usize) -> bool {
     view.answers.retain(|answer| !answer.is_unwell);
     missing_majority(id, &view).is_none() && other_learners(id, &view) < max_learners
 }
 
-/// Builds the status text for a member that its own cluster does not list. `stranger` is another cluster that does list
-/// it.
+/// Builds the status text for a member that is missing from its own cluster's member list. `stranger` is another
+/// cluster that does list the member, if there is one.
 pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
     let cluster = named.map_or("a cluster of the flags".into(), |id| {
         format!("cluster {id}")
@@ -160,10 +161,10 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
     })
 }
 
-/// The state of this member's slot in the member list.
+/// How far the replacement of this member has progressed, according to the cluster's member list.
 #[derive(Debug)]
 pub(super) enum Replacement<'s> {
-    /// The other members cannot tell right now. The text says why.
+    /// The other members cannot currently provide a reliable member list. The text says why.
     Unknown(String),
     Old,
     Vacant,
@@ -174,8 +175,8 @@ pub(super) enum Replacement<'s> {
     Taken,
 }
 
-/// Determines the next step once the files have been moved. It is derived from the member list, so it is safe to crash
-/// at any point.
+/// Determines the next step once the old files have been moved. The step is derived from the cluster's member list, so
+/// self-healing can resume after a crash at any point.
 pub(super) fn place<'s>(plan: &Plan, view: &'s ClusterView) -> Replacement<'s> {
     let old = MemberId(plan.old_id);
     if let Some(missing) = missing_majority(old, view) {

@@ -38,8 +38,8 @@ pub fn awaits_promotion(member: &RunningMember) -> bool {
 }
 
 impl Healer {
-    /// Runs alongside the member and completes any self-healing in progress. Only returns on error, because nothing
-    /// that other members report can trigger self-healing.
+    /// Runs alongside the member and completes any self-healing in progress. This only ever returns an error. It never
+    /// returns a `Finding`, because reports from other members cannot trigger self-healing.
     pub async fn watch(&self, member: &RunningMember) -> Result<Finding, HealError> {
         *self.ran_as.lock() = Some(member.ids);
         let stored = member.ids.cluster_id;
@@ -97,7 +97,8 @@ impl Healer {
             sleep(pause / speed).await;
         }
         let (peers, reader, id) = (&member.peers, &member.reader, member.id());
-        // If the data has diverged, adding a voter for one side would obscure which side is correct.
+        // Do not promote the learner while hashes differ. If the members' data has diverged, another voter on one side
+        // would obscure which side is correct.
         while member.is_learner() && !matches!(differing(peers, reader, id, HASH_TIME).await, Ok(0))
         {
             let text = "waiting, because hashes differ; see `etcdctl endpoint hashkv --cluster`";

@@ -38,7 +38,7 @@ struct Flow<W> {
 pub(super) struct Dequeued<W> {
     pub(super) waiter: W,
     pub(super) bytes: usize,
-    /// The client's new start tag.
+    /// The client's new start tag, to be passed to `push` with its next waiter.
     pub(super) start_tag: u64,
 }
 
@@ -97,7 +97,8 @@ impl<W> FairQueue<W> {
         let client = self.clients.get_mut(&id)?;
         let (_, (bytes, waiter)) = client.waiters.pop_first()?;
         self.served = self.served.max(start_tag);
-        // A skipped client accumulates credit for at most one request.
+        // A client that has been skipped keeps its low start tag, but only for one request. After that, its tag catches
+        // up with the clients that were served.
         let next = start_tag.saturating_add(bytes as u64).max(self.served);
         // Virtual time advances even if only new clients are served, so that they cannot starve the others.
         let share = bytes.div_ceil(self.order.len()) as u64;

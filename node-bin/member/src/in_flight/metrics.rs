@@ -9,7 +9,7 @@ use transport_core::metrics::{Counter, Gauge, Histogram, SharedRecorder};
 
 use super::Kind;
 
-/// The metrics of one kind.
+/// The metrics for one kind of resource.
 pub(super) struct KindMetrics {
     /// The kind's name in metric labels and log messages.
     pub(super) name: &'static str,

@@ -1,8 +1,9 @@
 //! A weighted semaphore with a fair queue. Each resource kind has one, and [`Share`] is its permit type.
 //!
-//! Each account's usage is counted rounded down to a multiple of the step size, so most small permits only update their
-//! own account. Invariant: a request only waits while some account holds at least a full step, and releasing a step
-//! serves every queue that gains room as a result.
+//! Usage is counted in steps of a fixed size: the semaphore rounds each account's usage down to a multiple of the step.
+//! Most small permits therefore update only their own account, and no shared state. Invariant: a request only waits
+//! while some account holds at least a full step. Releasing a step serves the waiters of every queue that gains room as
+//! a result.
 
 use std::{
     pin::Pin,
@@ -34,7 +35,8 @@ use crate::error::{MemberError, Result};
 const LOGGED_WAIT: Duration = Duration::from_millis(100);
 
 pub(super) struct Limits {
-    /// Total bytes across all accounts at which requests start to wait. For memory, this is only the reserve.
+    /// Total bytes across all accounts at which requests start to wait. For a memory kind, this is only its reserve,
+    /// and it may also use free shared memory.
     pub(super) limit: usize,
     /// For memory kinds, the upper limit including shared memory.
     pub(super) shared: Option<usize>,
@@ -46,11 +48,12 @@ pub(super) struct Limits {
 pub(super) struct Semaphore {
     limits: Limits,
     limit: AtomicUsize,
-    /// Can be briefly negative if one thread releases a step before another has added it.
+    /// Total counted usage. This can be briefly negative if one thread subtracts a step before another thread has added
+    /// it.
     used: AtomicIsize,
     /// When a waiter was last served.
     served: Mutex<Instant>,
-    /// The largest account that grew while there was no room. Used in log messages.
+    /// The largest of the accounts whose usage grew until they had no room left. Log messages name it as the holder.
     largest: Mutex<Weak<AccountState>>,
     /// The length of the queue.
     waiting: AtomicUsize,
@@ -116,8 +119,9 @@ impl Semaphore {
         held & !(self.limits.step - 1)
     }
 
-    /// Fast path for a permit that does not cross a step boundary. A counted account cannot use it while others wait,
-    /// or it could hold its steps forever.
+    /// Fast path for a permit that leaves the account's rounded-down usage unchanged. While others are waiting, an
+    /// account that holds a full step or more cannot use this path, because it could otherwise keep its share of the
+    /// budget forever.
     fn take_within_step(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         let add = |held: usize| {
             let (before, after) = (self.counted(held), self.counted(held.checked_add(bytes)?));
@@ -130,7 +134,8 @@ impl Semaphore {
     pub(super) fn try_take(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         self.take_within_step(account, kind, bytes).or_else(|| {
             let queue = self.queue.lock();
-            // If there is room, the only waiters are accounts at their own limit, so this does not jump the queue.
+            // This does not jump the queue: if there is room, the only waiters are accounts that have reached their own
+            // limit.
             let share = (account.has_room(kind)).then(|| self.add(account, kind, bytes));
             self.serve(queue, &account.0.budget, kind);
             share
@@ -193,7 +198,8 @@ impl Semaphore {
         self.metrics.used.set(self.used() as f64);
         drop(queue);
         for (granted, share) in served {
-            // If the waiter has just been cancelled, its permit is dropped here, which takes the queue lock.
+            // If the waiter has just been cancelled, its permit is dropped here. Dropping a permit takes the queue
+            // lock, so the lock must already be released.
             let _ = granted.send(share);
         }
     }
@@ -213,7 +219,8 @@ impl Semaphore {
             bytes,
             waiter,
         );
-        // Register before checking for room, so that a concurrent release of another kind sees this waiter.
+        // Register as a waiter before checking for room, so that a thread that concurrently releases another kind of
+        // memory sees this waiter.
         self.metrics
             .waiting
             .set((self.waiting.fetch_add(1, SeqCst) + 1) as f64);
@@ -336,7 +343,7 @@ impl Taking {
         })
     }
 
-    /// Waits until the account has room, without acquiring any, so that such waiters do not block each other.
+    /// Waits until the account has room. No bytes are acquired, so such waiters do not block each other.
     pub(super) fn of_room(account: &Account, kind: Kind) -> Taking {
         Taking(State::Queued(Box::new(
             account.semaphore(kind).join(account, kind, 0),

@@ -23,7 +23,8 @@ pub struct Transfer {
     pub received: AtomicU64,
     /// Number of chunk writes, plus writes to a socket that had been full.
     pub writes: AtomicU64,
-    /// The value that `writes` had when the newest partly or fully written chunk was queued.
+    /// The value of `writes` at the time a chunk was queued, for the newest chunk that has been at least partly written
+    /// to the socket.
     pub newest_written: AtomicU64,
 }
 

@@ -1,18 +1,19 @@
 //! A latency-based congestion window that limits the bytes of proposals in flight through Raft.
 //!
-//! Even without load, a proposal takes one fsync and one round trip. Allowing twice that latency keeps the disk and the
-//! network busy. When proposals take much longer, they are only queuing and delaying lightly loaded clients, so the
-//! window shrinks.
+//! Even without load, a proposal takes one fsync and one round trip. The window may grow until proposals take twice
+//! that long, which keeps the disk and the network busy. If they take much longer, the extra time is spent in queues
+//! and only delays lightly loaded clients, so the window shrinks.
 //!
 //! Invariant: the window stays within its bounds, and only grows while proposals are waiting for it.
 
 use std::time::Duration;
 
-/// Minimum window size: 500 small proposals, which fill a batch, or two of 1 MiB.
+/// Minimum window size. It holds 500 small proposals, which is enough to fill a batch, or two proposals of 1 MiB.
 pub(super) const BYTES_MIN: usize = 2 << 20;
 /// The queuing delay that is tolerated within Raft.
 const QUEUING: Duration = Duration::from_millis(25);
-/// A full window of samples changes the window size by `1 / STEPS`.
+/// Each latency sample changes the window by its proposal's size divided by this number, so a full window of proposals
+/// changes the window size by `1 / STEPS`.
 const STEPS: usize = 4;
 
 /// A latency sample from an applied proposal.
@@ -48,7 +49,8 @@ impl Window {
 
     pub(super) fn applied(&mut self, sample: Sample) {
         let alone = match self.alone {
-            // Only these samples raise the baseline. The others include queuing delay caused by the window itself.
+            // Only a proposal that was alone in flight can raise the baseline. The latency of other proposals includes
+            // queuing delay caused by the window itself.
             Some(alone) if sample.was_alone && sample.took > alone => {
                 alone + (sample.took - alone) / STEPS as u32
             }

@@ -25,7 +25,8 @@ pub async fn end_leases(member: Arc<RunningMember>) {
     }
 }
 
-/// Confirms this member's leadership often enough to keep the lease clock running while there is a quorum.
+/// Periodically confirms this member's leadership with a quorum. The clock for lease expiry pauses without such
+/// confirmations.
 pub(crate) async fn keep_lease_clock(member: Arc<RunningMember>) {
     let age = member.config.election_timeout() / 5;
     loop {

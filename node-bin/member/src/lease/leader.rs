@@ -39,7 +39,8 @@ impl LeaderLeases for RunningMember {
             is_caught_up |= status.applied >= status.committed;
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeCheckpointInLeaseRenew").await;
-            // Check this before renewing, because a change is applied to the timer before it is removed from `sent`.
+            // Check for pending changes before renewing. The apply thread updates the timer first, and only then
+            // removes the change from `sent`.
             let is_in_doubt = !is_caught_up && self.leases.sent.has(id);
             match self.leases.renew(id) {
                 Renewal::Renewed { ttl_s } if !is_in_doubt => {
@@ -48,14 +49,15 @@ impl LeaderLeases for RunningMember {
                 }
                 Renewal::NotPrimary => return Err(MemberError::NotLeader),
                 Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
-                // A revocation, grant or checkpoint of this lease may be committed but not yet applied. The first
-                // renewal keeps the lease alive while we catch up. The client measures the TTL from the response, so
-                // renew again afterwards.
+                // A revocation, grant or checkpoint of this lease may be committed but not yet applied. The renewal
+                // above keeps the lease alive while we catch up. Renew it again afterwards, because the client measures
+                // the TTL from when it receives the response.
                 Renewal::Renewed { .. } | Renewal::Unknown => {
                     self.catch_up().await?;
                     is_caught_up = true;
                 }
-                // The client treats "not found" as expired, so the keys must be deleted before it is told.
+                // The client takes "not found" to mean that the lease has expired, so delete the lease's keys before
+                // responding.
                 Renewal::Ended => self.revoke_ended(id, term).await.map_err(retry_later)?,
                 Renewal::Checkpointed => {
                     let whole = LeaseCheckpoint {
@@ -122,8 +124,9 @@ impl RunningMember {
 
     /// Waits until all currently committed entries are applied, or this member loses leadership.
     ///
-    /// A leader applies an entry only after its own sync, so on a slow disk this takes up to two syncs. A shorter
-    /// deadline would never be met under load, because each new attempt waits for newer entries.
+    /// A leader applies an entry only after its own fsync, so on a slow disk this can take as long as two fsyncs. The
+    /// wait therefore uses the full request timeout. Under load, a shorter deadline would never be met, because each
+    /// retry would wait for newer entries.
     async fn catch_up(&self) -> Result<()> {
         let status = self.node.status();
         if status.applied >= status.committed {

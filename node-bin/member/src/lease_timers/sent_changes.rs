@@ -1,8 +1,8 @@
 //! Tracks lease grants, revocations and checkpoints that followers may have applied before the leader.
 //!
 //! The leader only applies an entry after its own fsync, so a follower can be the first to tell a client that a lease
-//! exists or is gone. A renewal of that lease must then wait for the leader to catch up. Other renewals must not wait
-//! for the disk, or a client with many leases would lose them.
+//! exists or is gone. A renewal of that lease must then wait for the leader to catch up. Renewals of other leases must
+//! not wait for the disk, because the leases of a client that holds many of them would expire in the meantime.
 //!
 //! Invariant: a change is tracked from before it is sent until this member has applied it.
 

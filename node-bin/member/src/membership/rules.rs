@@ -57,8 +57,8 @@ pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
 
 /// Checks that at least one voter remains after removing the member.
 ///
-/// This runs even without `--strict-reconfig-check`. Raft also refuses to remove the last voter, but a follower would
-/// not learn the reason.
+/// This check runs even without `--strict-reconfig-check`. Raft also refuses to remove the last voter, but a follower
+/// that proposed the removal would not learn why it failed.
 pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
     match voters {
         [last] if last.id == id => Err(MemberError::NotEnoughStartedMembers),
@@ -114,7 +114,7 @@ pub(crate) fn is_learner_ready(
         let found = progress.iter().find(|(id, _)| *id == of);
         found.map(|(_, matched)| *matched)
     };
-    // If this member has no entry of its own, it is not the leader or has only just been elected.
+    // If `progress` has no match index for this member, it is not the leader or has only just been elected.
     let leader = matched(own).ok_or(MemberError::NotLeader)?;
     match matched(learner) {
         Some(learner) if learner as f64 >= READY_SHARE * leader as f64 => Ok(()),

@@ -181,7 +181,7 @@ pub(crate) fn try_read_promotion(
     }
     let text = String::from_utf8_lossy(body);
     let known = PROMOTION_ERRORS.iter().find(|(_, known, known_text)| {
-        // This is the only status that is shared by several errors.
+        // Several errors share status 412, so only for that status must the message match as well.
         *known == status && (status != StatusCode::PRECONDITION_FAILED || text.contains(known_text))
     });
     Err(match known {
@@ -204,8 +204,9 @@ where
     if expected.is_some_and(|expected| expected != id.to_string().as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
-    // The sender cannot be a member of this cluster. If this member was wiped and bootstrapped again, the sender may
-    // belong to the original cluster, and would exit because of the hash mismatch.
+    // This cluster has only one member, so the sender cannot belong to it. If this member was wiped and bootstrapped
+    // again, the sender may belong to the original cluster. Returning a hash would then make the sender exit because of
+    // the mismatch.
     if expected.is_some() && state.members().len() == 1 {
         return error(StatusCode::BAD_REQUEST, "this member has no peers");
     }

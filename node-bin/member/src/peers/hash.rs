@@ -13,7 +13,7 @@ pub struct HashKv {
     /// The hash.
     #[serde(skip_serializing_if = "is_zero")]
     pub hash: u32,
-    /// The compaction revision. Two hashes are only comparable if this is equal.
+    /// The compaction revision. Two hashes are only comparable if they have the same compaction revision.
     #[serde(skip_serializing_if = "is_zero")]
     pub compact_revision: i64,
     /// The revision up to which the data was hashed.

@@ -26,8 +26,9 @@ pub struct Inbound {
     pub reader: Reader,
     /// Databases that arrived with snapshots.
     pub databases: Arc<ReceivedDatabases>,
-    /// Set once the node is running; until then, every message is rejected. The reference is weak because the node owns
-    /// the transport, which owns this struct, and a cycle would keep a stopped member's files open.
+    /// The Raft node, which is set once it is running. Until then, every message is rejected. The reference is weak
+    /// because the node owns the transport, which owns this struct. A reference cycle would keep a stopped member's
+    /// files open.
     pub node: Arc<OnceLock<Weak<Node<ProposalResult>>>>,
 }
 

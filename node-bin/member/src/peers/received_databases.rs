@@ -20,7 +20,8 @@ use transport_http::SnapDir;
 
 use crate::damage;
 
-/// Why a database cannot be installed, along with the kind of damage if that is the cause.
+/// The error that prevents a database from being installed, along with the kind of file damage if the error was caused
+/// by damage.
 #[doc(hidden)]
 pub type Unusable = (SnapshotError, Option<Damage>);
 
@@ -56,8 +57,8 @@ impl ReceivedDatabases {
     /// Verifies the database received with `snapshot`, unless it has already been verified. This blocks for a time that
     /// grows with the size of the database.
     ///
-    /// Databases up to `applied`, the state machine's applied index, are deleted. So is a file that fails verification,
-    /// so that a retry cannot mistake it for a complete one.
+    /// Also deletes the received databases whose index is at or below `applied`, the state machine's applied index. A
+    /// file that fails verification is deleted too, so that a retry cannot mistake it for a complete one.
     pub fn check(&self, snapshot: &Snapshot, applied: u64) -> Result<(), SnapshotError> {
         let index = index_of(snapshot);
         self.release(applied);

@@ -9,7 +9,8 @@ use crate::error::{MemberError, Result};
 /// Maximum number of committed but unapplied entries. If it is exceeded, proposals are rejected.
 pub const APPLY_GAP_MAX: u64 = 5000;
 
-/// The same limit for [urgent](is_urgent) proposals (etcd 3.7: the feature gate `PriorityRequest`).
+/// Maximum number of committed but unapplied entries for [urgent](is_urgent) proposals (etcd 3.7: the feature gate
+/// `PriorityRequest`).
 pub const URGENT_APPLY_GAP_MAX: u64 = 2 * APPLY_GAP_MAX;
 
 /// Allowance for gRPC message overhead on top of the request size (etcd: server/config/config.go).

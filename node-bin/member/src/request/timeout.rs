@@ -7,8 +7,8 @@ use crate::error::MemberError;
 /// Chooses the error for a request that started at `begun`.
 ///
 /// `leader_elected` is when the latest leader became known, if there has been one. `connected_since_begun` is true if
-/// the connections that the request needed have been up since it started: on a follower, the one to the leader, and on
-/// the leader, those to a quorum. It is also true if there is no leader.
+/// the connections that the request needed have been up since it started. A follower needs its connection to the
+/// leader, and the leader needs connections to a quorum. `connected_since_begun` is also true if there is no leader.
 pub fn error(
     begun: Instant,
     leader_elected: Option<Instant>,

@@ -1,8 +1,8 @@
 //! Decides when to compact history automatically (etcd: etcdserver/api/v3compactor).
 //!
 //! This module only has the decision logic; the task that drives it is in `tasks`. Every member samples revisions, so a
-//! new leader can take over immediately. Invariant: no revision within the retention is compacted, and none is
-//! compacted twice.
+//! new leader can take over immediately. Invariant: no revision within the configured retention is compacted, and no
+//! revision is compacted twice.
 
 use std::{
     collections::VecDeque,
@@ -33,7 +33,7 @@ enum Mode {
     Periodic {
         /// Time between two compactions.
         interval: Duration,
-        /// One revision per sample, oldest first. The oldest is as old as the retention period.
+        /// The sampled revisions, oldest first. The oldest sample is one retention period old.
         samples: VecDeque<i64>,
         samples_max: usize,
         /// Earliest time of the next compaction; `None` for never.

@@ -1,7 +1,8 @@
 //! Corruption checks, which compare the members' HashKV results at startup, periodically, and after compactions (etcd:
 //! etcdserver/corrupt.go).
 //!
-//! This module fetches the hashes, and `rules` compares them. Apart from the initial check, only the leader runs them.
+//! This module fetches the hashes, and `rules` compares them. Apart from the initial check, only the leader runs
+//! checks.
 //! Invariant: a member that does not respond, or has compacted at a different revision, is never reported as corrupt.
 
 mod rules;

@@ -1,8 +1,8 @@
 //! Monitors the data directory's disk, and reports faults to the Raft node.
 //!
-//! The database is copy-on-write, so even a compaction needs free space. Client writes are therefore rejected while a
-//! reserve is still free. No alarm is raised, because that would stop writes on the whole cluster until an operator
-//! cleared it.
+//! The database is copy-on-write, so even a compaction needs free space. The member therefore starts rejecting client
+//! writes before the disk is completely full, and keeps the remaining space as a reserve. It does not raise an alarm,
+//! because an alarm would stop writes on the whole cluster until an operator cleared it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -106,7 +106,8 @@ impl Gauge {
         self.running = None;
         let (volume, mut space) = finished.ok()?;
         self.volume = Some(volume);
-        // Subtract uncommitted data, which would otherwise come out of the reserve at the next commit.
+        // Subtract the data that the store has not committed yet, because its next commit would otherwise eat into the
+        // reserve.
         space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
         Some(space)
     }

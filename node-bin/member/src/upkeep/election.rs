@@ -1,7 +1,8 @@
 //! Election tick advancement, which shortens a starting member's first election timeout (etcd: etcdserver/server.go,
 //! `start`, `adjustTicks`), and the choice of a successor when the leader stops.
 //!
-//! Invariant: in a multi-member cluster, at least two ticks remain for a leader's heartbeat to arrive.
+//! Invariant: in a multi-member cluster, advancing the clock leaves at least two ticks in which a leader's heartbeat
+//! can arrive.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ pub fn advance(
     if !enabled {
         return Advance::Never;
     }
-    // With a single connection, the other member may have just started as well.
+    // Require two connected peers, because a single peer may have just started as well.
     if connected > 1 {
         return Advance::Now(election_ticks.saturating_sub(2));
     }

@@ -2,7 +2,7 @@
 //! descriptor. The WAL is monitored separately by the Raft node.
 //!
 //! The open file may be the last copy of the data, for example in a single-member cluster or if all data directories
-//! were deleted, and it is freed when the process exits.
+//! were deleted. The operating system frees a deleted file as soon as the process exits.
 //!
 //! Invariants: a rescued copy contains every entry that this member has applied. While the copy is in the data
 //! directory, the member does not bootstrap a cluster.
@@ -32,8 +32,8 @@ use crate::server::RunningMember;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Number of consecutive checks that must find the database missing. New writes are safe in the WAL, so a file that is
-/// quickly moved back does no harm.
+/// Number of consecutive checks that must find the database missing before the member stops. New writes are safe in the
+/// WAL, so no harm is done if the file is quickly moved back.
 const MISSES_MAX: u32 = 5;
 /// Timeout for writing the rescued copy.
 const RESCUE_MAX: Duration = Duration::from_secs(600);

@@ -1,8 +1,8 @@
 //! A guard against split brain: a member that has bootstrapped a cluster alone watches for connections from an older
 //! cluster with the same ID.
 //!
-//! kubeadm and similar tools list only the first member in its own flags, so it bootstraps a new cluster whenever its
-//! data is wiped.
+//! kubeadm and similar tools configure the first member with an `--initial-cluster` that lists only itself. That member
+//! therefore bootstraps a new cluster whenever its data is wiped.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::server::RunningMember;
 /// Interval between checks while the member is serving.
 const WATCH_STEP: Duration = Duration::from_millis(500);
 
-/// Returns after a short period in which no member of an older cluster has connected. If one does connect, this never
-/// returns, and [`old_member`] causes the member to exit.
+/// Waits briefly to see whether a member of an older cluster connects, and returns if none does. If one does connect,
+/// this function never returns, and [`old_member`] causes this member to exit.
 pub async fn listen(member: &RunningMember) {
     founder::listen(|| stranger(member)).await;
 }

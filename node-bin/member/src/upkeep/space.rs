@@ -45,7 +45,8 @@ use crate::{
 
 /// Interval between checks of the database size.
 const LOOK: Duration = Duration::from_secs(1);
-/// The Kubernetes API server writes this key before each compaction, and retains `KUBERNETES_KEPT` of history.
+/// The Kubernetes API server writes this key before each compaction. Its compactions retain the history of the last
+/// `KUBERNETES_KEPT`.
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
 /// Delay before logging an alarm that this member will not clear, and the interval at which that message is repeated.
@@ -67,10 +68,11 @@ struct SpaceTask {
     note: AgesFile,
     shrinking: Option<RunningDefrag>,
     peer_kinds: PeerKinds,
-    /// Whether this member's alarm coincided with a full database file. If not, it was raised manually. The [`mark`]
-    /// file preserves this across a restart with a larger quota.
+    /// Whether the database file was full when this member's NOSPACE alarm was raised. If not, the alarm was raised
+    /// manually. The [`mark`] file persists this flag, so that it survives a restart with a larger quota.
     was_full: bool,
-    /// When the file was last seen full. Kept for as long as that could still result in an alarm.
+    /// When the database file was last seen full. This is reset once an alarm caused by that state can no longer be
+    /// pending.
     full_at: Option<Instant>,
     /// When to next log the alarms that this member will not clear.
     others_due: Option<Duration>,
@@ -116,10 +118,10 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
     }
 }
 
-/// Returns the history to retain, as a duration on the rules' clock and a number of revisions. In `auto` mode,
-/// everything within the auto-compaction retention is retained.
+/// Returns how much history to retain, as a duration (scaled by `upkeep_speed`) and as a number of revisions. In `auto`
+/// mode, all history within the auto-compaction retention is retained.
 fn kept_history(config: &Config) -> (Duration, i64) {
-    // Configured durations are in real time, so scale them to the rules' clock.
+    // Configured durations are in real time, whereas the space rules use a clock that is scaled by `upkeep_speed`.
     let real = |time: Duration| time.saturating_mul(config.upkeep_speed);
     match (config.space.compaction, config.auto_compaction) {
         (CompactionAtQuota::After(kept), _) => (real(kept), 0),
@@ -136,7 +138,7 @@ fn mark(member: &RunningMember) -> PathBuf {
 }
 
 impl SpaceTask {
-    /// The rules' clock: the time since this task started, scaled by `upkeep_speed`.
+    /// Returns the current time for the space rules: the time since this task started, scaled by `upkeep_speed`.
     fn now(&self) -> Duration {
         self.begun
             .elapsed()
@@ -173,13 +175,13 @@ impl SpaceTask {
         // Read the clock after the revision, so that the revision's age is never overestimated.
         let now = self.now();
         let step = self.rules.next(now, usage);
-        // The ages file is not written while usage is far from the quota.
+        // Revision ages are only persisted when usage is high enough that a compaction may become necessary.
         let is_needed = may_compact && self.rules.may_fill_etcd_peer(usage.in_use);
         let ages = is_needed.then_some(&self.rules.ages);
         self.note.keep(now, ages, self.limits.kept).await;
         match step {
-            // Defragmentation could hit the corruption and terminate the member. Only risk that when space is running
-            // out.
+            // Skip routine defragmentation of a corrupt database, because it could hit the corruption and terminate the
+            // member. That risk is only worth taking when space is running out.
             Some(Step::Shrink(rules::TIDY)) if reader.has_found_corruption() => {}
             Some(Step::Shrink(reason)) => self.shrink(reason, usage),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
@@ -201,8 +203,9 @@ impl SpaceTask {
         alarms.map(|alarm| MemberId(alarm.member_id)).collect()
     }
 
-    /// Whether a CORRUPT alarm is active, in which case nothing is proposed. etcd 3.5 stops enforcing it when the last
-    /// NOSPACE alarm is cleared, and would then apply puts that other members reject.
+    /// Whether a CORRUPT alarm is active. Space management proposes nothing while it is, because etcd 3.5 stops
+    /// enforcing the CORRUPT alarm when the last NOSPACE alarm is cleared. An etcd 3.5 member would then apply puts
+    /// that other members reject.
     fn is_corrupt(&self) -> bool {
         let alarms = self.member.reader.alarms();
         alarms
@@ -216,7 +219,8 @@ impl SpaceTask {
         match self.member.config.space.compaction {
             CompactionAtQuota::Off => false,
             CompactionAtQuota::After(_) => true,
-            // Auto compaction would discard this history anyway, but its timer resets on every restart.
+            // Auto compaction would discard the expired history anyway. It cannot be relied on to do so in time,
+            // because its timer resets on every restart.
             CompactionAtQuota::Auto
                 if self.member.config.auto_compaction != AutoCompaction::Off =>
             {
@@ -229,8 +233,8 @@ impl SpaceTask {
         }
     }
 
-    /// Remembers that the file was full, because the alarm entry may only be applied after it has shrunk, especially
-    /// after a restart.
+    /// Remembers that the database file was full. The entry that raises the alarm may only be applied after the file
+    /// has shrunk again, especially after a restart.
     async fn remember_fullness(&mut self, is_full: bool) {
         let is_old = |at: Instant| at.elapsed() > 2 * self.member.config.request_timeout();
         if is_full {
@@ -243,7 +247,7 @@ impl SpaceTask {
         }
     }
 
-    /// Creates or removes the mark file to match the state of the alarm.
+    /// Creates or removes the marker file that records that this member's NOSPACE alarm was caused by a full database.
     async fn follow_alarm(&mut self) {
         let is_on = || self.alarmed().contains(&self.member.id());
         let was_full = match self.was_full {

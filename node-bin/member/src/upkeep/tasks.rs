@@ -41,8 +41,8 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 /// How long to wait for the versions of unresponsive members before publishing anyway.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of election timeouts without a leader after which a starting member counts as isolated. If there is a leader,
-/// the member catches up first.
+/// Number of election timeouts without a leader after which a starting member counts as isolated. A member that has a
+/// leader waits until it has caught up instead.
 const ALONE_AFTER_TIMEOUTS: u32 = 2;
 /// How long a removed member keeps running, so that the other members receive its acknowledgement.
 const REMOVED_GRACE: Duration = Duration::from_secs(1);
@@ -85,8 +85,8 @@ async fn tick_deadlines(member: Arc<RunningMember>) {
     member.deadlines.tick().await;
 }
 
-/// After the first start of a restored database, records `Record::MovedOn` as soon as a newer entry is committed to the
-/// file.
+/// After the first start of a restored database, records `Record::MovedOn` as soon as the database file contains an
+/// entry from after the restore.
 async fn complete_restore(member: Arc<RunningMember>) {
     if history::record(&member.config) != Some(Record::Started) {
         return;
@@ -118,14 +118,15 @@ async fn publish_form(member: &RunningMember, has_timed_out: bool) -> Option<For
 /// Proposes this member's name and client URLs until the entry is committed.
 ///
 /// # Errors
-/// Returns `OtherMember` if the cluster knows a different member by this name. The check at startup may have used a
-/// stale store, so it is repeated once the store is up to date.
+/// Returns `OtherMember` if this member's name belongs to a different member of the cluster. Startup performs the same
+/// check, but may have used a stale store, so the check is repeated here once the store is up to date.
 pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result<(), BootError> {
     let wait_until = Instant::now() + PUBLISH_TIMEOUT;
     let client_urls = url::strings(&member.config.advertise_client_urls);
     let attempts = async {
         loop {
-            // Wait while the member is behind, since attempts would fail. The node has already logged the reason.
+            // Attempts would fail while the member is behind the leader, so wait. The Raft node has already logged why
+            // it is behind.
             let mut health = member.node.health();
             let _ = health.wait_for(|health| health.behind().is_none()).await;
             let has_timed_out = Instant::now() > wait_until;
@@ -295,7 +296,8 @@ pub async fn follow_up(
             Followup::Duty(Duty::ClusterVersion { previous, current }) => {
                 versions::cluster_version_changed(&member, previous, current);
             }
-            // Compactions are noticed through the store. Tokens were updated when the entry was applied.
+            // Nothing to do here: other tasks learn about compactions from the store, and tokens were updated when the
+            // entry was applied.
             Followup::Duty(
                 Duty::Compacted(_) | Duty::RememberToken { .. } | Duty::ForgetTokens(_),
             ) => {}

@@ -190,14 +190,15 @@ pub(super) fn cluster_version_changed(
         ),
     }
     starting::enabled_capabilities(current);
-    // A downgrade needs a snapshot even if the storage version has not yet caught up with the initial cluster version.
+    // If the storage version has not been set yet, start it at the previous cluster version, so that a downgrade still
+    // triggers a snapshot.
     if let Some(previous) = previous {
         member.data_version.lock().get_or_insert(previous);
     }
     member.cluster_version_changed.notify_one();
 }
 
-/// Returns the server version that can start on this member's data, at startup. `own` is this server's version.
+/// Determines, at startup, which server version can start on this member's data. `own` is this server's version.
 pub fn data_version_at_start(own: Version, membership: &Membership) -> Option<Version> {
     let current = membership.cluster_version()?;
     // The member may have stopped between a downgrade of the cluster version and the snapshot after it.
@@ -218,8 +219,9 @@ pub(super) async fn keep_storage_version(member: Arc<RunningMember>) {
     }
 }
 
-/// Updates the storage version. Applying the entry has already updated the database, but older servers also reject a
-/// WAL that contains the higher cluster version, so lowering the storage version requires a snapshot.
+/// Updates the storage version to match the cluster version. Lowering it requires a snapshot. The database was already
+/// updated when the version change was applied, but older servers also reject a WAL that contains the higher cluster
+/// version.
 async fn update_storage_version(member: &RunningMember) {
     let (previous, current) = (*member.data_version.lock(), member.reader.cluster_version());
     let Some(cluster) = current.filter(|_| current != previous) else {

@@ -10,8 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{backend::ServerBackend, error::MemberError, offload::Offload};
 
-/// Serves watchers until `stop` is cancelled. Only returns early, with an error, if the store cannot be read.
-/// Corruption is instead reported as a fault of the member, and only cancels the streams that encounter it.
+/// Serves watchers until `stop` is cancelled. Returns early, with an error, only if the store cannot be read.
+/// Corruption does not end this task: it is reported as a fault of the member, and cancels only the watch streams that
+/// encounter it.
 pub async fn drive(
     backend: Arc<impl ServerBackend>,
     stop: CancellationToken,
@@ -45,13 +46,14 @@ fn is_damage(backend: &impl ServerBackend, error: &MemberError) -> bool {
         && backend.reader().has_found_corruption()
 }
 
-/// Delivers one batch from memory if possible, or else everything on an offload thread. Returns whether more events are
-/// pending.
+/// Delivers one batch of events from memory if possible. Otherwise, delivers all pending events on an offload thread.
+/// Returns whether more events are pending.
 async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
     if let Some(more) = hub.try_deliver()? {
         return Ok(more);
     }
-    // This task shares its thread with client requests, so returning to it after each batch would delay events.
+    // Deliver all batches in one go. This task shares its thread with client requests, so returning to it after each
+    // batch would delay events.
     let hub = hub.clone();
     let all = move || -> Result<bool, ApplyError> {
         while hub.deliver()? {}

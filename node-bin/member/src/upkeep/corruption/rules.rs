@@ -64,7 +64,7 @@ pub(super) fn differing_at_start(local: MemberId, own: &KeyValueHash, peers: &[P
     differing
 }
 
-/// The first member whose data contradicts the leader's.
+/// Returns the first member whose hash or revision is inconsistent with the leader's.
 ///
 /// `before` is the leader's hash at the revision that the others were asked for. `after` and `current` are the leader's
 /// hash and revision after it had applied everything committed meanwhile.

@@ -1,5 +1,5 @@
-//! Tracks the age of revisions across restarts, so that a full member can still compact expired history if its liveness
-//! probe keeps restarting it.
+//! Tracks the age of revisions across restarts. A member whose database is full can then compact expired history even
+//! if its liveness probe keeps restarting it.
 //!
 //! Invariant: a revision's age is never overestimated. Ages only count the time this member was running, measured on
 //! the monotonic clock because the wall clock can jump. A stale, missing or corrupt ages file only makes revisions
@@ -18,24 +18,25 @@ use tokio::task::spawn_blocking;
 
 /// Number of revision samples per retention period.
 const SAMPLES: u32 = 60;
-/// Maximum number of samples in the file. There are only more than [`SAMPLES`] after the retention period was
-/// increased.
+/// Maximum number of samples in the file. The file holds more than [`SAMPLES`] samples only after the retention period
+/// has been increased.
 const SAMPLES_MAX: usize = 256;
 /// Size of a stored sample: its age in milliseconds and its revision.
 const SAMPLE_BYTES: usize = 16;
-/// Maximum interval between writes of the file. A restart loses at most this much age.
+/// Maximum interval between writes of the ages file. After a restart, revisions appear younger by at most this much.
 const NOTE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Samples of the revision over time, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Ages {
-    /// Only the first sample may be older than the retention period. Times are measured from `lead` before startup.
+    /// Pairs of a time and a revision. Only the first sample may be older than the retention period. Time zero is
+    /// `lead` before startup, so that samples from earlier runs have non-negative times.
     samples: VecDeque<(Duration, i64)>,
     lead: Duration,
 }
 
 impl Ages {
-    /// Resumes from revisions with the given ages at startup, oldest first.
+    /// Restores the samples from an earlier run. `aged` holds each revision with its age at startup, oldest first.
     pub(super) fn resumed(aged: &[(Duration, i64)]) -> Ages {
         let lead = aged.iter().map(|(age, _)| *age).max().unwrap_or_default();
         let samples = aged.iter().map(|(age, revision)| (lead - *age, *revision));
@@ -68,7 +69,7 @@ pub(super) struct AgesFile {
     path: PathBuf,
     /// The cluster ID and member ID. They are included in the checksum, so another member's file is rejected.
     owner: [u64; 2],
-    /// How many times faster the rules' clock runs than the real time stored in the file.
+    /// The factor by which the clock of the space rules runs faster than real time. The file stores ages in real time.
     speed: u32,
     /// When the file is next written, or `None` if it is known not to exist.
     due: Option<Duration>,

@@ -11,27 +11,31 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
-/// Percentages of the quota: a member acts from `NEAR` upwards, and may clear its alarm below `CLEAR`.
+/// Thresholds as percentages of the quota. A member starts to reclaim space at `NEAR`, and may clear its NOSPACE alarm
+/// below `CLEAR`.
 const NEAR: u64 = 80;
 const CLEAR: u64 = 90;
-/// The threshold in a cluster with etcd members. etcd uses up to twice as many pages for the same data, and relies on
-/// our compactions to free them.
+/// The compaction threshold in a cluster that includes upstream etcd members. etcd uses up to twice as many pages for
+/// the same data, and relies on this member's compactions to free them.
 const NEAR_WITH_ETCD_PEERS: u64 = NEAR / 2;
-/// Minimum gain from defragmenting: a percentage of the quota when near the quota, and bytes for routine tidying.
+/// Minimum amount of space that a defragmentation must be able to reclaim. Near the quota, this is `SHRINK_GAIN`
+/// percent of the quota. For routine defragmentation, it is `TIDY_GAIN_BYTES`.
 const SHRINK_GAIN: u64 = 5;
 const TIDY_GAIN_BYTES: u64 = 100 << 20;
-/// Routine defragmentation considers the peak usage in this window. Kubernetes frees and refills its pages every 5
-/// minutes.
+/// Routine defragmentation compares the file size with the peak usage in this window, rather than with the current
+/// usage. Under Kubernetes, pages are freed and refilled every 5 minutes.
 const PEAK_WINDOW: Duration = Duration::from_secs(30 * 60);
-/// Maximum delay before a routine defragmentation, which keeps members from starting at the same time.
+/// Maximum delay before a routine defragmentation. Each member has its own delay, so that members do not all defragment
+/// at the same time.
 pub(super) const TIDY_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 /// Minimum interval between defragmentations while there is no alarm.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// How long the size must stay below [`CLEAR`] before the first alarm in an hour is cleared.
+/// How long the file size must stay below [`CLEAR`] before the alarm is cleared. The wait is longer if the alarm recurs
+/// within an hour.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Number of consecutive compactions that each discard half of the expired history. Later ones discard all of it and
-/// are rate-limited, because each compaction makes every member hash all its data.
+/// Number of consecutive compactions that each discard half of the expired history. Subsequent compactions discard all
+/// expired history. They are rate-limited, because each compaction makes every member hash all its data.
 const HALVES: u32 = 2;
 const PAUSES_PER_KEPT_TIME: u32 = 10;
 
@@ -132,7 +136,7 @@ impl Rules {
         self.reaches(size, NEAR)
     }
 
-    /// Whether this usage is high enough to fill an etcd member's database.
+    /// Whether `in_use` bytes on this member could correspond to a nearly full database on an upstream etcd member.
     pub(super) fn may_fill_etcd_peer(&self, in_use: u64) -> bool {
         self.reaches(in_use, NEAR_WITH_ETCD_PEERS)
     }
@@ -254,7 +258,7 @@ impl Rules {
     }
 
     fn explain(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
-        // An effective compaction would have finished within this time.
+        // Log only once usage has stayed near the quota for long enough that a compaction would have reduced it.
         let is_stuck = now - self.near_since? >= SETTLE_TIME && !usage.is_compacting;
         if !is_stuck || self.explained.is_some_and(|at| now - at < EXPLAIN_INTERVAL) {
             return None;
