@@ -76,7 +76,7 @@ mod installed {
         INSTALLED.get_or_init(|| failpoints);
     }
 
-    /// Called by [`failpoint!`](crate::failpoint!).
+    /// Runs the installed handler, if any, for the failpoint `name`. Called by [`failpoint!`](crate::failpoint!).
     pub fn reached(name: &'static str) -> Option<String> {
         INSTALLED.get()?.reached(name)
     }

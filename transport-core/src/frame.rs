@@ -29,7 +29,7 @@ pub const FRAME_BYTES_MAX: u64 = 512 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// A length exceeds the framing's limit. The error message is sent to peers, so it matches etcd's.
+    /// A declared length exceeds the size limit. The error message is sent to peers, so its wording matches etcd's.
     #[error("rafthttp: error limit exceeded")]
     TooLong {
         /// The declared length, in bytes.
@@ -87,7 +87,8 @@ fn check_frame(bytes: usize, entries: usize) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Writes the prefix that `head` builds from the message's length, followed by the full message. Returns that length.
+/// Writes a frame header followed by the full message, and returns the message's length. `head` builds the header from
+/// that length.
 fn put_whole<E: MessageEntries + ?Sized, H: AsRef<[u8]>>(
     message: &Message,
     entries: &E,

@@ -11,8 +11,8 @@ pub use drop_reason::DropReason;
 
 use crate::raftpb::{Entry, Message, MessageType};
 
-/// Maximum in-memory size of a heartbeat held in a slot, in bytes. A larger one goes to the control queue instead. Real
-/// heartbeats take a few hundred bytes.
+/// Maximum in-memory size, in bytes, of a message in a lane's heartbeat slot. A larger heartbeat goes to the control
+/// queue instead. Real heartbeats take a few hundred bytes.
 pub const SLOT_BYTES_MAX: usize = 4 << 10;
 
 /// [`Lane::push_all`] reserves this many bytes at a time from the shared budget, and releases any unused ones when
@@ -39,7 +39,8 @@ impl Class {
     /// Classifies a message. Unknown message types are treated as bulk, because they may be large.
     pub fn of(message: &Message) -> Class {
         match message.route_kind() {
-            // A slot would merge the context field, which in a wrapped message holds the entire payload.
+            // Heartbeats that share a slot have their contexts merged. That would corrupt a wrapped message, whose
+            // context holds its entire payload.
             Some(MessageType::Heartbeat | MessageType::HeartbeatResponse)
                 if message.is_wrapped() =>
             {
@@ -91,7 +92,7 @@ pub struct NotQueued<T = Message> {
 pub struct Cleared {
     /// Number of messages.
     pub messages: usize,
-    /// Their size, as counted against the budget.
+    /// Total size of the dropped messages in bytes, as counted against the budget.
     pub bytes: usize,
 }
 
@@ -219,8 +220,8 @@ impl<T: Queued> Lane<T> {
         }
     }
 
-    /// Appends queued messages to `into` until their total size reaches `bytes_max`. Returns that size, which no longer
-    /// counts against any budget.
+    /// Moves queued messages to `into` until their total size reaches `bytes_max`. Returns the number of bytes moved,
+    /// which no longer count against any budget.
     ///
     /// Heartbeats come first, then the control queue, then the bulk queue. Unless the lane is empty, at least one
     /// message is moved.
@@ -294,13 +295,15 @@ impl<T> Drop for Lane<T> {
 }
 
 impl Grant {
-    /// Spends `bytes` of the grant, topping it up from `shared` if necessary. Returns false if the budget is exhausted.
+    /// Deducts `bytes` from this reservation, first reserving more from `shared` if necessary. Returns false if the
+    /// shared budget is exhausted.
     fn spend(&mut self, bytes: usize, shared: &SharedBudget) -> bool {
         if self.bytes < bytes {
             if self.step > bytes && shared.take_within(self.step) {
                 self.bytes += self.step;
             } else {
-                // Release the remainder first, so that the outcome is the same as for a single push.
+                // Return the unused bytes to the shared budget first, so that a batch accepts the same messages as
+                // individual pushes would.
                 shared.give(mem::take(&mut self.bytes));
                 if !shared.take(bytes) {
                     return false;
@@ -385,9 +388,9 @@ fn fits<T: Queued>(slot: &Option<T>, message: &Message, bytes: usize) -> bool {
 
 /// Stores a heartbeat in a slot, carrying over the previous heartbeat's context if necessary.
 ///
-/// The context identifies a linearizable read that is waiting for acknowledgement. A newer context also confirms older
-/// reads, but a heartbeat without a context does not, so it inherits the old one. Reads from an earlier term are
-/// obsolete, so a heartbeat with a higher term discards their context.
+/// The context identifies a linearizable read that is waiting for acknowledgement. Acknowledging a newer context also
+/// confirms all older reads, so the old context can be replaced. If the new heartbeat has no context, it inherits the
+/// old one. The exception is a heartbeat with a higher term, because reads from an earlier term are obsolete.
 fn latest<T: Queued>(slot: &mut Option<T>, mut newer: T) -> Pushed {
     let Some(held) = slot else {
         *slot = Some(newer);

@@ -19,7 +19,7 @@ pub enum Source {
     SendSnapshot,
 }
 
-/// What the channel was doing.
+/// The operation that failed when a peer was found unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Connecting or requesting a stream.
@@ -34,7 +34,7 @@ pub enum Action {
     Post,
 }
 
-/// Uses the same names as etcd's logs.
+/// Formats the channel with the name that etcd uses in its logs.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -55,7 +55,7 @@ impl From<StreamKind> for Source {
     }
 }
 
-/// Uses the same names as etcd's logs.
+/// Formats the operation with the name that etcd uses in its logs.
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -69,11 +69,12 @@ pub struct TransportConfig {
     /// Whether to compress snapshots when the network is the bottleneck. Both members need this setting and the `zstd`
     /// feature, and the source must support [seeking](crate::SnapshotSource::seek). Enabled by default.
     pub compresses_snapshots: bool,
-    /// Whether to post appends in order, merging consecutive ones into one message, when a peer has no stream. The
-    /// appends then have the same queue limits as a stream, and each round trip carries up to 1 MiB.
+    /// Whether appends to a peer without a stream are posted in order, with consecutive appends merged into one
+    /// message. If enabled, the appends have the same queue limits as on a stream, and each round trip carries up to 1
+    /// MiB.
     ///
-    /// Otherwise concurrent POSTs can arrive out of order, as in etcd, and Raft retransmits many of them. Disabled by
-    /// default, because merged messages do not arrive exactly as they were sent.
+    /// If disabled, concurrent POSTs can arrive out of order, as in etcd, and Raft retransmits many of them. It is
+    /// disabled by default, because merged messages do not arrive exactly as they were sent.
     pub merges_posted_appends: bool,
     /// The value of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped) when using
     /// [`start_with_events`](crate::Transport::start_with_events). Set it if you use raft-rs. By default it is enabled
@@ -165,7 +166,8 @@ pub struct Limits {
     /// Capacity of a peer's pipeline queue, which is also limited to 64 messages. When the queue is full, new messages
     /// are dropped and the peer is reported unreachable.
     pub pipeline: Budget,
-    /// Per-peer capacity for received messages that are waiting for `Raft::process`. Excess messages are dropped.
+    /// Per-peer capacity of the queue for received messages that are waiting for `Raft::process`. Excess messages are
+    /// dropped.
     pub receive: Budget,
     /// Per-peer capacity for received proposals, which wait while there is no leader. Excess proposals are dropped.
     pub proposal: Budget,
@@ -181,10 +183,12 @@ pub struct Limits {
     /// Minimum number of request body bytes that must arrive per [`body_progress_window`](Self::body_progress_window).
     /// Slower requests are rejected.
     pub body_progress_bytes: u64,
-    /// See [`body_progress_bytes`](Self::body_progress_bytes). Only time spent waiting for the sender counts.
+    /// The period over which [`body_progress_bytes`](Self::body_progress_bytes) is measured. Only time spent waiting
+    /// for the sender counts.
     pub body_progress_window: Duration,
-    /// Timeout for each stage of a posted message: writing each 256 KiB chunk to the connection, `Raft::process` on the
-    /// receiver, and waiting for the response. If it expires, the request fails.
+    /// Timeout that applies separately to each stage of posting a message: writing each 256 KiB chunk to the
+    /// connection, running `Raft::process` on the receiver, and waiting for the response. If it expires, the request
+    /// fails.
     pub post_timeout: Duration,
     /// Maximum size in bytes of the Raft message that precedes a received database. If it is larger, the snapshot is
     /// rejected with 400.

@@ -150,15 +150,15 @@ impl Raft for EventSender {
 
 /// Reports that the application has not consumed yet.
 ///
-/// They are kept out of the message queue because a report must never block or be lost: Raft stops replicating to a
-/// member until it learns the outcome of that member's snapshot.
+/// Reports are kept out of the bounded message queue, because adding one must never block and none may be lost. For
+/// example, Raft stops replicating to a member until it learns the outcome of that member's snapshot.
 #[derive(Default)]
 struct Reports {
     waiting: Mutex<WaitingReports>,
     arrived: Notify,
 }
 
-/// At most one report of each kind per member. A newer one replaces it.
+/// The pending reports, at most one of each kind per member. A newer report replaces the older one.
 #[derive(Default)]
 struct WaitingReports {
     unreachable: BTreeSet<MemberId>,

@@ -29,8 +29,8 @@ use crate::{
     },
 };
 
-/// The channels of one peer: two outboxes and two stream readers, a pipeline, an inbox for received messages, a
-/// prober, and at most one snapshot at a time.
+/// The connections and queues for one peer: two send queues (outboxes), two stream readers, a pipeline, a receive queue
+/// (inbox), a prober, and a snapshot sender that sends one snapshot at a time.
 ///
 /// Invariant: [`send`](Peer::send) never waits. A message that it cannot queue is counted and reported to Raft.
 pub(crate) struct Peer {
@@ -78,8 +78,8 @@ impl Peer {
         self.context.spawn(prober.run());
     }
 
-    /// Takes the leading messages addressed to this peer and queues each on its channel. Dropped messages are passed to
-    /// `dropped`.
+    /// Takes messages from the front of `messages` for as long as they are addressed to this peer, and queues each on
+    /// its channel. Messages that cannot be queued are passed to `dropped`.
     pub(crate) fn send(
         &self,
         messages: &mut EncodedMessages<'_>,
@@ -134,8 +134,8 @@ impl Peer {
         }
     }
 
-    /// Drops appends queued on fallback channels when a stream attaches. New appends would overtake them, and Raft
-    /// would then resend all of them anyway.
+    /// Called when a stream connects. Drops the appends that are still queued on fallback channels, because newer
+    /// appends on the stream would overtake them, and Raft would then resend all of them anyway.
     pub(crate) fn stream_attached(&self, kind: StreamKind) {
         if let Some(ordered) = &self.append_pipeline {
             ordered.drop_queued();
@@ -156,7 +156,7 @@ impl Peer {
         self.context.send_failed();
         env.report_if_snapshot(*id, message);
         if let Some(held_back) = self.dropped.open() {
-            // This is the text of current etcd releases. The next line adds the reason.
+            // The first warning uses the wording of current etcd releases. The second one adds the reason.
             if is_buffer_full(refused.reason) {
                 tracing::warn!(
                     "message-type" = message_type(message),
@@ -184,7 +184,8 @@ impl Peer {
         dropped(refused.message, refused.reason);
     }
 
-    /// The outbox to which the connection of a stream request is attached.
+    /// Returns the send queue for the given kind of stream. The connection of an accepted stream request attaches to
+    /// it.
     pub(crate) fn outbox(&self, kind: StreamKind) -> &Arc<Outbox> {
         match kind {
             StreamKind::MsgAppV2 => &self.msgapp,

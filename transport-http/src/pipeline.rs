@@ -124,7 +124,7 @@ impl Pipeline {
         }
     }
 
-    /// Posts `merged`, which begins with `message`.
+    /// Posts the request body `merged` and reports the outcome. `message` is the first message in that body.
     async fn post_and_report(
         &self,
         kept: &mut Option<HttpConnection>,
@@ -184,14 +184,14 @@ impl Pipeline {
                     .dropped
                     .count(DropReason::RequestFailed, merged.messages);
                 if self.queue.is_ordered {
-                    // The peer would reject the appends after the gap.
+                    // The failed append leaves a gap in the peer's log, so the peer would reject the queued ones.
                     self.drop_queued();
                 }
             }
         }
     }
 
-    /// Posts a message. Before the first wrapped message, checks that the peer accepts them.
+    /// Posts a message. Before posting the first wrapped message, checks that the peer accepts wrapped messages.
     async fn post(
         &self,
         kept: &mut Option<HttpConnection>,

@@ -1,6 +1,7 @@
 //! Probes a peer to measure round-trip time and clock drift.
 //!
-//! Invariant: the results go to logs and one histogram only.
+//! Invariant: probe results are only reported, in logs, in peer statistics and in one histogram. They never affect
+//! message delivery.
 //!
 //! etcd: server/etcdserver/api/rafthttp/probing_status.go.
 
@@ -30,7 +31,7 @@ const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 /// Maximum size of a probe response, in bytes. A larger response fails the probe. Normal ones are about 50 bytes.
 const ANSWER_BYTES_MAX: usize = 4096;
 
-/// etcd runs two probers per peer, and these names are in its logs.
+/// The names of the two probers that etcd runs for each peer, as they appear in its logs.
 const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
 
 /// The response body of `/raft/probing`.
@@ -103,7 +104,8 @@ impl Prober {
         loop {
             tokio::select! {
                 biased;
-                // Reports come first: an unanswered probe takes longer than the interval, so a tick is always due.
+                // Check the report timer first. An unanswered probe takes longer than the probe interval, so the next
+                // probe would always be due and no report would be made.
                 () = sleep_until(report_at) => {
                     for (round_tripper, measured) in ROUND_TRIPPERS.iter().zip(&measured) {
                         self.report(round_tripper, measured);
@@ -133,7 +135,8 @@ impl Prober {
                     .round_trip
                     .map_or(took, |before| before - before / 8 + took / 8);
                 measured.round_trip = Some(smoothed);
-                // etcd records a sample only at each report, every 30 s, which a short observation window would miss.
+                // Record every probe. etcd records a sample only every 30 s, when it reports, so a short observation
+                // window may contain none.
                 self.peer.metrics.round_trip.record(smoothed);
                 self.peer.activity.measured(smoothed);
                 let apart = jiff::Timestamp::now().duration_since(now).as_secs_f64();

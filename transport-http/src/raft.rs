@@ -53,8 +53,8 @@ pub trait Raft: Send + Sync + 'static {
     /// accepts but ignores.
     fn process(&self, message: Message) -> impl Future<Output = Result<(), ProcessError>> + Send;
 
-    /// Delivers a received message without waiting, or returns it. A returned message is delivered by
-    /// [`process`](Raft::process). By default every message is returned.
+    /// Tries to deliver a received message without waiting. If this method hands the message back, the transport
+    /// delivers it through [`process`](Raft::process) instead. The default implementation hands every message back.
     ///
     /// The task that reads the peer's stream calls this, so it must not block. It is called only when all earlier
     /// messages from the peer have been processed, and never for proposals.
@@ -101,8 +101,8 @@ pub enum SnapshotStatus {
 
 /// The reason why a received message was rejected.
 ///
-/// A posted message then gets status 500, never 403: an etcd member that receives 403 assumes it has been removed and
-/// stops.
+/// If the message arrived in a POST, the response has status 500. It is never 403, because an etcd member that receives
+/// 403 assumes it has been removed and stops.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProcessError {
@@ -124,8 +124,8 @@ pub enum ProcessError {
 ///
 /// Invariant: none of these methods blocks or panics.
 pub(crate) trait Reports: Send + Sync {
-    /// Calls [`Raft::try_process`] for each message until one is returned, and returns that one. Rejected messages are
-    /// passed to `refused`.
+    /// Calls [`Raft::try_process`] for each message in turn. Stops at the first message that Raft hands back, and
+    /// returns it. The errors for rejected messages are passed to `refused`.
     fn try_process_all(
         &self,
         messages: &mut dyn Iterator<Item = Message>,
@@ -143,7 +143,7 @@ pub(crate) trait Reports: Send + Sync {
 pub(crate) struct Owner<R> {
     raft: Arc<R>,
     pub(crate) critical: Arc<SetOnce<CriticalError>>,
-    /// The members given to [`remove_member`](crate::Transport::remove_member).
+    /// The IDs that have been passed to [`remove_member`](crate::Transport::remove_member).
     pub(crate) removed: RwLock<BTreeSet<MemberId>>,
 }
 
@@ -156,7 +156,7 @@ impl<R: Raft> Owner<R> {
         }
     }
 
-    /// [`Raft::process`].
+    /// Calls [`Raft::process`], converting a panic into an error.
     pub(crate) async fn process(&self, message: Message) -> Result<(), ProcessError> {
         let from = MemberId(message.from);
         if self.removed.read().contains(&from) {
@@ -194,7 +194,7 @@ impl<R: Raft> Reports for Owner<R> {
             });
             match delivered {
                 Ok(returned) => return returned,
-                // Only the current message is lost. The next ones are still to be delivered.
+                // A panic loses only the current message. The loop continues with the remaining ones.
                 Err(panicked) => refused(&panicked),
             }
         }

@@ -55,7 +55,8 @@ impl RaftEvents {
     /// Waits for the next event and passes it to a node of the `raft` crate. Returns false when the transport is stopped
     /// and no event is left.
     ///
-    /// An event that fails is dropped and logged at debug level: Raft sends lost messages again. Cancel-safe.
+    /// If the node rejects an event, the event is dropped and logged at debug level, since Raft retransmits lost
+    /// messages. Cancel-safe.
     pub async fn step<S: Storage>(&mut self, node: &mut RawNode<S>) -> bool {
         let Some(event) = self.recv().await else {
             return false;

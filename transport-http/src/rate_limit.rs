@@ -1,4 +1,5 @@
-//! A rate limiter driven by tokio's clock. governor's own waiting uses real time and ignores a paused clock.
+//! A rate limiter driven by tokio's clock. The waiting functions of the `governor` crate are not used, because they run
+//! in real time and ignore a paused clock.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -33,7 +34,7 @@ impl RateLimit {
     }
 }
 
-/// tokio's clock, as the time since this instant.
+/// A clock for `governor` that measures tokio's time elapsed since the given instant.
 #[derive(Clone, Debug)]
 struct TokioClock(Instant);
 

@@ -20,7 +20,8 @@ use crate::{
     queue::encoded_message::EncodedMessage,
 };
 
-/// Lets this member reply to another before it knows the full membership, for example while joining or catching up.
+/// A member that is not yet a peer. It lets the local member send replies before it knows the full membership, for
+/// example while joining or catching up.
 ///
 /// Invariant: a remote never becomes a peer. If the same ID is also a peer, the peer gets the messages.
 pub(crate) struct Remote {
@@ -46,7 +47,7 @@ impl Remote {
             env.metrics.introduced(id)
         };
         let context = PeerContext::new(env, id, urls, metrics);
-        // Only peers are active or inactive.
+        // Reachability is tracked only for peers, so disable it for this remote.
         context.activity.close();
         Remote {
             pinned,
@@ -57,7 +58,8 @@ impl Remote {
         }
     }
 
-    /// Queues a message, or gives it to `dropped` if the queue is full. Raft gets no report, except for a snapshot.
+    /// Queues a message, or passes it to `dropped` if the queue is full. A dropped message is reported to Raft only if
+    /// it is a snapshot.
     pub(crate) fn send(
         &self,
         message: EncodedMessage,
@@ -71,7 +73,7 @@ impl Remote {
             if let Some(held_back) = self.full.open() {
                 let from = MemberId(message.as_ref().from);
                 let is_active = self.context.activity.is_active();
-                // etcd words the line differently for an active remote.
+                // etcd logs a different message if the remote is active.
                 if is_active && is_buffer_full(reason) {
                     tracing::warn!(
                         "message-type" = message_type(message.as_ref()),
@@ -98,7 +100,7 @@ impl Remote {
         }
     }
 
-    /// When a message was last sent to it.
+    /// When a message was last sent to this remote.
     pub(crate) fn last_used(&self) -> Instant {
         *self.last_used.lock()
     }

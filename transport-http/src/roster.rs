@@ -12,7 +12,8 @@ use crate::{environment::PeerContext, peer::Peer, remote::Remote};
 const REMOTE_EXPIRES: Duration = Duration::from_secs(600);
 /// Interval between sweeps for expired remotes.
 pub(crate) const REMOTE_SWEEP: Duration = Duration::from_secs(60);
-/// If there are too many remotes, one without a message for this long is removed earlier.
+/// When the limit on remotes is reached, a remote that has had no message for this long may be removed before it
+/// expires.
 const REMOTE_IDLE: Duration = Duration::from_secs(60);
 
 /// Peers and remotes, ordered by ID so that simulations are deterministic.
@@ -31,8 +32,8 @@ impl Roster {
         peer.or_else(|| self.remotes.get(&id.0).map(|remote| &remote.context))
     }
 
-    /// Among the remotes learned from requests, removes expired ones, and then idle ones until another fits. Returns
-    /// whether there is room, and the removed remotes.
+    /// Makes room for another remote by removing expired remotes, and then idle ones if necessary. Only remotes that
+    /// were learned from requests are removed. Returns whether there is room, together with the removed remotes.
     pub(crate) fn make_room(&mut self, remotes_max: usize) -> (bool, Vec<Arc<Remote>>) {
         let now = Instant::now();
         let mut introduced: Vec<(Instant, u64)> = self
@@ -61,7 +62,7 @@ impl Roster {
         (self.peers.remove(&id.0), remote)
     }
 
-    /// Removes expired remotes, and those of the members `removed`. Returns them.
+    /// Removes and returns the remotes that have expired or whose ID is in `removed`.
     pub(crate) fn sweep(&mut self, removed: &[u64]) -> Vec<Arc<Remote>> {
         let (_, mut ended) = self.make_room(usize::MAX);
         ended.extend(removed.iter().filter_map(|id| self.remotes.remove(id)));
@@ -69,9 +70,9 @@ impl Roster {
     }
 }
 
-/// The current roster, which is replaced as a whole when it changes.
+/// The current set of peers and remotes. It is copy-on-write: every change replaces the whole `Roster`.
 ///
-/// `send` takes a short read lock to get it, and holds no lock while it queues messages.
+/// `send` holds a read lock just long enough to obtain the `Roster`, and queues messages without that lock.
 #[derive(Default)]
 pub(crate) struct CurrentRoster {
     current: RwLock<Arc<Roster>>,

@@ -33,7 +33,7 @@ use crate::{
 /// chunk has a deadline for both the disk read and the network write.
 pub(crate) struct SnapshotSender {
     peer: Arc<PeerContext>,
-    /// Permits one snapshot.
+    /// A semaphore with a single permit, which limits the peer to one snapshot at a time.
     permits: Arc<Semaphore>,
     /// The Raft term of the most recent snapshot, and the token that cancels its transfer.
     last: Mutex<(u64, CancellationToken)>,
@@ -82,7 +82,8 @@ impl SnapshotSender {
         let mut last = self.last.lock();
         let Ok(of_peer) = Arc::clone(&self.permits).try_acquire_owned() else {
             if term > last.0 {
-                // The receiver's Raft would ignore the old snapshot. Raft soon sends the new one again.
+                // Cancel the transfer from the earlier term, which the receiver's Raft would ignore. The new snapshot
+                // fails for now, but Raft soon retries it.
                 last.1.cancel();
             }
             return Err("a snapshot is already on its way");
@@ -115,7 +116,8 @@ impl SnapshotSender {
         let upload = Upload::new(&self.peer, snapshot.message, &database);
         let outcome = cancel.run_until_cancelled(upload.run()).await;
         let outcome = outcome.unwrap_or(Err(SendError::Stopped));
-        // This frees the slot before the report, because Raft may send another snapshot immediately.
+        // Closing the database releases the send permits. Do this before reporting the outcome, because Raft may send
+        // another snapshot immediately.
         database.close().await;
         metrics.inflights.decrement(1.0);
         if let Err(error) = &outcome {

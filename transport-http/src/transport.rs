@@ -73,7 +73,8 @@ pub(crate) struct TransportState<R: Raft> {
 impl Transport {
     /// Starts a transport with no peers, and returns it with its event receiver. Must be called inside a tokio runtime.
     ///
-    /// To notify a member that it has been removed, call [`remove_member`](Transport::remove_member).
+    /// To make the transport tell a member that it has been removed from the cluster, call
+    /// [`remove_member`](Transport::remove_member).
     pub fn start_with_events(config: TransportConfig) -> Result<(Self, RaftEvents), StartError> {
         let (sender, mut events) = event_queue(config.id, config.events_take_wrapped);
         let transport = Transport::start(config, Arc::new(sender))?;
@@ -125,7 +126,7 @@ impl<R: Raft> Transport<R> {
     /// transport is stopped.
     pub fn add_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
         let parsed = PeerUrl::parse_list(urls)?;
-        // A concurrent `stop` waits for this token, and so for the tasks that are started here.
+        // Hold a tracker token, so that a concurrent `stop` also waits for the tasks that are started here.
         let _token = self.0.env.tracker.token();
         let added = self.0.roster.change(|roster| {
             let is_new = !self.refuses(id) && !roster.peers.contains_key(&id.0);
@@ -180,8 +181,9 @@ impl<R: Raft> Transport<R> {
         }
     }
 
-    /// Permanently removes a member. Its messages are rejected, and it cannot be added again. The member is notified
-    /// when it next connects, which completes its [`critical_error`](Self::critical_error) future.
+    /// Permanently removes a member. Its messages are rejected, and it cannot be added again. The removed member is
+    /// notified when it next connects, which completes the [`critical_error`](Self::critical_error) future on that
+    /// member.
     ///
     /// Call this when the removal is applied, and again after every restart, because the transport persists nothing.
     pub fn remove_member(&self, id: MemberId) {
@@ -265,7 +267,7 @@ impl<R: Raft> Transport<R> {
         self.0.env.tracker.wait().await;
     }
 
-    /// The metric series of removed peers, to be left out of a scrape.
+    /// Returns a filter that removes the metric series of removed peers from a scrape.
     pub fn ended_series(&self) -> EndedSeries {
         self.0.env.metrics.ended.clone()
     }
@@ -282,7 +284,7 @@ impl<R: Raft> Transport<R> {
     /// Adds the sender of a request as a remote, unless it is known or was removed from the cluster.
     pub(crate) fn introduce(&self, introduction: &Introduction) {
         let id = introduction.id;
-        // Most senders are peers, so this comes before the URLs are parsed.
+        // Most senders are already peers, so check that before parsing the URLs.
         if self.refuses(id) || self.roster().context(id).is_some() {
             return;
         }
@@ -387,7 +389,8 @@ async fn remove_expired_remotes<R: Raft>(
     }
 }
 
-/// Frees the cache of encoded entries when no append was sent for a link heartbeat period, until cancelled.
+/// Runs until cancelled, freeing the cache of encoded entries whenever no append has been sent for one link heartbeat
+/// period.
 async fn clear_idle_cache(env: Arc<Environment>) {
     let period = env.config.link_heartbeat_period();
     while (env.cancel.run_until_cancelled(sleep(period)).await).is_some() {

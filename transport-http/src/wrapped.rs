@@ -2,7 +2,8 @@
 //! implement.
 //!
 //! A member advertises support in its stream requests and in its response to `GET /raft/wrapped`. Wrapped messages are
-//! posted to the same path, so a receiver that has since been replaced by one without support responds with 404.
+//! also posted to `/raft/wrapped`. If the receiver has since been replaced by a member without support, the POST
+//! therefore fails with 404.
 //!
 //! Invariant: a wrapped message is delivered only to a Raft implementation that [accepts
 //! it](crate::Raft::takes_wrapped).

@@ -1,4 +1,5 @@
-//! A decoder's input buffer, which reassembles elements of known length from the chunks of a body.
+//! A decoder's input buffer. It reassembles elements, such as a length prefix or an entry, from the chunks of an HTTP
+//! body.
 
 use std::collections::VecDeque;
 

@@ -38,7 +38,7 @@ struct Position {
 }
 
 impl Position {
-    /// The position after a full message with these entries.
+    /// Returns the stream's position after `message` has been sent with `entries` in the full (non-compact) form.
     fn after<E: MessageEntries + ?Sized>(message: &Message, entries: &E) -> Position {
         Position {
             term: message.term,
@@ -192,7 +192,7 @@ pub struct MsgAppDecoder {
     entries: Vec<Entry>,
     /// Number of entries still to be read.
     missing: u64,
-    /// Size that the entries read so far would have in a full message.
+    /// Encoded size, in bytes, that the entries read so far would have in a full (non-compact) message.
     nested: usize,
     /// Bytes left before the current frame exceeds the size limit.
     budget: u64,
@@ -385,8 +385,8 @@ impl MsgAppDecoder {
         Some(bytes)
     }
 
-    /// Reserves space for at least one more entry, and for as many as the current chunk could hold. The list grows by
-    /// at least 25%, but never beyond the frame's entry count.
+    /// If the entry list is full, grows it by as many entries as the current chunk could hold, or by 25% if that is
+    /// more. The list never grows beyond the number of entries that the frame declares.
     fn make_room(&mut self) {
         let held = self.entries.len();
         if held == self.entries.capacity() {

@@ -110,7 +110,8 @@ impl PostVerdict {
     }
 }
 
-/// Recognizes the rejections that can only be told apart by their body, ignoring a trailing newline.
+/// Identifies a version or cluster ID mismatch from the response body, since both use status 412. A trailing newline is
+/// ignored.
 fn refusal(body: &[u8]) -> Option<Verdict> {
     let text = body.strip_suffix(b"\n").unwrap_or(body);
     [Verdict::IncompatibleVersion, Verdict::ClusterIdMismatch]

@@ -36,7 +36,7 @@ impl StreamKind {
     }
 }
 
-/// Uses the same names as etcd's logs.
+/// Formats the stream kind with the name that etcd uses in its logs.
 impl fmt::Display for StreamKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -65,8 +65,8 @@ pub struct StreamRequest {
 
 /// Validates a request to a path under `/raft/stream`.
 ///
-/// If it fails with a [`Verdict::SenderNotFound`] that contains an [`Introduction`], add the sender as a remote before
-/// responding.
+/// If validation fails with a [`Verdict::SenderNotFound`] that contains an [`Introduction`], add the sender as a remote
+/// (a member that is not yet a peer) before responding.
 pub fn check_stream(
     local: &Identity,
     method: &Method,
@@ -100,8 +100,8 @@ pub fn check_stream(
     Ok(StreamRequest { kind, from })
 }
 
-/// Validates the method and headers of a message or snapshot request. If it returns an [`Introduction`], add the sender
-/// as a remote, unless the sender has been removed from the cluster.
+/// Validates the method and headers of a message or snapshot request. If the result contains an [`Introduction`], add
+/// the sender as a remote (a member that is not yet a peer), unless it has been removed from the cluster.
 pub fn check_post(
     local: &Identity,
     method: &Method,

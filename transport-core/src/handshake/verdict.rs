@@ -71,7 +71,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// The response status. It is never 403, which an etcd member would take as its own removal and shut down.
+    /// The response status. It is never 403, because an etcd member that receives 403 concludes that it has been
+    /// removed from the cluster and shuts down.
     pub fn status(&self) -> StatusCode {
         self.answer().0
     }

@@ -41,7 +41,7 @@ impl AsRef<[u8]> for ChunkHead {
     }
 }
 
-/// Number of buffer slots that an idle connection keeps allocated.
+/// Capacity, in buffers, that the output queue of an idle connection retains.
 const IDLE_PIECES: usize = 16;
 
 /// A connection's pending output: either unframed bytes or one chunk with its framing. The data is not copied.

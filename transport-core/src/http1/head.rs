@@ -88,7 +88,7 @@ impl ResponseHead {
             let headers = header_map(parsed.headers)?;
             let _ = from.split_to(length);
             if status.is_informational() {
-                // The request did not ask for an upgrade.
+                // A 101 response is invalid, because the request did not ask for a protocol upgrade.
                 if status == StatusCode::SWITCHING_PROTOCOLS {
                     return Err(HttpError::Status(code));
                 }
@@ -109,7 +109,7 @@ fn header_map(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, HttpError> {
     for field in fields {
         let name = HeaderName::from_bytes(field.name.as_bytes());
         let value = HeaderValue::from_bytes(field.value);
-        // httparse accepts a few characters that these types reject.
+        // httparse accepts a few characters that `HeaderName` and `HeaderValue` reject.
         match (name, value) {
             (Ok(name), Ok(value)) => headers.append(name, value),
             (Err(_), _) => return Err(HttpError::Head(httparse::Error::HeaderName)),
@@ -135,7 +135,7 @@ fn body_length(
     {
         let last = codings.as_bytes().rsplit(|byte| *byte == b',').next();
         let chunked = last.is_some_and(|last| last.trim_ascii().eq_ignore_ascii_case(b"chunked"));
-        // Other codings are not supported.
+        // Transfer codings other than `chunked` are not supported.
         return match chunked && may_chunk {
             true => Ok(BodyLength::Chunked),
             false => Err(HttpError::Length),

@@ -13,7 +13,8 @@ pub const CONTROL_BYTES: usize = 4 << 20;
 /// flow control allows 512 in-flight appends of 1 MiB per follower.
 pub const BULK_BYTES: usize = 64 << 20;
 
-/// Default size limit for a pipeline's bulk queue, in bytes. It is small because the pipeline is only a slow fallback.
+/// Default size limit, in bytes, for the bulk queue of the pipeline, which sends one POST per message. The limit is
+/// small because the pipeline is only a slow fallback.
 pub const PIPELINE_BYTES: usize = 16 << 20;
 
 /// Default limit on the combined size of all bulk queues in a process, in bytes.

@@ -14,7 +14,7 @@ pub enum DropReason {
     ProcessFull,
     /// The message was queued for a connection that has since failed or been replaced.
     ConnectionLost,
-    /// The peer is paused for a test.
+    /// A test has paused all traffic to and from the peer.
     Paused,
     /// The peer or the transport is shutting down.
     Stopped,

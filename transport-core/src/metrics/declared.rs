@@ -69,7 +69,7 @@ impl Buckets {
 }
 
 impl Metric {
-    /// Used by [`declare_metrics`](crate::declare_metrics).
+    /// Creates a metric declaration. Called by [`declare_metrics`](crate::declare_metrics).
     #[doc(hidden)]
     pub const fn new(
         name: &'static str,

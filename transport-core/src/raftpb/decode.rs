@@ -24,8 +24,9 @@ pub const ENTRIES_MAX: usize = 8 << 20;
 /// Number of entries that any message may have, regardless of its size.
 const ENTRIES_FREE: usize = 64;
 
-/// Minimum average encoded size of the entries in excess of [`ENTRIES_FREE`], in bytes. A real entry has a term and an
-/// index, so it takes at least six bytes. Without this limit, each empty two-byte entry would take 56 bytes of memory.
+/// Minimum number of encoded bytes that a message must have for each entry beyond the first [`ENTRIES_FREE`]. A real
+/// entry has a term and an index, so it takes at least six bytes. Without this limit, a message could consist of empty
+/// entries, which take two bytes on the wire but 56 bytes in memory.
 const ENTRY_BYTES_MEAN_MIN: usize = 4;
 
 /// Protobuf key of a message's `entries` field.

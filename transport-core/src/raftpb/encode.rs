@@ -33,7 +33,8 @@ pub(crate) fn message_len(message: &Message, nested: usize) -> usize {
 /// Estimates how many bytes an [`Output`](super::Output) will copy for a message of `length` bytes, so that space can
 /// be reserved. `kept` is the number of entry bytes that are referenced rather than copied.
 ///
-/// The result is only an estimate because `kept` is exact only for the compact form.
+/// The result is an estimate because `kept` is computed for a compact `msgappv2` frame, and may differ for a full
+/// message.
 pub(crate) fn copied_len(message: &Message, length: usize, kept: usize) -> usize {
     let snapshot = message.snapshot.as_ref().map(|snapshot| &snapshot.data);
     let payloads = [Some(&message.context), snapshot].into_iter().flatten();
@@ -88,13 +89,13 @@ pub(crate) trait MessageEntries {
     fn put_nested(&self, buffer: &mut MessageBuffer, to: &mut impl Target);
 }
 
-/// Number and size of entries. Sizes are in bytes.
+/// The number of entries in a message, and their encoded size in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EntryLengths {
     pub(crate) count: usize,
-    /// Size in a full message.
+    /// Size of the entries as nested protobuf fields of a full message.
     pub(crate) nested: usize,
-    /// Size in a compact frame.
+    /// Size of the entries with the length prefixes of a compact `msgappv2` frame.
     pub(crate) prefixed: usize,
     /// The part of `prefixed` that an [`Output`](super::Output) does not copy.
     pub(crate) kept: usize,
@@ -372,8 +373,8 @@ pub(crate) fn nested_len(length: usize) -> usize {
     1 + varint_len(length as u64) + length
 }
 
-/// Length of a varint, which stores 7 bits per byte. Multiplying by 9/64 is faster than dividing by 7 and is accurate
-/// enough.
+/// Length of a varint, which stores 7 bits per byte. Multiplying by 9/64 is faster than dividing by 7, and gives the
+/// correct length for every 64-bit value.
 #[inline]
 fn varint_len(value: u64) -> usize {
     (((value | 1).ilog2() * 9 + 73) / 64) as usize

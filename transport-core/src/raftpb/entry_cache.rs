@@ -30,11 +30,11 @@ pub struct EntryCache {
     first: u64,
     entries: VecDeque<CachedEntry>,
     runs: VecDeque<EncodedRun>,
-    /// Sequence number of the first run. Sequence numbers are never reused.
+    /// Sequence number of the first element of `runs`. Sequence numbers are never reused.
     first_run: u64,
     bytes: usize,
     bytes_max: usize,
-    /// The buffer for the next run. It is empty between calls.
+    /// The buffer into which the next `EncodedRun` is written. It is empty between calls.
     buffer: BytesMut,
     encoded: u64,
 }
@@ -53,7 +53,7 @@ impl EncodedRun {
     }
 }
 
-/// A cached entry and its location within a run.
+/// A cached entry and the location of its bytes within an `EncodedRun`.
 #[derive(Clone, Copy, Debug)]
 struct CachedEntry {
     term: u64,
@@ -61,12 +61,13 @@ struct CachedEntry {
     run: u64,
     start: usize,
     end: usize,
-    /// Length of the entry's data, which either ends at `end` or is the run's `payload`.
+    /// Length of the entry's data. Small data is copied into the `EncodedRun` and ends at offset `end`. Large data is
+    /// referenced by its `payload` field.
     data_len: usize,
 }
 
 impl CachedEntry {
-    /// Whether the entry's data is stored as the run's `payload`.
+    /// Whether the entry's data is referenced by `EncodedRun::payload` rather than copied.
     fn is_kept(&self) -> bool {
         self.data_len >= REFERENCE_BYTES_MIN
     }
@@ -77,7 +78,7 @@ impl CachedEntry {
     }
 }
 
-/// The run that is being written.
+/// An `EncodedRun` to which entries are still being added.
 struct OpenRun<'a> {
     buffer: &'a mut BytesMut,
     payload: Bytes,
@@ -248,7 +249,7 @@ impl EntryCache {
         }
     }
 
-    /// Turns the content of the buffer into a run.
+    /// Stores the entries encoded in `buffer` as a new `EncodedRun`.
     fn close_run(&mut self, payload: Bytes) {
         if self.buffer.is_empty() {
             return;
@@ -284,7 +285,7 @@ impl EntryCache {
         SharedEntries::new(pieces, count)
     }
 
-    /// Keeps the first `count` entries and drops the rest, along with any runs that become empty.
+    /// Keeps the first `count` entries and drops the rest, along with any buffers that no longer hold an entry.
     fn truncate(&mut self, count: usize) {
         if count == self.entries.len() {
             return;
@@ -302,7 +303,7 @@ impl EntryCache {
         }
     }
 
-    /// Drops the oldest runs until the cache is within its limit.
+    /// Drops the oldest buffers, and the entries in them, until the cache is within its size limit.
     fn evict(&mut self) {
         while self.bytes > self.bytes_max
             && let Some(run) = self.runs.pop_front()

@@ -69,8 +69,8 @@ impl Message {
         if unsupported_field(&message).is_none() && message.deprecated_priority == 0 {
             return common_fields(message);
         }
-        // Encoding fails only if a required field is missing, and proto3 has none. Even then, the receiver would reject
-        // the empty content.
+        // Encoding fails only if a required field is missing, and proto3 has no required fields. If it failed anyway,
+        // the wrapper would be empty and the receiver would reject it.
         let encoded = message.write_to_bytes().unwrap_or_default();
         wrapped::wrap(&common_fields(message), encoded.into())
     }
@@ -121,7 +121,7 @@ impl TryFrom<Message> for theirs::Message {
         }
         let entries = message.entries.into_iter().map(TryInto::try_into);
         let entries: Vec<theirs::Entry> = entries.collect::<Result<_, _>>()?;
-        // raft-rs only checks whether a snapshot is present, so an empty one has to be removed.
+        // raft-rs treats even an empty snapshot as present, so remove it from messages of other types.
         let wanted = message.msg_type == MessageType::Snapshot as i32;
         let snapshot = message.snapshot.filter(|s| wanted || !s.is_empty());
         Ok(theirs::Message {

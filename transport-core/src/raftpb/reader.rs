@@ -41,8 +41,7 @@ pub enum DecodeError {
     /// A member list in a configuration has more than [`CONF_STATE_IDS_MAX`](super::CONF_STATE_IDS_MAX) IDs.
     #[error("too many members in a configuration")]
     TooManyMembers,
-    /// The inner type, sender, recipient or term of a [wrapped](super::Message::is_wrapped) message differs from the
-    /// outer one.
+    /// A [wrapped](super::Message::is_wrapped) message and its wrapper disagree on the type, sender, recipient or term.
     #[error("a wrapped message does not match its content")]
     WrappedMismatch,
 }
@@ -134,8 +133,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Skips an unknown field. `known` is the message's highest known field number. A field numbered `known` or lower
-    /// only gets here if it has the wrong wire type, which is an error.
+    /// Skips an unknown field. `known` is the highest field number that the message type defines. The caller passes a
+    /// known field only if its wire type is wrong, so a field number up to `known` is an error.
     pub(super) fn skip(&mut self, key: u64, known: u64) -> Result<(), DecodeError> {
         let number = key >> 3;
         if number == 0 || number > 0x1fff_ffff {

@@ -18,7 +18,7 @@ use super::{
 #[derive(Clone, Debug)]
 pub struct SharedEntries {
     first: Bytes,
-    /// The remaining buffers. Usually there are none.
+    /// The buffers that follow `first`. Usually there are none.
     others: Box<[Bytes]>,
     count: u32,
     /// Size of the entries when encoded in a full message, in bytes.
@@ -26,8 +26,9 @@ pub struct SharedEntries {
 }
 
 impl SharedEntries {
-    /// Assembles the encoded form of `count` entries. Each item of `pieces` is either one or more entries, paired with
-    /// their size in a full message, or the payload of the previous item's last entry.
+    /// Assembles the encoded form of `count` entries from a sequence of buffers. A buffer usually holds one or more
+    /// entries, and is paired with the size that they would have in a full message. A large payload has its own buffer,
+    /// which directly follows the buffer with the rest of its entry.
     pub(super) fn new(pieces: impl Iterator<Item = (Bytes, usize)>, count: usize) -> Option<Self> {
         let mut nested = 0;
         let mut pieces = pieces.map(|(piece, in_message)| {

@@ -5,8 +5,8 @@
 //! a reserved range. Code that is unaware of wrapping therefore sees an unknown message type, never a message with
 //! fields missing.
 //!
-//! Invariant: a message is wrapped only if it would otherwise lose a field other than the hints `commit_term` and
-//! `sync_log`.
+//! Invariant: a message is wrapped only if conversion to etcd's format would lose a field. `commit_term` and `sync_log`
+//! do not count, because they are only hints.
 
 use bytes::{Bytes, BytesMut};
 
@@ -14,7 +14,7 @@ use super::{
     DecodeError, Message, MessageType, decode_message, encode_message, encoded_len, reader::Reader,
 };
 
-/// A wrapped message's type is this offset plus the type used to route it.
+/// Offset that is added to a message's routing type to form the type of its wrapper.
 const WRAPPED: i32 = 0x2000;
 /// Message types up to and including this one have the same meaning in etcd and raft-rs.
 const LAST_COMMON_TYPE: i32 = MessageType::RequestPreVoteResponse as i32;
@@ -47,8 +47,9 @@ impl Message {
         Ok(bytes.freeze())
     }
 
-    /// Whether this is a wrapper around an encoded raft-rs message, which uses a field that etcd does not have. In a
-    /// wrapper, only `to`, `from` and `term` have their usual meaning, and [`kind`](Self::kind) returns `None`.
+    /// Whether this message is a wrapper around an encoded raft-rs message. Messages are wrapped if they use a field
+    /// that etcd does not have. In a wrapper, only `to`, `from` and `term` have their usual meaning, and
+    /// [`kind`](Self::kind) returns `None`.
     ///
     /// Send wrapped messages only to members that have opted in to them.
     #[inline]
@@ -71,7 +72,7 @@ impl Message {
 pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
     let route = match common.msg_type {
         known @ 0..=LAST_COMMON_TYPE => known,
-        // Route a fork's own message types like appends, because they may be large.
+        // A message type that only a fork of raft-rs defines is routed like an append, because it may be large.
         _ => MessageType::Append as i32,
     };
     Message {
@@ -88,7 +89,8 @@ pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
 /// decoder sees the bytes.
 pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
     let common = decode_message(wrapped.context.clone())?;
-    // The transport has only validated the outer type, sender and recipient.
+    // The transport has validated only the wrapper's type, sender and recipient, so the inner message must match the
+    // wrapper.
     let outside = |m: &Message| (m.msg_type, m.to, m.from, m.term);
     match outside(&wrap(&common, Bytes::new())) == outside(wrapped) {
         true => Ok(common),

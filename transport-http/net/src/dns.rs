@@ -3,8 +3,8 @@
 //! The `domain` crate performs the exchange with each server. Its server selection is not used, because it prefers the
 //! fastest server, which may be a public one that cannot resolve private names.
 //!
-//! Invariants: a server is asked only after the ones before it have failed to respond, and a name is reported as missing
-//! only after every search domain has been tried, however many dots it has.
+//! Invariants: a server is queried only after the servers listed before it have failed to respond. A name is reported
+//! as missing only after every search domain has been tried, regardless of how many dots the name contains.
 
 mod resolv_conf;
 #[cfg(test)]
@@ -119,7 +119,8 @@ impl Dns {
         Ok(names.collect())
     }
 
-    /// Tries the candidates for a name until one has records. If none has, returns the error for the name as given.
+    /// Looks up `name` with and without each search domain, until a lookup returns records. If none does, returns the
+    /// error from the lookup of the unmodified name.
     async fn search<T, F>(
         &self,
         name: &str,
@@ -130,7 +131,7 @@ impl Dns {
     {
         let mut failure = not_found("no such host");
         for candidate in self.candidates(name) {
-            // A search domain can make a name too long.
+            // Appending a search domain can make the name too long for DNS. Skip such names.
             let Ok(parsed) = Name::vec_from_str(&candidate) else {
                 continue;
             };

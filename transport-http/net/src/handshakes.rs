@@ -15,8 +15,8 @@ transport_core::declare_metrics! {
         "An increase with any cause other than `closed` indicates a bad certificate or the wrong URL scheme.";
 }
 
-/// The causes that are covered by an alert. Their series are initialised to 0, because a rate query misses a series'
-/// first sample.
+/// The failure causes that a monitoring alert covers. Their series are initialised to 0, because a rate query would
+/// otherwise miss the first failure.
 const ALERTED: [HandshakeCause; 4] = [
     HandshakeCause::UnknownAuthority,
     HandshakeCause::Expired,
@@ -49,7 +49,8 @@ impl Side {
 pub struct HandshakeFailures {
     side: Side,
     recorder: SharedRecorder,
-    /// The series of a cause is registered with its first failure, unless it is [`ALERTED`].
+    /// One counter per cause. A counter is registered on its first failure, or at startup if the cause is in
+    /// [`ALERTED`].
     counters: [OnceLock<Counter>; HandshakeCause::ALL.len()],
     gates: [LogGate; HandshakeCause::ALL.len()],
 }

@@ -19,7 +19,8 @@ pub struct Introduction {
 }
 
 impl Introduction {
-    /// Updates the names recorded for the current handshake. Does nothing outside a watched handshake.
+    /// Applies `change` to the names recorded for the current handshake. Does nothing if the task is not running inside
+    /// [`scope`](Self::scope).
     pub fn add(change: impl FnOnce(&mut Introduction)) {
         let _ = INTRODUCTION.try_with(|introduction| change(&mut introduction.borrow_mut()));
     }

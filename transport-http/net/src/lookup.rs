@@ -1,8 +1,9 @@
 //! Host name lookup for everything that dials or binds a socket.
 //!
-//! The C library normally does this. musl, which static builds use, resolves fewer names than etcd: it skips the search
-//! list for names with `ndots` dots, and it accepts "no such host" from whichever server responds first. With musl and
-//! the feature `dns`, the lookup therefore uses this crate's DNS client, and musl only as a fallback.
+//! Lookups normally go through the C library. Static builds use musl, which fails to resolve some names that etcd
+//! resolves: it skips the search list for names with at least `ndots` dots, and it accepts "no such host" from
+//! whichever server responds first. Builds with musl and the `dns` feature therefore use this crate's DNS client, and
+//! use musl only as a fallback.
 
 #[cfg(feature = "dns")]
 mod builtin;
@@ -12,7 +13,7 @@ use std::{
     net::{SocketAddr, ToSocketAddrs},
 };
 
-/// The addresses of a host. Blocks.
+/// Resolves a host name to socket addresses. This call blocks.
 pub(crate) fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let system = || (host, port).to_socket_addrs().map(Iterator::collect);
     #[cfg(feature = "dns")]
@@ -22,12 +23,12 @@ pub(crate) fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> 
     system()
 }
 
-/// The addresses of `host:port`. Blocks.
+/// Resolves a `host:port` string to socket addresses. This call blocks.
 pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     let parts = address.rsplit_once(':');
     match parts.map(|(host, port)| (host, port.parse())) {
         Some((host, Ok(port))) if !host.starts_with('[') => lookup_host(host, port),
-        // An IPv6 address, or invalid input for which the standard library provides the error.
+        // Leave IPv6 addresses to the standard library, which also produces the error for invalid input.
         _ => address.to_socket_addrs().map(Iterator::collect),
     }
 }

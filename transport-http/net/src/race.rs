@@ -15,8 +15,9 @@ const ATTEMPTS_MAX: usize = 8;
 /// How long an attempt runs before the next one starts (RFC 8305, section 5).
 const STAGGER: Duration = Duration::from_millis(250);
 
-/// Returns the first success and drops the other attempts. An attempt starts when the one before it has failed or has
-/// run for 250 ms. Returns the first error if all fail, and `None` if there are no attempts.
+/// Runs the attempts with staggered starts, returns the first success, and drops the other attempts. Each attempt
+/// starts when the previous one has failed or has run for 250 ms. Returns the first error if all fail, and `None` if
+/// there are no attempts.
 pub async fn race<T, E, F>(attempts: Vec<F>) -> Option<Result<T, E>>
 where
     F: Future<Output = Result<T, E>>,

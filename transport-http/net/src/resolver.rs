@@ -23,7 +23,7 @@ use crate::lookup::lookup_host;
 /// changes quickly.
 const CACHED: Duration = Duration::from_secs(1);
 /// Maximum number of cached hosts. When the cache is full of pending lookups, a dial to a new host fails. A cluster has
-/// only a handful of hosts, so more can only come from request headers.
+/// only a handful of hosts, so the limit can only be reached through URLs that senders supply in request headers.
 const HOSTS_MAX: usize = 256;
 
 /// Asks the system for the addresses of a host. Blocks.
@@ -67,7 +67,7 @@ impl Resolver {
         resolved.map_err(|error| io::Error::new(error.kind(), error))
     }
 
-    /// The current lookup of a host, or a new one if there is none or its result is old.
+    /// Returns the pending or cached lookup for `host`. Starts a new lookup if there is none or its result has expired.
     fn lookup(&self, host: &str) -> io::Result<Lookup> {
         let mut hosts = self.hosts.lock();
         let is_old = |lookup: &Lookup| lookup.peek().is_some_and(|(at, _)| at.elapsed() >= CACHED);

@@ -73,8 +73,8 @@ fn remove_stale(path: &Path) -> io::Result<()> {
 
 impl Drop for UnixSocket {
     fn drop(&mut self) {
-        // Unlink before closing the socket, because afterwards the file may belong to the next process. It may already
-        // be gone.
+        // Remove the file before closing the socket, because once the socket is closed, another process may bind the
+        // same path. Errors are ignored, since the file may already be gone.
         let _ = fs::remove_file(&self.file);
     }
 }

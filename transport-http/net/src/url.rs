@@ -9,7 +9,8 @@ use crate::error::UrlError;
 
 /// A peer's base URL: scheme, host and port, nothing else.
 ///
-/// In `unix://name:port` and, with TLS, `unixs://name:port`, `name:port` is a Unix socket in the working directory.
+/// A URL of the form `unix://name:port` (or `unixs://name:port` with TLS) refers to a Unix socket file called
+/// `name:port` in the working directory.
 ///
 /// etcd: client/pkg/types/urls.go, `NewURLs`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -135,7 +136,7 @@ impl PeerUrl {
         self.socket.as_deref()
     }
 
-    /// `host:port` as written in the URL, or the name of the socket, for the `Host` header.
+    /// Returns the value for the `Host` header: `host:port` as written in the URL, or the name of the Unix socket.
     pub fn authority(&self) -> &str {
         self.text.rsplit('/').next().unwrap_or_default()
     }

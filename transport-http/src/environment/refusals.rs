@@ -24,7 +24,8 @@ macro_rules! gated {
     };
 }
 
-/// Rate-limited warnings about rejected input. All senders share the limits, because anyone can claim a new ID.
+/// Rate-limited warnings about rejected input. The rate limits are shared by all senders, because a sender could evade
+/// a per-sender limit by claiming a new ID.
 pub(crate) struct RefusalLog {
     local: Identity,
     gates: Gates,

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::error::ClientError;
 
-/// How long an idle connection is kept. Servers wait longer before they close theirs.
+/// How long an idle connection stays in the pool. This is shorter than the idle timeout of servers.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 
 /// Sends requests to other members. It opens a connection per request, unless [`keeping`](Client::keeping) is set.
@@ -147,7 +147,7 @@ struct KeptConnections {
 }
 
 impl KeptConnections {
-    /// The most recently used connection to `url` that is still open.
+    /// Removes and returns the most recently used connection to `url` that is still open.
     async fn take(&self, url: &Arc<PeerUrl>) -> Option<HttpConnection> {
         loop {
             let mut connection = {

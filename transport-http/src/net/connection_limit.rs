@@ -23,10 +23,10 @@ const RETRY: Duration = Duration::from_millis(250);
 
 /// Limits the open connections of one port, or of several ports together. Clones share the limit.
 ///
-/// A connection is pending until its first request, and idle while it has no request in progress. At the limit, the
-/// connection that has been idle longest is evicted to admit a new one. If none is idle, or more than a quarter are
-/// pending, the oldest pending connection is evicted instead, so that a flood of silent connections cannot displace
-/// real clients. If all connections are in use, new ones wait.
+/// A connection is pending until its first request, and idle whenever it has no request in progress after that. At the
+/// limit, the connection that has been idle longest is evicted to admit a new one. If no connection is idle, or more
+/// than a quarter are pending, the oldest pending connection is evicted instead. This keeps a flood of silent
+/// connections from displacing real clients. If all connections are in use, new ones wait.
 ///
 /// Invariant: at most `max` permits exist.
 #[derive(Clone)]
@@ -163,7 +163,7 @@ impl ConnectionPermit {
         self.0.add_request();
     }
 
-    /// Marks the connection as in use until the result is dropped.
+    /// Marks the connection as in use until the returned guard is dropped.
     #[doc(hidden)]
     pub fn begin_request(&self) -> OpenRequest {
         self.0.add_request();

@@ -16,7 +16,7 @@ use crate::error::ClientError;
 /// Timeout for the TLS handshake on an open connection (the same as in etcd: client/pkg/transport/transport.go).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The usual [`Dialer::read_bytes`].
+/// The default value of [`Dialer::read_bytes`].
 pub(crate) const READ_BYTES: usize = 16 << 10;
 
 /// A connector and the timeouts for its connections.
@@ -31,9 +31,9 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Connects to the first of the peer's URLs that accepts a connection, starting with the current URL, and makes it
-    /// current. If all fail, the picker advances to the next URL. Cancel-safe: dropping the future closes any
-    /// connections it has opened.
+    /// Connects to one of the peer's URLs, trying the current URL first. The first URL that accepts a connection
+    /// becomes the current one. If all fail, the picker advances to the next URL. Cancel-safe: dropping the future
+    /// closes any connections it has opened.
     pub(crate) async fn connect_any(
         &self,
         picker: &UrlPicker,

@@ -37,7 +37,8 @@ use crate::error::{ClientError, EndedAfterHandshake};
 /// Error messages are typically a few dozen bytes.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// How long a server may take to reject a certificate. It may need DNS lookups for the certificate's names.
+/// How long a server may take to reject a client certificate. The server may first need to look up the certificate's
+/// names in DNS.
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(5);
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
@@ -86,7 +87,7 @@ impl HttpConnection {
         })
     }
 
-    /// The URL it is connected to.
+    /// Returns the URL that this connection was opened to.
     pub(crate) fn url(&self) -> &Arc<PeerUrl> {
         &self.url
     }
@@ -164,7 +165,7 @@ impl HttpConnection {
         Ok(head)
     }
 
-    /// Converts the error for a request that received no response.
+    /// Converts hyper's error for a request that received no response into a `ClientError`.
     fn unanswered(&self, error: hyper::Error) -> ClientError {
         let error = failed(&self.url, error, false);
         let is_new = self.body.is_none() && self.opened.elapsed() < REFUSAL_DELAY_MAX;
@@ -205,8 +206,9 @@ impl HttpConnection {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, ClientError>>> {
-        // The driver and the body wake each other for every chunk. Both run on this task, so that would reschedule it
-        // needlessly. Register the task's waker only when no chunk is ready.
+        // hyper's connection driver and the response body wake each other for every chunk. Both run on this task, so
+        // those wake-ups would reschedule it needlessly. Poll with a no-op waker first, and register the task's waker
+        // only if no chunk is ready.
         let quiet = &mut Context::from_waker(Waker::noop());
         self.drive(quiet);
         let mut frame = self.poll_body(quiet);

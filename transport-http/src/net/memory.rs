@@ -126,7 +126,7 @@ impl MemoryNetwork {
             .store(true, Ordering::SeqCst);
     }
 
-    /// Returns the faults of the open connections. New connections get their own.
+    /// Returns the fault state shared by the open connections, and installs a fresh one for connections opened later.
     fn replace_faults(&self) -> Arc<Faults> {
         std::mem::take(&mut *self.shared.faults.lock())
     }

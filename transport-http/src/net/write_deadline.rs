@@ -42,7 +42,8 @@ impl WriteDeadline {
         Arc::clone(&self.is_blocked)
     }
 
-    /// Returns the outcome of a write. A write that has been pending for the whole timeout becomes an error.
+    /// Applies the write timeout to the result of polling a write: a write that has been pending for the whole timeout
+    /// fails.
     fn bound<T>(
         &mut self,
         cx: &mut Context<'_>,

@@ -32,7 +32,8 @@ pub(crate) struct Activity {
     status: Mutex<CloseableStatus>,
     active: Gauge,
     disconnected: Counter,
-    /// Events are sent while `status` is locked, so they are ordered like the status changes.
+    /// Publishes link events. They are sent while `status` is locked, so subscribers see them in the order of the
+    /// status changes.
     links: broadcast::Sender<LinkEvent>,
     pub(crate) sent_bytes: AtomicU64,
     pub(crate) received_bytes: AtomicU64,
@@ -48,7 +49,8 @@ struct CloseableStatus {
     last_error: Option<String>,
 }
 
-/// A guard held while a stream from the peer is open. The peer sends at least link heartbeats on the stream.
+/// A guard that keeps the peer marked active while a stream from it is open. Even an idle stream carries link
+/// heartbeats.
 pub(crate) struct OpenStream<'a>(&'a Activity);
 
 impl Drop for OpenStream<'_> {

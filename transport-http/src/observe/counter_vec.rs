@@ -40,8 +40,8 @@ impl CounterVec {
         }
     }
 
-    /// Registers the series for these values up front. Alerts need this, because a rate query misses a series' first
-    /// sample.
+    /// Registers the series for these label values up front, starting at 0. Alerts need this, because a rate query
+    /// would otherwise miss the first increment.
     pub(crate) fn starting_at_zero(self, values: impl IntoIterator<Item = &'static str>) -> Self {
         for value in values {
             self.register(value).counter.increment(0);

@@ -11,14 +11,14 @@ use std::{
 use parking_lot::Mutex;
 use transport_core::MemberId;
 
-/// Maximum number of remotes learned from requests that get their own series over the transport's lifetime. Further
-/// remotes share the label `other`.
+/// Limits metric cardinality for remotes that are learned from request headers. Over the transport's lifetime, at most
+/// this many get their own series. Further remotes share the label value `other`.
 const INTRODUCED_MAX: usize = 1024;
 const OTHER: &str = "other";
 /// The labels that hold a peer's ID.
 const LABELS: [&str; 3] = ["Remote", "To", "From"];
 
-/// The series of removed peers and remotes. Clones share them.
+/// Tracks the metric series that belong to removed peers and remotes. Clones share the same state.
 ///
 /// A recorder cannot delete a series. Pass each scrape through [`strip`](EndedSeries::strip) to leave these series out.
 /// They reappear, with their old counts, when the peer is added again.
@@ -88,7 +88,7 @@ impl EndedSeries {
         }
     }
 
-    /// Removes these series from the text of a scrape.
+    /// Removes the series of removed peers and remotes from the text of a metrics scrape.
     pub fn strip(&self, text: String) -> String {
         let series = self.0.lock();
         if series.ended.is_empty() {

@@ -38,7 +38,7 @@ pub(crate) fn message_type(message: &Message) -> &'static str {
     name.unwrap_or(&"unknown")
 }
 
-/// Whether etcd would report this drop as a full buffer.
+/// Whether etcd would log a message dropped for this reason as "sending buffer is full".
 pub(crate) fn is_buffer_full(reason: DropReason) -> bool {
     matches!(
         reason,

@@ -24,33 +24,33 @@ pub(crate) const UNKNOWN_SNAPSHOT_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
 /// The `Remote` label of a member that is neither a peer nor a remote.
 const UNKNOWN_REMOTE: &str = "unknown";
 
-/// The drop reasons that are covered by an alert.
+/// The drop reasons that indicate overload. A monitoring alert covers them.
 const OVERLOAD: [DropReason; 4] = [
     DropReason::ControlFull,
     DropReason::BulkFull,
     DropReason::ProcessFull,
     DropReason::TooLong,
 ];
-/// The reasons why a stream can close. An alert covers all of them.
+/// The reasons why a stream can close. A monitoring alert covers all of them.
 pub(crate) const STREAM_ENDS: [&str; 4] = ["ended", "connection", "frame", "silent"];
 
-/// Only one in this many batches is timed, because reading the clock and updating the histogram cost as much as a small
-/// message.
+/// Only one in this many batches is timed, because reading the clock and updating the histogram cost as much as
+/// handling a small message.
 pub(crate) const TIMED_EVERY: u32 = 16;
 
 /// The metrics of one transport.
 pub(crate) struct Metrics {
     recorder: SharedRecorder,
     local: String,
-    /// `received_bytes` of link heartbeats.
+    /// Counts the bytes of received link heartbeats.
     pub(crate) received_heartbeat_bytes: Counter,
-    /// Entries that were encoded.
+    /// Counts the log entries that were encoded for sending.
     pub(crate) entry_encodes: Counter,
     /// Connections to the peer port that failed before their first request.
     pub(crate) handshakes: HandshakeFailures,
-    /// Messages to members that are neither peers nor remotes.
+    /// Counts messages dropped because the recipient is neither a peer nor a remote.
     pub(crate) unrouted: DroppedMessages,
-    /// Posted messages from members that are neither peers nor remotes.
+    /// Counts dropped messages that were posted by a member that is neither a peer nor a remote.
     pub(crate) posted_by_strangers: DroppedMessages,
     /// The series of removed peers.
     pub(crate) ended: EndedSeries,
@@ -75,7 +75,8 @@ impl Metrics {
         self.handles(self.ended.begin(id))
     }
 
-    /// Handles for a remote learned from a request. Only a bounded number of these get their own series.
+    /// Returns the metric handles for a remote that was learned from request headers. Only a limited number of such
+    /// remotes get their own series.
     pub(crate) fn introduced(&self, id: MemberId) -> PeerMetrics {
         self.handles(self.ended.begin_bounded(id))
     }
@@ -120,7 +121,7 @@ impl Metrics {
             .increment(1);
     }
 
-    /// Handles for a snapshot to `to`.
+    /// Returns the metric handles for sending a snapshot to member `to`.
     pub(crate) fn snapshot_send(&self, to: MemberId) -> SnapshotMetrics {
         let id = to.to_string();
         let label = [("To", id.as_str())];
@@ -138,7 +139,7 @@ impl Metrics {
         (SNAPSHOT_RESUMES.counter(&self.recorder, &[("To", id.as_str())])).increment(1);
     }
 
-    /// The progress of a snapshot to or from `peer`, whose label is `remote`.
+    /// Creates a progress tracker for a snapshot sent to or received from `peer`. `remote` is the peer's label value.
     pub(crate) fn progress(
         &self,
         peer: MemberId,
@@ -152,7 +153,8 @@ impl Metrics {
         Progress::new(peer, direction, total, gauges)
     }
 
-    /// Handles for a snapshot from `from`: the ID of a peer or remote, or [`UNKNOWN_SNAPSHOT_SENDER`].
+    /// Returns the metric handles for receiving a snapshot. `from` is the ID of a peer or remote, or
+    /// [`UNKNOWN_SNAPSHOT_SENDER`].
     pub(crate) fn snapshot_receive(&self, from: &str) -> SnapshotMetrics {
         let label = [("From", from)];
         SnapshotMetrics {
@@ -188,7 +190,7 @@ pub(crate) struct PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// Handles for the peer's queue of this name.
+    /// Returns the metric handles for the peer's queue named `queue`.
     pub(crate) fn queue(&self, queue: &'static str) -> QueueMetrics {
         let remote = self.remote.as_str();
         let labels = [("Remote", remote), ("queue", queue)];
@@ -226,7 +228,7 @@ impl PeerMetrics {
 pub(crate) struct StreamOutMetrics {
     pub(crate) attached: Gauge,
     pub(crate) flush_bytes: Histogram,
-    /// Writes by cause: `drained`, `full` or `heartbeat`.
+    /// Counts writes, labelled by what triggered them: `drained`, `full` or `heartbeat`.
     pub(crate) flushes: CounterVec,
     pub(crate) encode_seconds: Histogram,
 }
@@ -238,7 +240,7 @@ pub(crate) struct StreamInMetrics {
     pub(crate) decode_seconds: Histogram,
 }
 
-/// Handles for one queue. All peers share the histogram.
+/// The metric handles for one queue. The wait time histogram is shared by all peers.
 pub(crate) struct QueueMetrics {
     pub(crate) bytes: Gauge,
     pub(crate) wait: Histogram,

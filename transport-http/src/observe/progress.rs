@@ -16,8 +16,8 @@ pub(crate) struct Progress {
     /// Total size in bytes. Unknown if the sender is an etcd member.
     total: Option<u64>,
     done: u64,
-    /// Total and transferred bytes. They are updated by deltas, because a transfer may start before the previous one is
-    /// dropped.
+    /// Gauges for the total and the transferred bytes. They are incremented and decremented rather than set, because a
+    /// new transfer may start before the previous transfer's `Progress` is dropped.
     gauges: [Gauge; 2],
     logged_at: Instant,
 }

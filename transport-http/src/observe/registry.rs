@@ -110,12 +110,13 @@ transport_core::declare_metrics! {
         "A steady increase means that a removed member, or a member of another cluster, is still trying to connect.";
 }
 
-/// The metrics that a transport and its parts can record, with their buckets and help texts.
+/// Returns all metrics that the transport can record, with their buckets and help texts.
 pub fn declared_metrics() -> Vec<Metric> {
     [ALL, transport_http_net::internal::METRICS].concat()
 }
 
-/// Bucket bounds of each histogram of this crate, for the exporter. Those of `etcd_*` histograms are etcd's.
+/// Returns the bucket bounds of each histogram in this crate, for configuring the exporter. The `etcd_*` histograms use
+/// the same bounds as etcd.
 pub fn histogram_buckets() -> Vec<(&'static str, Vec<f64>)> {
     let bounds = |metric: Metric| Some((metric.name, metric.buckets?.bounds()));
     declared_metrics().into_iter().filter_map(bounds).collect()

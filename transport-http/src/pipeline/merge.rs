@@ -10,15 +10,15 @@ use transport_core::raftpb::{Message, MessageType};
 
 use crate::queue::encoded_message::EncodedMessage;
 
-/// Maximum size of a merged message, in bytes. This matches etcd's message size and nginx's default body limit.
-/// Remaining appends go in the next POST.
+/// Maximum size of a merged message, in bytes. This matches etcd's maximum message size and nginx's default request
+/// body limit. Remaining appends go in the next POST.
 pub(super) const MERGED_BYTES_MAX: usize = 1 << 20;
 
 /// The body of one POST.
 pub(super) struct Merged {
     pub(super) body: Bytes,
     pub(super) messages: usize,
-    /// Log entries that were not encoded yet.
+    /// Number of log entries that had to be encoded for this body because they were not encoded already.
     pub(super) encoded_entries: u64,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn encode(
     }
 }
 
-/// Whether both are appends from the same leader and term, and therefore from the same log.
+/// Whether both messages are appends from the same leader and term, and therefore from the same log.
 fn is_same_flow(one: &Message, other: &Message) -> bool {
     let flow = |message: &Message| (message.msg_type, message.from, message.term);
     one.kind() == Some(MessageType::Append) && flow(one) == flow(other)

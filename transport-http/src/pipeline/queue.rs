@@ -30,7 +30,8 @@ const IDLE_MAX: Duration = Duration::from_secs(4);
 /// worker count is protected by the same lock as the queue.
 pub(crate) struct PipelineQueue {
     state: Mutex<PipelineState>,
-    /// Whether this is an append-only queue, which has a single worker and is limited only by size in bytes.
+    /// Whether this queue carries only Raft appends, in order. Such a queue has a single worker, and is limited in
+    /// bytes but not in number of messages.
     pub(crate) is_ordered: bool,
     arrived: Notify,
     pub(crate) dropped: DroppedMessages,
@@ -39,7 +40,7 @@ pub(crate) struct PipelineQueue {
 struct PipelineState {
     lane: MeteredLane<EncodedMessage>,
     workers: usize,
-    /// Workers that wait for a message.
+    /// Number of workers that are waiting for a message.
     idle: usize,
 }
 
@@ -88,7 +89,7 @@ impl PipelineQueue {
             return Ok(());
         }
         drop(state);
-        // The worker that became idle last has the most recently used connection.
+        // Wake the worker that became idle last, because it has the most recently used connection.
         self.arrived.notify_last();
         Ok(())
     }
@@ -103,8 +104,9 @@ impl PipelineQueue {
         self.state.lock().lane.clear(reason)
     }
 
-    /// Waits for the next message. A heartbeat and a heartbeat response are returned together, as are ordered appends.
-    /// Returns false if no message arrived within [`IDLE_MAX`], in which case the worker must exit.
+    /// Waits for the next message and moves it to `into`. A queued heartbeat and heartbeat response are moved together,
+    /// and an ordered queue moves a batch of appends. Returns false if no message arrived within [`IDLE_MAX`], in which
+    /// case the worker must exit.
     pub(crate) async fn pop(&self, into: &mut Vec<EncodedMessage>) -> bool {
         let until = Instant::now() + IDLE_MAX;
         let bytes_max = if self.is_ordered { MERGED_BYTES_MAX } else { 1 };

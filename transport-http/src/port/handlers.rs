@@ -264,8 +264,8 @@ impl<R: Raft> Transport<R> {
         response
     }
 
-    /// Counts a failure, labelled with the sender's ID only if it is known. Arbitrary IDs would make cardinality
-    /// unbounded.
+    /// Counts a failure to receive a message. The sender's ID is used as a label only if it belongs to a known peer or
+    /// remote, because arbitrary IDs would make the metric's cardinality unbounded.
     pub(super) fn count_received_failure(&self, from: Option<MemberId>) {
         match from.and_then(|from| self.roster().context(from).cloned()) {
             Some(sender) => sender.metrics.received_failures.increment(1),

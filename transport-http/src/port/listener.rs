@@ -58,7 +58,7 @@ impl<R: Raft> Transport<R> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
         let env = &self.0.env;
-        // A concurrent `stop` waits for this token, and so for the task that is started here.
+        // Hold a tracker token, so that a concurrent `stop` also waits for the task that is started here.
         let _token = env.tracker.token();
         if env.cancel.is_cancelled() {
             return Err(io::Error::other("the transport is stopped"));
@@ -188,7 +188,8 @@ where
         self.shutdown.run_until_cancelled(watched).await?.ok()
     }
 
-    /// Serves a connection. It counts as in use during each request, and permanently once it carries a stream.
+    /// Serves a connection. The connection limit treats it as in use during each request, and permanently once it
+    /// carries a stream.
     async fn serve(
         self: &Arc<Self>,
         io: BoxIo,
@@ -206,16 +207,17 @@ where
                 None => Ok(()),
             }
         };
-        // Check for cancellation first: a connection that is blocked on its socket would not notice that it was
-        // replaced.
+        // Check for cancellation first. A stream that is blocked on its socket would otherwise not notice that a newer
+        // connection has replaced it.
         if let Some(Err(error)) = end.0.run_until_cancelled(serving).await {
             // The peer has closed the connection or does not speak HTTP.
             tracing::debug!(remote = %remote, error, "peer connection ended");
         }
     }
 
-    /// Serves requests with hyper until the connection closes or a stream request is accepted, and returns that stream.
-    /// The stream continues without hyper, whose buffers would dominate an idle peer's memory use.
+    /// Serves requests with hyper until the connection closes or a stream request is accepted. In the latter case,
+    /// returns a writer for the stream. The writer does not use hyper, whose buffers would dominate an idle peer's
+    /// memory use.
     async fn serve_requests(
         self: &Arc<Self>,
         io: BoxIo,
@@ -244,7 +246,8 @@ where
                 if let Some(permit) = permit.filter(|_| response.body().is_stream()) {
                     permit.activate();
                 }
-                // HTTP/1.0 has no chunks, so hyper serves the stream until the connection closes.
+                // HTTP/1.0 has no chunked encoding, so for such a request hyper itself serves the stream until the
+                // connection closes.
                 if version < Version::HTTP_11 || !response.body().is_stream() {
                     return Ok::<_, Infallible>(response);
                 }
@@ -265,7 +268,7 @@ where
             );
         let requests = poll_fn(|cx| {
             if self.shutdown.is_cancelled() {
-                // The current request is the last one.
+                // Let the current request finish, and then close the connection.
                 Pin::new(&mut connection).graceful_shutdown();
             }
             let ended = Pin::new(&mut connection).poll(cx);

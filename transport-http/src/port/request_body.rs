@@ -28,7 +28,7 @@ struct BodyProgress {
 }
 
 impl BodyProgress {
-    /// Adds a chunk. Returns whether the sender is fast enough.
+    /// Records a chunk of `bytes` and the time spent waiting for it. Returns whether the sender meets the minimum rate.
     fn add(&mut self, bytes: usize, waited: Duration) -> bool {
         self.bytes += bytes as u64;
         self.waited += waited;
@@ -46,7 +46,7 @@ fn too_slow(text: &'static str) -> Option<io::Result<Bytes>> {
 }
 
 impl TimedBody {
-    /// A body whose sender may be silent for `silence_max`.
+    /// Wraps `body`, allowing the sender to be silent for at most `silence_max`.
     pub(crate) fn new(body: PeerBody, limits: &Limits, silence_max: Duration) -> Self {
         TimedBody {
             body,

@@ -30,7 +30,7 @@ use crate::{
 };
 
 impl<R: Raft> Transport<R> {
-    /// Handles `POST /raft/snapshot`, or a request for the resumable transfer with this ID.
+    /// Handles `POST /raft/snapshot` or, if a transfer ID is given, a request that belongs to that resumable transfer.
     pub(super) async fn serve_snapshot(
         &self,
         transfer: Option<u64>,
@@ -53,7 +53,7 @@ impl<R: Raft> Transport<R> {
     async fn serve_whole(&self, request: Request<PeerBody>) -> Result<Response<PeerBody>, Verdict> {
         let from = self.check_sender(request.method(), request.headers())?;
         let mut body = self.snapshot_body(request);
-        // Acquire the permit first, because the message itself may be large.
+        // Acquire the receive permit before reading the Raft message, because even the message may be large.
         let _permit = self.receive_permit()?;
         let mut envelope = self.read_envelope(from, &mut body).await?;
         let first = std::mem::take(&mut envelope.database);
@@ -91,7 +91,8 @@ impl<R: Raft> Transport<R> {
 
     pub(super) fn snapshot_body(&self, request: Request<PeerBody>) -> TimedBody {
         let limits = &self.0.env.config.limits;
-        // The sender sends nothing while its disk stalls, so use the longer timeout.
+        // A sender whose disk stalls sends nothing for a while, so use the snapshot chunk timeout rather than the
+        // shorter read timeout.
         TimedBody::new(request.into_body(), limits, limits.snapshot_chunk_timeout)
     }
 
@@ -118,7 +119,7 @@ impl<R: Raft> Transport<R> {
         })
     }
 
-    /// Stores a database of `length` bytes, if that is known, and then passes the message to Raft.
+    /// Stores the database and then passes the message to Raft. `length` is the database size in bytes, if known.
     pub(super) async fn receive_snapshot(
         &self,
         envelope: Envelope,
@@ -209,8 +210,8 @@ pub(super) fn refused(error: ProcessError) -> Verdict {
     Verdict::SnapshotRefused { cause }
 }
 
-/// Counts a snapshot that is being received. It counts as failed unless [`succeed`](Self::succeed) is called, so that
-/// an interrupted transfer is counted too.
+/// A guard that records the metrics of an incoming snapshot. The snapshot counts as failed unless
+/// [`succeed`](Self::succeed) is called, so that interrupted transfers are counted too.
 struct ReceivedSnapshot {
     metrics: SnapshotMetrics,
     begun: Instant,

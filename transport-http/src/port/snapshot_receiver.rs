@@ -111,7 +111,8 @@ pub(super) async fn save(
     let (sink, limits) = (Arc::clone(&env.config.snapshot_sink), &env.config.limits);
     let (reserve, message) = (limits.snapshot_disk_reserve_bytes, message.clone());
     let begin = move |sink| DatabaseWriter::begin(sink, reserve, &message, progress);
-    // Long enough that the request handler detects a silent sender first.
+    // The writer task's timeout is longer than the request handler's, so that the handler detects a silent sender
+    // first.
     let within = RESUME_TIMEOUT.max(limits.snapshot_chunk_timeout.saturating_mul(2));
     let saving = (env.tracker).spawn_on(write(sink, begin, pieces, within), &env.runtime);
     saving.await.map_err(unsaved)?.map_err(unsaved)
@@ -193,7 +194,8 @@ async fn write(
     let mut writing = step(blocks, move || begin(sink)).await?;
     loop {
         let next = pieces.next(within).await;
-        // After an error the writer is dropped on this thread, because it deletes the file.
+        // The writer is moved into the closure so that, after an error, it is dropped on the blocking thread. Dropping
+        // it deletes the file.
         let written = step(blocks, move || {
             for piece in next {
                 match piece {

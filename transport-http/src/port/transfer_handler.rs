@@ -45,7 +45,7 @@ async fn feed(
 ) -> io::Result<()> {
     let mut decoder = BlockDecoder::new(*offset, transfer.length);
     first.into_iter().for_each(|piece| decoder.feed(piece));
-    // If the task has exited, its result holds the cause.
+    // If the writer task has exited, the loop ends without an error. The task's own result reports the cause.
     while let Ok(room) = transfer.pieces.reserve().await {
         if let Some(block) = decoder.next_block().map_err(io::Error::other)? {
             *offset += block.length as u64;
@@ -98,7 +98,7 @@ impl<R: Raft> Transport<R> {
                 (Arc::clone(&known), database, Some(message))
             }
             None => {
-                // Acquire the permit first, because the message itself may be large.
+                // Acquire the receive permit before reading the Raft message, because even the message may be large.
                 let permit = self.receive_permit()?;
                 let mut envelope = self.read_envelope(from, &mut body).await?;
                 let first = std::mem::take(&mut envelope.database);
@@ -126,7 +126,8 @@ impl<R: Raft> Transport<R> {
         answer.ok_or_else(is_replaced)?
     }
 
-    /// Redelivers the message with a newer term. After an election, Raft ignores the message that started the transfer.
+    /// Passes the snapshot message to Raft again if its term is newer than the last one delivered. This is needed after
+    /// an election, when Raft ignores the original message because of its old term.
     async fn deliver_in_later_term(
         &self,
         transfer: &Transfer,

@@ -55,7 +55,8 @@ impl EncodedMessage {
         self.message
     }
 
-    /// Number of log entries that are still to be encoded. The entries of a read or a proposal are not from the log.
+    /// Number of log entries in this message that have not been encoded yet. Only appends count, because the entries in
+    /// a read request or a proposal do not come from the log.
     pub(crate) fn own_entries(&self) -> u64 {
         match is_append(&self.message) {
             true => self.message.entries.len() as u64,
@@ -94,10 +95,10 @@ impl Queued for EncodedMessage {
     }
 }
 
-/// The messages passed to one `send` call, consumed in consecutive runs for the same peer and channel.
+/// The messages passed to one `send` call. They are consumed in order, in groups that share a peer and a channel.
 pub(crate) struct EncodedMessages<'a> {
     messages: MessageBatch<'a>,
-    /// One for each message, or empty if no entries are shared.
+    /// The encoded entries of each message, in the same order as `messages`. Empty if no entries are shared.
     entries: vec::IntoIter<Option<SharedEntries>>,
 }
 
@@ -119,7 +120,7 @@ impl<'a> EncodedMessages<'a> {
         self.next_if(|_| true)
     }
 
-    /// Takes the next message if it belongs to the current run.
+    /// Takes the next message if `belongs` returns true for it.
     #[inline]
     pub(crate) fn next_if(
         &mut self,
@@ -140,7 +141,7 @@ impl MessageBatch<'_> {
         self.0.as_slice().first()
     }
 
-    /// Takes the next message if it belongs to the current run.
+    /// Takes the next message if `belongs` returns true for it.
     #[inline]
     pub(crate) fn next_if(&mut self, belongs: impl FnOnce(&Message) -> bool) -> Option<Message> {
         if self.first().is_some_and(belongs) {
@@ -165,7 +166,7 @@ pub(crate) struct SentEntries {
 
 struct SentState {
     cache: EntryCache,
-    /// Whether no append was sent since this was set.
+    /// Set by `clear_if_idle`, and cleared whenever an append is sent.
     is_idle: bool,
 }
 
@@ -180,8 +181,8 @@ impl SentEntries {
         }
     }
 
-    /// Encodes the entries of appends that are not in the cache yet. All messages with the same entry refer to the same
-    /// bytes.
+    /// Replaces the entries of each append with their encoded form, encoding only those that are not cached yet.
+    /// Messages that contain the same entry share its bytes.
     pub(crate) fn share<'a>(&self, messages: &'a mut Vec<Message>) -> EncodedMessages<'a> {
         let mut state = self.state.lock();
         state.is_idle = false;
@@ -208,7 +209,7 @@ impl SentEntries {
     }
 }
 
-/// Whether any of the messages has entries, which other peers may get too.
+/// Whether any of the messages is an append with entries. Such entries may be sent to other peers too.
 pub(crate) fn has_appends(messages: &[Message]) -> bool {
     messages.iter().any(is_append)
 }

@@ -9,7 +9,7 @@ use transport_core::{
 
 use crate::observe::metrics::{DroppedMessages, QueueMetrics};
 
-/// A [`Lane`] with metrics. Its user keeps it behind a lock.
+/// A [`Lane`] that records metrics. It is not synchronized, so keep it behind a lock.
 ///
 /// Invariant: every enqueued message is either dequeued or counted as dropped.
 pub(crate) struct MeteredLane<T = Message> {
@@ -106,7 +106,7 @@ impl<T: Queued> MeteredLane<T> {
         dropped
     }
 
-    /// Counts messages that were dropped before or after this queue.
+    /// Counts messages that were dropped outside this queue, either before being queued or after being dequeued.
     pub(crate) fn dropped(&self, reason: DropReason, count: usize) {
         self.metrics.dropped.count(reason, count);
     }

@@ -21,7 +21,7 @@ pub(crate) struct LinkSpeed {
 }
 
 impl LinkSpeed {
-    /// Adds bytes that were sent, and the time that they have waited for the link.
+    /// Records that `bytes` were sent, and how long the sender waited for the network to accept them.
     pub(crate) fn add(&mut self, bytes: usize, waited: Duration) {
         self.bytes += bytes as u64;
         self.waited += waited;

@@ -8,7 +8,7 @@ use std::{
 
 use super::traits::SnapshotSource;
 
-/// A [`SnapshotSource`] for a file. Its transfer resumes after a broken connection.
+/// A [`SnapshotSource`] that reads the database from a file. It supports resuming a transfer after a broken connection.
 ///
 /// The file must not change while it is sent. It may be deleted, or replaced by a rename.
 #[derive(Debug)]
@@ -18,11 +18,11 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens a regular file. An error names the path.
+    /// Opens a regular file. The error message includes the path.
     pub fn open(path: impl AsRef<Path>) -> io::Result<SnapshotFile> {
         let path = path.as_ref();
         let open = || {
-            // This comes first, because opening a pipe would wait for its writer.
+            // Check the file type before opening it, because opening a named pipe would block until it has a writer.
             if !path.metadata()?.is_file() {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidInput,

@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //!
-//! * At most one transfer is active, fed by one request at a time. An unfinished transfer can be replaced only by a
-//!   snapshot from the same or a later term.
-//! * The offset covers exactly the blocks passed to the writer task.
-//! * A finished transfer is remembered, so a lost response can be repeated and Raft receives the message once per term.
+//! * At most one transfer is active, and only one request at a time supplies its data. An unfinished transfer can be
+//!   replaced only by a snapshot from the same or a later term.
+//! * The resume offset equals the number of database bytes that have been passed to the writer task.
+//! * The outcome of a finished transfer is kept, so that a lost response can be repeated and Raft receives the message
+//!   only once per term.
 
 use std::{
     io,
@@ -33,7 +34,7 @@ pub(crate) enum Piece {
     Broken(io::Error),
 }
 
-/// The newest transfer to this member.
+/// Holds the most recent incoming snapshot transfer, if any.
 #[derive(Default)]
 pub(crate) struct Transfers(Mutex<Option<Arc<Transfer>>>);
 
@@ -43,14 +44,14 @@ pub(crate) struct Transfer {
     pub(crate) sender: MemberId,
     /// The index of the snapshot.
     pub(crate) index: u64,
-    /// The term of its last request.
+    /// The highest Raft term in any request of this transfer.
     pub(crate) term: AtomicU64,
     /// The latest term in which the message was delivered to Raft, or will be delivered by the writer task.
     pub(crate) delivered_term: AtomicU64,
     pub(crate) length: u64,
-    /// Locked by the request that feeds the transfer.
+    /// Number of database bytes received so far. The request that is supplying data holds the lock.
     pub(crate) offset: AsyncMutex<u64>,
-    /// Cancels the feeding request, whose connection may have died silently.
+    /// Cancels the request that is supplying data, whose connection may have died silently.
     pub(crate) request: Mutex<CancellationToken>,
     pub(crate) pieces: mpsc::Sender<Piece>,
     /// `None` until the writer task has finished.
@@ -93,8 +94,8 @@ impl Transfers {
 }
 
 impl Transfer {
-    /// Cancels the request that is feeding the transfer. Returns the offset, and a token that is cancelled if the
-    /// caller is superseded in turn.
+    /// Cancels the request that is currently supplying data, so that the caller's request can replace it. Returns the
+    /// locked offset, and a token that is cancelled if a later request replaces the caller's.
     pub(crate) async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
         let own = self.cancel.child_token();
         std::mem::replace(&mut *self.request.lock(), own.clone()).cancel();

@@ -11,7 +11,8 @@ const CHUNK_BYTES_MIN: u64 = 4 << 10;
 /// Minimum number of chunks per second. Chunks shrink at low rates, because the receiver gives up if nothing arrives
 /// within its read timeout.
 const CHUNKS_PER_SECOND: u64 = 4;
-/// Bytes are counted in cells of this size, because governor rounds the time of a cell to nanoseconds.
+/// Number of bytes per rate limiter token. A token per byte would be inaccurate, because `governor` rounds the time per
+/// token to nanoseconds.
 const CELL_BYTES: u64 = 1 << 10;
 /// A timer may fire up to `1 / LATE_PARTS` seconds late without reducing throughput.
 const LATE_PARTS: u64 = 100;
@@ -20,14 +21,14 @@ const LATE_PARTS: u64 = 100;
 ///
 /// Invariant: over any interval, the bytes sent exceed the rate by at most one chunk plus 10 ms worth of data.
 pub(crate) struct SnapshotLimiter {
-    /// `None` for no limit. The lock makes snapshots take turns.
+    /// The rate limiter, or `None` if there is no limit. The lock makes concurrent snapshots take turns.
     rate_limit: Option<Mutex<RateLimit>>,
     /// Size of the chunks in which a database is read and sent.
     pub(crate) chunk_bytes: usize,
 }
 
 impl SnapshotLimiter {
-    /// 0 means no limit.
+    /// Creates a limiter. A rate of 0 means no limit.
     pub(crate) fn new(bytes_per_second: u64) -> Self {
         let chunk_bytes = match bytes_per_second {
             0 => BLOCK_BYTES_MAX as u64,

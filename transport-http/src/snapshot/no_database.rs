@@ -16,7 +16,7 @@ impl OutgoingSnapshot {
     }
 }
 
-/// No database: the message has the whole state.
+/// An empty source, for a snapshot whose entire state is in the Raft message.
 impl SnapshotSource for () {
     fn len(&self) -> u64 {
         0

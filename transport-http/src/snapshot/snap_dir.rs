@@ -29,7 +29,7 @@ use crate::observe::registry::{SNAP_DB_FSYNC_SECONDS, SNAP_DB_SAVE_SECONDS};
 /// etcd: server/etcdserver/api/snap/db.go, `SaveDBFrom`.
 pub struct SnapDir {
     dir: PathBuf,
-    /// Number of temporary files created so far, for their names.
+    /// Number of temporary files created so far, which is used to give each a unique name.
     created: AtomicU64,
     times: SaveTimes,
 }
@@ -146,7 +146,7 @@ impl SnapshotWriter for DatabaseFile {
             self.temporary.0 = None;
             failpoint!("snapDBRenameBeforeDirSync");
         }
-        // This also makes the name of an existing file durable.
+        // Sync even if the file already existed, because its directory entry may not be durable yet.
         sync_dir(self.target.parent().unwrap_or(Path::new(".")))?;
         self.times.save.record(self.begun.elapsed());
         Ok(self.written)

@@ -78,11 +78,11 @@ pub trait SnapshotSource: Send + 'static {
 /// }
 /// ```
 pub struct OutgoingSnapshot {
-    /// The snapshot message. Its `to` is the peer.
+    /// The snapshot message. Its `to` field identifies the recipient.
     pub message: Message,
     /// The database.
     pub source: Box<dyn SnapshotSource>,
-    /// Notified once with whether the peer accepted the snapshot.
+    /// If set, receives `true` if the peer accepted the snapshot and `false` otherwise.
     pub done: Option<oneshot::Sender<bool>>,
 }
 

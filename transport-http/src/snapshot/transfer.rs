@@ -6,7 +6,7 @@
 //! `POST /raft/snapshot`. Each request uses a new connection, because a proxy may close a connection after any
 //! response.
 //!
-//! A sender that is elected again resumes with its new term in the message.
+//! If the sender is re-elected during a transfer, it resumes the transfer with its new term in the snapshot message.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub(crate) const LENGTH: HeaderName = HeaderName::from_static("x-snapshot-length
 pub(crate) const ACCEPTS_ZSTD: (HeaderName, HeaderValue) =
     (ACCEPT_ENCODING, HeaderValue::from_static("zstd"));
 
-/// GET response header, present if the transfer can continue in a later term. Earlier releases keep using the first
-/// message.
+/// GET response header, present if the receiver can continue a transfer in a later Raft term. Receivers from earlier
+/// releases omit it, because they keep using the message from the transfer's first request.
 pub(crate) const ACCEPTS_TERMS: (HeaderName, HeaderValue) = (
     HeaderName::from_static("x-snapshot-terms"),
     HeaderValue::from_static("any"),

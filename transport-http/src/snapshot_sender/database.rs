@@ -23,7 +23,8 @@ pub(super) struct Database {
 struct Open {
     source: Box<dyn SnapshotSource>,
     at: u64,
-    /// Also held by the reading thread, so a thread stuck on a failed disk prevents more threads from getting stuck.
+    /// The send permits, which stay held while a thread is reading. If that thread hangs on a failed disk, further
+    /// snapshots to the peer are rejected instead of hanging more threads.
     _slot: SnapshotSlot,
 }
 
@@ -45,7 +46,8 @@ impl Database {
         }
     }
 
-    /// Returns false if the source cannot seek. Call it before the first read.
+    /// Seeks to the start of the source, and returns false if it does not support seeking. Call this before the first
+    /// read.
     pub(super) async fn try_rewind(&self) -> bool {
         self.with(|open| open.source.seek(0)).await.is_ok()
     }
@@ -76,14 +78,14 @@ impl Database {
         .await
     }
 
-    /// Closes the source, which may block too.
+    /// Closes the source and releases the send permits. Like reading, closing may block on disk I/O.
     pub(super) async fn close(self) {
         let open = self.open;
         let closing = step(self.blocks, move || {
             drop(open);
             Ok(())
         });
-        // A stuck thread keeps the slot, so the next snapshot is rejected.
+        // If a thread is stuck in the source, it keeps the send permits, so the next snapshot is rejected.
         let _ = timeout(self.within, closing).await;
     }
 

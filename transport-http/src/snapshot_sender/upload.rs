@@ -47,8 +47,8 @@ use crate::{
 
 /// Timeout for reading a response body after its head has arrived.
 const ANSWER_BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of consecutive GETs on which the other side may close the connection. After that, the snapshot is
-/// sent as a single POST.
+/// Maximum number of attempts to query the resume offset if the receiver keeps closing the connection. After that, the
+/// snapshot is sent as a single, non-resumable POST.
 const HANG_UPS_MAX: usize = 3;
 /// Pause before a transfer resumes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -92,10 +92,10 @@ pub(super) struct Upload<'a> {
     database: &'a Database,
     progress: Progress,
     path: String,
-    /// The last offset that the receiver reported, and when it last advanced. `None` while the upload cannot be
-    /// resumed.
+    /// The last offset that the receiver reported, and the time at which that offset last increased. `None` while the
+    /// upload cannot be resumed.
     confirmed: Option<(u64, Instant)>,
-    /// When the upload was interrupted, if the receiver has not reported an offset since.
+    /// When the upload was interrupted. Reset to `None` as soon as the receiver reports an offset again.
     broken_at: Option<Instant>,
 }
 
@@ -121,7 +121,8 @@ impl<'a> Upload<'a> {
     pub(super) async fn run(mut self) -> Result<(), SendError> {
         let can_seek = self.database.try_rewind().await;
         let (mut leader, own) = (self.peer.env.leader.subscribe(), self.peer.env.config.id);
-        // The upload can pause for an election until data is sent to a receiver that cannot resume in a later term.
+        // Whether the upload can pause during an election. It cannot once data is being sent to a receiver that is
+        // unable to resume in a later term.
         let can_pause = AtomicBool::new(true);
         loop {
             let term = self.message.term;
@@ -166,15 +167,16 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// After a failure the picker moves to the peer's next URL.
+    /// Makes one attempt to upload the snapshot. After a failure, the URL picker advances to the peer's next URL.
     async fn attempt(&mut self, can_seek: bool, can_pause: &AtomicBool) -> Result<(), SendError> {
         let PeerContext { env, picker, .. } = self.peer;
         let offer = match can_seek {
             true => self.offer().await?,
             false => None,
         };
-        // The receiver stops reading while its disk stalls, so allow a long timeout. A resumable transfer is cheap to
-        // interrupt, however, so it detects a dead connection as quickly as a stream does.
+        // The receiver stops reading while its disk stalls, so allow a long write timeout. A resumable transfer is
+        // cheap to interrupt, so it keeps the short TCP user timeout and detects a dead connection as quickly as a
+        // stream does.
         let patient = env.config.limits.snapshot_chunk_timeout;
         let dialer = Dialer {
             write_timeout: patient,
@@ -188,8 +190,9 @@ impl<'a> Upload<'a> {
         posted.inspect_err(|_| picker.unreachable(connection.url()))
     }
 
-    /// Calls [`ask`](Self::ask) with retries. Also returns `None` if the connection is closed every time, as a proxy
-    /// may do for a path that etcd does not use.
+    /// Queries the resume offset with [`ask`](Self::ask), retrying if the connection is closed. Returns `None` if the
+    /// receiver does not support resumable transfers or if every attempt is closed. A proxy may close connections for
+    /// paths that etcd does not use.
     async fn offer(&mut self) -> Result<Option<Offer>, SendError> {
         let PeerContext { env, picker, .. } = self.peer;
         for _ in 0..HANG_UPS_MAX {
@@ -214,7 +217,8 @@ impl<'a> Upload<'a> {
             .await;
         let offset = transfer::number(&head.headers, &OFFSET);
         let Some(offset) = offset.filter(|offset| *offset <= self.database.len) else {
-            // The receiver may have been replaced by an etcd member.
+            // The receiver reported an offset earlier but no longer does. A 404 may mean that it was replaced by an
+            // etcd member, so only other statuses are checked for errors.
             if self.confirmed.is_some() && head.status != StatusCode::NOT_FOUND {
                 self.judge(&head, &text.unwrap_or_default())?;
             }
@@ -277,7 +281,8 @@ impl<'a> Upload<'a> {
         })
     }
 
-    /// Passes the database to the connection. Each chunk is read while the one before is written.
+    /// Reads the database and passes it to the connection in chunks. Each chunk is read while the previous one is being
+    /// written.
     async fn read(
         &mut self,
         offer: Option<Offer>,

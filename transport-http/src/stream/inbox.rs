@@ -30,14 +30,14 @@ use crate::{
 /// queue, where a heartbeat can overtake them.
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// Batch capacity, in messages, that an idle worker retains.
+/// Capacity, in messages, that a worker's batch buffer retains while the worker is idle.
 const IDLE_BATCH: usize = 32;
 
 /// Two queues for one peer: proposals, and all other messages.
 ///
 /// Each queue has a worker that passes its messages to [`Raft::process`] sequentially. Proposals are queued separately
-/// because they can block for as long as there is no leader. While the other queue is empty, messages go directly to
-/// [`Raft::try_process`], which avoids a task switch.
+/// because they can block for as long as there is no leader. Other messages go directly to [`Raft::try_process`] while
+/// their queue is empty, which avoids a task switch.
 ///
 /// Invariant: the stream reader never waits here. A message that does not fit is dropped and counted, and a heartbeat
 /// always fits.
@@ -81,7 +81,7 @@ struct ReceiveQueue {
 
 struct ReceiveState {
     lane: MeteredLane,
-    /// Whether the worker is processing messages that it took out.
+    /// Whether the worker is still processing messages that it has dequeued.
     busy: bool,
 }
 

@@ -54,13 +54,13 @@ pub(crate) struct Outbox {
 
 struct OutboxState {
     lane: MeteredLane<EncodedMessage>,
-    /// Connections attached so far.
+    /// Number of connections that have been attached so far.
     connections: u64,
-    /// Messages that the attached connection has taken and may not have written yet.
+    /// Number of messages that the attached connection has dequeued but may not have written yet.
     unwritten: usize,
     /// Wakes the attached connection's task while it waits for messages.
     waiting: Option<Waker>,
-    /// The attached connection, for callers of `send`.
+    /// A handle through which callers of `send` write directly to the attached connection.
     connection: Option<Weak<dyn WriteNow>>,
     /// Closes the attached connection.
     end: ConnectionEnd,
@@ -83,14 +83,15 @@ pub(crate) struct ConnectionEnd(pub(crate) CancellationToken);
 /// No connection is attached, so the messages must use another channel.
 pub(crate) struct NotAttached;
 
-/// How much a connection may write.
+/// Limits how many queued messages may be written to a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteLimit {
-    /// Everything. The connection's task has this limit.
+    /// All queued messages may be written. This limit applies to the connection's own task.
     All,
-    /// One message of at most [`DIRECT_BYTES_MAX`], if it is the only one. A caller of `send` has this limit.
+    /// A message may be written only if no other is queued and its size is at most [`DIRECT_BYTES_MAX`]. This limit
+    /// applies to a caller of `send`.
     Single,
-    /// Nothing more: the caller of `send` has written its message.
+    /// No more messages may be written. This limit applies once a caller of `send` has written its message.
     Nothing,
 }
 
@@ -145,8 +146,8 @@ impl Outbox {
         self.attached.load(Ordering::Relaxed) != 0
     }
 
-    /// Queues messages and returns those that do not fit. An idle connection is added to `pending_writes`. If no
-    /// connection is attached, no messages are consumed.
+    /// Queues messages and returns those that do not fit. If the attached connection is waiting for messages, it is
+    /// added to `pending_writes`. If no connection is attached, the `messages` iterator is left untouched.
     pub(crate) fn push_all(
         &self,
         messages: impl Iterator<Item = EncodedMessage>,
@@ -167,8 +168,8 @@ impl Outbox {
         Ok(refused)
     }
 
-    /// Attaches a new connection in place of the old one, and returns its number. `end` closes it. Returns `None` if
-    /// the peer is stopped.
+    /// Attaches a new connection in place of the old one, and returns its sequence number, or `None` if the peer is
+    /// stopped. The outbox uses `end` to close the new connection.
     pub(crate) fn attach(&self, end: ConnectionEnd) -> Option<u64> {
         let mut state = self.state.lock();
         if state.stopped {
@@ -217,8 +218,9 @@ impl Outbox {
         }
     }
 
-    /// Moves up to one write's worth of messages into `batch` for connection `number`, which must have finished writing
-    /// its previous batch. If the queued messages exceed `limit`, wakes the connection's task instead.
+    /// Moves as many messages as fit in one write into `batch`. The connection with sequence number `number` must have
+    /// finished writing its previous batch. If the queued messages exceed `limit`, nothing is moved, and the
+    /// connection's task is woken to write them.
     pub(crate) fn take(
         &self,
         number: u64,
@@ -355,7 +357,8 @@ struct PendingWrite {
     task: Waker,
     /// Set if the queue holds a single small message, which the caller of `send` writes itself.
     ///
-    /// Waking the task just to do the same write would account for a third of the cost of such a message.
+    /// Writing directly avoids waking the connection's task, which would account for a third of the cost of sending
+    /// such a message.
     direct: Option<Weak<dyn WriteNow>>,
 }
 

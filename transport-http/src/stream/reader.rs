@@ -44,13 +44,14 @@ const TURN_BYTES: usize = 128 << 10;
 /// read buffer alive.
 const SMALL_PIECE_BYTES: usize = 2 << 10;
 
-/// Batch capacity, in messages, that an idle stream retains.
+/// Capacity, in messages, that the batch buffer retains while the stream is idle.
 const IDLE_BATCH: usize = 4;
 
 /// The reason why an open stream closed.
 #[derive(Debug, thiserror::Error)]
 enum StreamEnd {
-    /// The peer completed the response, because another connection replaced this one or because the peer stops.
+    /// The peer ended the response normally, either because another connection replaced this one or because the peer is
+    /// shutting down.
     #[error("EOF")]
     Ended,
     #[error(transparent)]
@@ -209,7 +210,8 @@ impl StreamReader {
             let piece = poll_fn(|cx| {
                 if in_turn >= TURN_BYTES {
                     in_turn = 0;
-                    // Unlike `yield_now`, this lets an idle thread steal the task.
+                    // Yield by waking the task directly. Unlike `yield_now`, this lets an idle worker thread steal the
+                    // task.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
@@ -323,7 +325,7 @@ impl StreamDecoder {
         }
     }
 
-    /// Appends the next complete message to `messages`. Returns its size as etcd counts it.
+    /// Appends the next complete message to `messages`. Returns its size as counted by etcd's received-bytes metric.
     #[inline]
     fn next_into(&mut self, messages: &mut Vec<Message>) -> Result<Option<usize>, FrameError> {
         match self {

@@ -42,29 +42,32 @@ const SLICES_MAX: usize = 64;
 const IGNORED_BYTES_MAX: usize = 16 << 10;
 /// Maximum buffer capacity, in bytes, that an idle connection retains. A larger buffer is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 1 << 10;
-/// Batch capacity, in messages, that an idle connection retains.
+/// Capacity, in messages, that the batch buffer retains while the connection is idle.
 const IDLE_BATCH: usize = 4;
 
-/// Writes a stream to its connection. It is driven both by its own task and by callers of `send`.
+/// Writes a Raft message stream to its connection. Usually the connection's own task does the writing, but a caller of
+/// `send` may write directly.
 ///
 /// Invariant: only the task's waker is ever registered, even when a caller of `send` polls the socket. A caller of
 /// `send` writes at most one message and never waits for the task.
 pub(crate) struct StreamWriter {
     state: Mutex<ConnectionState>,
-    /// The runtime of its task. Callers of `send` may be outside a runtime, and the write deadline needs one.
+    /// The runtime of the connection's task. The write timeout needs a runtime, and callers of `send` may be outside
+    /// one.
     runtime: Handle,
 }
 
-/// Invariant: at most one frame is held, and the next one is encoded only when the socket has taken it.
+/// Invariant: at most one frame is buffered. The next frame is encoded only after the socket has accepted the previous
+/// one.
 struct ConnectionState {
     io: WriteDeadline,
     /// `None` once the stream has ended.
     body: Option<Box<StreamBody>>,
     unsent: ChunkBuffer,
     flushed: bool,
-    /// Bytes received from the peer.
+    /// Number of unexpected bytes that were received from the peer and discarded.
     ignored: usize,
-    /// The result of the connection, if it ended while a caller of `send` wrote.
+    /// The connection's final result, if it closed during a direct write by a caller of `send`.
     ended: Option<io::Result<()>>,
 }
 
@@ -176,7 +179,7 @@ impl ConnectionState {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready when the peer has closed the connection, or has sent too many bytes.
+    /// Returns `Ready` once the peer has closed the connection or has sent too many unexpected bytes.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let mut scratch = [0; 64];
         loop {
@@ -205,7 +208,7 @@ pub(crate) struct StreamBody {
     outbox: Arc<Outbox>,
     /// Number of this connection, from [`Outbox::attach`].
     number: u64,
-    /// Whether the request for this stream has asked for wrapped messages.
+    /// Whether the peer's stream request advertised support for wrapped messages.
     takes_wrapped: bool,
     encoder: StreamEncoder,
     output: Output,
@@ -251,8 +254,8 @@ impl StreamBody {
             match self.outbox.take(self.number, limit, &mut self.batch, cx) {
                 Taken::Replaced => return Poll::Ready(None),
                 Taken::Batch { bytes, is_all } => {
-                    // A message takes more bytes in memory than on the wire, so this is enough. The encoder reserves
-                    // more for a single message that exceeds the size of a write.
+                    // `bytes` is the in-memory size of the batch, which is larger than its encoded size. If a single
+                    // message exceeds `flush_bytes`, the encoder reserves the rest itself.
                     let flush_bytes = self.outbox.peer.env.config.limits.flush_bytes;
                     self.output.reserve(bytes.min(flush_bytes));
                     let cause = if is_all { "drained" } else { "full" };
@@ -342,7 +345,8 @@ impl StreamBody {
         }
     }
 
-    /// Counts the encoded frame and returns its length. `sent` is its size as etcd counts it.
+    /// Records metrics for the encoded frame and returns its length. `sent` is the size to add to etcd's sent-bytes
+    /// metric.
     fn finish_frame(&mut self, sent: usize, cause: &'static str) -> usize {
         let length = self.output.len();
         let peer = &self.outbox.peer;
@@ -388,7 +392,7 @@ impl StreamEncoder {
         }
     }
 
-    /// Appends one message to the frame. Returns its size as etcd counts it.
+    /// Appends one message to the frame. Returns its size as counted by etcd's sent-bytes metric.
     fn encode(&mut self, message: &EncodedMessage, to: &mut Output) -> Result<usize, EncodeError> {
         let (entries, message) = (message.entries(), message.as_ref());
         match (self, entries) {

@@ -28,7 +28,7 @@ impl<R: Raft> Transport<R> {
         }
         let roster = self.roster();
 
-        // With a single peer there is nothing to share.
+        // Sharing encoded entries is pointless if there is only one peer.
         let is_shared = roster.peers.len() > 1 && has_appends(&messages);
         let messages = if is_shared {
             self.0.env.sent.share(&mut messages)
@@ -60,7 +60,7 @@ impl<R: Raft> Transport<R> {
         let mut pending_writes = PendingWrites::default();
         while let Some(to) = messages.first().map(|message| message.to) {
             if let Some(peer) = roster.peers.get(&to) {
-                // Takes the following messages for the same peer too.
+                // This also consumes any directly following messages for the same peer.
                 peer.send(&mut messages, &mut pending_writes, dropped);
                 continue;
             }
@@ -95,9 +95,9 @@ impl<R: Raft> Transport<R> {
     /// every change of leader or term.
     ///
     /// A transfer pauses while there is no leader, and continues in the new term if its sender is re-elected. Raft then
-    /// asks for another snapshot: do not send it, but wait for the outcome of the first. If another member is elected,
-    /// the sender aborts, and so does the receiver of a resumable transfer. A transfer that cannot resume, such as one
-    /// to an etcd member, fails as soon as the next leader is elected.
+    /// asks for another snapshot. Do not send that one, but wait for the outcome of the transfer in progress. If
+    /// another member is elected, the sender aborts the transfer; if the transfer is resumable, the receiver aborts it
+    /// too. A transfer that cannot resume, such as one to an etcd member, fails as soon as the next leader is elected.
     pub fn set_leader(&self, term: u64, leader: Option<MemberId>) {
         let known = KnownLeader { term, id: leader };
         self.0.env.leader.send_replace(known);

@@ -27,7 +27,7 @@ pub(super) fn settings(file: &str, host_name: &str) -> ResolvConf {
         let line = line.split(['#', ';']).next().unwrap_or_default();
         let words: Vec<&str> = line.split_whitespace().collect();
         match &words[..] {
-            // The parser would look up a host name.
+            // Accept only IP addresses, because the parser would try to resolve a host name.
             ["nameserver", server, ..] if is_address(server) => add("nameserver", server),
             ["domain", name, ..] => add("domain", name),
             ["search", names @ ..] => add("search", &names.join(" ")),

@@ -1,4 +1,4 @@
-//! Looks up a host in `/etc/hosts` and DNS without the C library, which remains the fallback.
+//! Looks up a host in `/etc/hosts` and DNS, using the C library only as a fallback.
 
 use std::{
     fs, io,
@@ -13,11 +13,11 @@ use tokio::{runtime::Builder, time::timeout};
 
 use crate::dns::Dns;
 
-/// Time after which the C library is asked as well. musl queries all servers in parallel, so it gets past a dead
-/// first server well before a dial times out.
+/// How long to wait for the built-in DNS client before also asking the C library. musl queries all servers in parallel,
+/// so it responds well within the dial timeout even if the first server is down.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
-/// Whether `host` is a name rather than some spelling of an address.
+/// Whether `host` is a host name rather than an IP address in any notation.
 pub(super) fn is_name(host: &str) -> bool {
     !host.contains(':') && host.contains(|c: char| !c.is_ascii_digit() && c != '.')
 }
@@ -37,7 +37,7 @@ pub(super) fn lookup(
         let runtime = Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(in_dns(&Dns::system(), host, port, system))
     };
-    // The caller's thread may belong to a runtime, where a second one cannot run.
+    // Use a separate thread, because the caller may already be inside a tokio runtime, and runtimes cannot be nested.
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("dns".into());
         let joined = thread.spawn_scoped(scope, resolve)?.join();
@@ -70,7 +70,7 @@ fn with_port(addresses: Vec<IpAddr>, port: u16) -> Vec<SocketAddr> {
     addresses.into_iter().map(|ip| (ip, port).into()).collect()
 }
 
-/// All addresses of a name in the text of a hosts file.
+/// Returns all addresses that the hosts file contents in `hosts` list for `host`.
 fn addresses_in(hosts: &str, host: &str) -> Vec<IpAddr> {
     let host = host.trim_end_matches('.');
     let address_of = |line: &str| {

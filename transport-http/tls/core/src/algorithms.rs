@@ -74,7 +74,7 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
     ],
 };
 
-/// Always returns `None`, because the `rare-keys` feature leaves no key or signature type disabled.
+/// Always returns `None`, because every key and signature type is enabled when the `rare-keys` feature is on.
 pub(super) fn unsupported(
     _: &AlgorithmBytes<'_>,
     _: Option<AlgorithmIdentifier>,
@@ -110,15 +110,15 @@ static PKCS1_SHA512: Rsa = Rsa {
 /// Signature lengths of the keys that ring accepts, in bytes.
 const RSA_USUAL_BYTES: RangeInclusive<usize> = 2048 / 8..=8192 / 8;
 
-/// Supported key sizes. The maximum bounds the cost of a verification, and is also OpenSSL's.
+/// Supported RSA key sizes, in bits. The maximum, which is the same as OpenSSL's, bounds the cost of a verification.
 const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
 /// RSA with keys of all supported sizes.
 #[derive(Debug)]
 struct Rsa {
-    /// For keys of 2048 to 8192 bits.
+    /// ring's verifier, which is used for keys of 2048 to 8192 bits.
     usual: &'static dyn SignatureVerificationAlgorithm,
-    /// For smaller and larger keys.
+    /// RustCrypto's verifier, which is used for smaller and larger keys.
     other: fn(&PublicKey, &[u8], &[u8]) -> rsa::Result<()>,
 }
 

@@ -5,8 +5,8 @@
 //! OIDs that enterprise CAs use. OpenSSL needs more than a C compiler to build. All of them also follow RFC 5280 in
 //! places where Go deviates from it.
 //!
-//! Invariant: the rules match Go's `crypto/x509`. So does the search order, which matters because the search is
-//! bounded. A certificate that is itself trusted needs no chain.
+//! Invariant: the validation rules and the search order match Go's `crypto/x509`. The order matters because the search
+//! gives up after a fixed number of candidates. A certificate that is itself trusted needs no chain.
 
 use std::iter::once;
 
@@ -105,8 +105,9 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Extends the chain from the last of the `intermediates`, or from `own` if there are none, to a trusted CA. On
-    /// failure, returns the first error that is more specific than an unknown issuer.
+    /// Extends the chain until it reaches a trusted CA. The search continues from the last of the `intermediates`, or
+    /// from the leaf certificate `own` if there are none. On failure, returns the first error that is more specific
+    /// than an unknown issuer.
     fn complete(
         &mut self,
         own: &Fields<'a>,

@@ -11,7 +11,7 @@ use super::{elements::without_leading_zeros, error::ParseError, fields::Fields};
 /// The names and addresses in a certificate.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CertificateNames {
-    /// The last common name, as in Go, or empty.
+    /// The subject's common name, or an empty string. If there are several, the last one is used, as in Go.
     pub(super) common_name: String,
     pub(super) dns: Vec<String>,
     pub(super) ips: Vec<IpAddr>,
@@ -69,8 +69,8 @@ pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, ParseError> {
     Ok(without_leading_zeros(serial.value()).to_vec())
 }
 
-/// Returns a field by its position after the version. `x509_cert` cannot fully parse some certificates, such as those
-/// dated before 1970.
+/// Returns a certificate field by its position, counted from the field after the version. Fields are located this way
+/// because `x509_cert` cannot fully parse some certificates, such as those dated before 1970.
 fn field(certificate: &[u8], place: usize) -> der::Result<Any> {
     let missing = || der::Tag::Sequence.value_error();
     let parts = Vec::<Any>::from_der(certificate)?;

@@ -104,7 +104,7 @@ fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
         numbers.read(INTEGER)?;
         numbers.big_integer(INTEGER)
     };
-    // The first bit is the sign.
+    // DER integers are signed, so four bytes hold at most 31 bits.
     *key.algorithm == *alg_id::RSA_ENCRYPTION && exponent().is_some_and(|bytes| bytes.len() > 4)
 }
 
@@ -147,8 +147,8 @@ fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), Chain
         .map_err(|_| ChainError::OtherKey)
 }
 
-/// Checks the constraints that each CA imposes on the certificates below it. `intermediates` starts with the issuer of
-/// `own`.
+/// Checks the constraints that each CA imposes on the certificates below it. `own` is the leaf certificate, and
+/// `intermediates` starts with its issuer.
 pub(super) fn check_whole(
     own: &Fields<'_>,
     intermediates: &[&Fields<'_>],

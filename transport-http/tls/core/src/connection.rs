@@ -39,7 +39,8 @@ impl TlsConnector {
         TlsConnector::over(Arc::new(TcpConnector::default()), tls)
     }
 
-    /// Uses TLS over the connections of `inner`, which gets the http form of each URL.
+    /// Creates a connector that adds TLS to the connections opened by `inner`. Each URL is passed to `inner` with its
+    /// non-TLS scheme.
     pub fn over(inner: Arc<dyn Connector>, tls: Tls) -> Self {
         TlsConnector { inner, tls }
     }

@@ -1,8 +1,8 @@
 //! The subject alternative names (SANs) of a certificate, and a CA's name constraints (RFC 5280, section 4.2.1.10).
 //!
 //! Invariant: the rules match Go's. A domain constraint therefore includes its subdomains, even for URIs and email
-//! addresses. Other constraint types, such as directory names, are treated as unknown: they have no effect and must not
-//! be critical.
+//! addresses. Constraint types that Go does not support, such as directory names, are treated as unknown: they have no
+//! effect and must not be critical.
 
 use std::net::IpAddr;
 
@@ -27,12 +27,12 @@ pub(super) struct Names<'a> {
     pub(super) ips: Vec<IpAddr>,
     uri_hosts: Vec<&'a str>,
     mailboxes: Vec<Mailbox<'a>>,
-    /// Whether any name cannot be checked against constraints.
+    /// Whether the certificate has a name that cannot be checked against name constraints.
     has_incomparable: bool,
 }
 
 impl<'a> Names<'a> {
-    /// Parses the extension. Returns whether any name is of a known type.
+    /// Parses a subject alternative name extension. Returns whether it contains a name of a known type.
     pub(super) fn add(&mut self, mut value: Elements<'a>) -> Option<bool> {
         let mut is_known = false;
         value.read(SEQUENCE)?.each(|names| {
@@ -82,16 +82,16 @@ pub(super) struct Constraints<'a> {
 #[derive(Debug, Default)]
 struct Subtrees<'a> {
     dns: Vec<&'a str>,
-    /// Each is an address and its mask.
+    /// IP networks, each encoded as an address followed by its mask.
     networks: Vec<&'a [u8]>,
     uri_hosts: Vec<&'a str>,
-    /// Each is a mailbox or a domain.
+    /// Email constraints, each either a mailbox or a domain.
     mail: Vec<&'a str>,
     has_unknown: bool,
 }
 
 impl<'a> Constraints<'a> {
-    /// Reads the extension.
+    /// Parses a name constraints extension.
     pub(super) fn read(mut value: Elements<'a>) -> Option<Constraints<'a>> {
         let mut both = value.read(SEQUENCE)?;
         let permitted = both.optional(NESTED_FIELD)?;
@@ -212,9 +212,9 @@ fn may_be_within(name: &str, domain: &str) -> bool {
     is_within(name, domain) || (name.starts_with('*') && are_siblings)
 }
 
-/// Replicates Go's lookup of an address in a sorted list of networks, none of which covers the next. Go checks only the
-/// last network that starts at or before the address, or else the first one. It can therefore miss a match if a network
-/// address has bits set outside its mask.
+/// Looks up an address the way Go does. `networks` must be sorted, and no network may contain the next one. Go checks
+/// only one network: the last that starts at or before the address, or the first if there is no such network. It can
+/// therefore miss a match if a network address has bits set outside its mask.
 fn is_found(ip: IpAddr, networks: &[&[u8]]) -> bool {
     let own = octets(ip);
     let mut family = networks.iter().filter(|one| one.len() == 2 * own.len());

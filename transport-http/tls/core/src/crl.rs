@@ -42,7 +42,8 @@ impl RevokedSerials {
         self.serials.binary_search_by(compare).is_ok()
     }
 
-    /// Unlike in a file of certificates, a damaged block must not be skipped: that would admit revoked clients.
+    /// Parses PEM-encoded lists. A damaged block is an error here, whereas certificate files skip it, because skipping
+    /// a list would admit revoked clients.
     fn from_pem(file: &[u8]) -> Result<RevokedSerials, ParseError> {
         let text = String::from_utf8_lossy(file);
         let expected = text.matches("-----BEGIN X509 CRL").count();
@@ -61,7 +62,8 @@ impl RevokedSerials {
         Ok(revoked)
     }
 
-    /// Reads consecutive lists. Like Go, it ignores other trailing bytes, such as a line feed.
+    /// Parses consecutive DER-encoded lists. As in Go, trailing bytes that are not a list, such as a line feed, are
+    /// ignored.
     fn add_lists(&mut self, der: &[u8]) -> Option<()> {
         let mut lists = Elements(der);
         self.add_list(lists.read(SEQUENCE)?)?;
@@ -83,7 +85,8 @@ impl RevokedSerials {
             let mut entry = entries.read(SEQUENCE)?;
             let serial = entry.read(INTEGER)?.0;
             skip_time(&mut entry)?;
-            // A negative number may be a positive one that is missing its zero byte. etcd uses the absolute value.
+            // A negative serial number may be a positive one encoded without its leading zero byte, whereas etcd uses
+            // its absolute value. Revoke both interpretations.
             if *serial.first()? >= 0x80 {
                 self.add(&negated(serial))?;
             }

@@ -47,7 +47,7 @@ impl<'a> Elements<'a> {
         Some((tag, element.value()))
     }
 
-    /// Reads the next element with its tag and length.
+    /// Reads the next element and returns its full encoding, including the tag and length.
     pub(super) fn whole(&mut self) -> Option<&'a [u8]> {
         let before = self.0;
         self.any()?;

@@ -40,7 +40,7 @@ const SIGNS_CERTIFICATES: u8 = 0x04;
 /// A parsed certificate: its identity and its constraints.
 #[derive(Debug, Default)]
 pub(super) struct Fields<'a> {
-    /// The last common name, as in Go, or empty.
+    /// The subject's common name, or an empty string. If there are several, the last one is used, as in Go.
     pub(super) common_name: String,
     pub(super) owner: Owner<'a>,
     pub(super) names: Names<'a>,
@@ -61,11 +61,11 @@ pub(super) struct Fields<'a> {
     pub(super) has_unknown_limit: bool,
     pub(super) constraints: Option<Constraints<'a>>,
     pub(super) policies: Policies<'a>,
-    /// Whether the basic constraints mark it as a CA.
+    /// Whether the basic constraints extension marks the certificate as a CA.
     pub(super) is_authority: bool,
     /// Maximum number of intermediates below this certificate.
     pub(super) path_length: Option<usize>,
-    /// Whether it has a key usage extension without `keyCertSign`.
+    /// Whether the certificate has a key usage extension that lacks `keyCertSign`.
     pub(super) is_for_other_use: bool,
 }
 
@@ -74,15 +74,15 @@ pub(super) struct Fields<'a> {
 pub(super) struct Owner<'a> {
     pub(super) subject: &'a [u8],
     key: &'a [u8],
-    /// The extension with the alternative names, or empty.
+    /// The subject alternative name extension, or an empty slice if there is none.
     names: &'a [u8],
 }
 
 impl Owner<'_> {
     /// Whether the chain already contains a certificate with the same subject, key and alternative names.
     ///
-    /// A twin is a certificate with the same subject and key. As in Go, the search stops at a twin if only one of the
-    /// two has alternative names, so such twins can repeat in a chain.
+    /// As in Go, the check returns false as soon as it finds a certificate with the same subject and key where only one
+    /// of the two has alternative names. Such certificates can therefore appear in a chain more than once.
     pub(super) fn is_among(&self, chain: &[&Fields<'_>]) -> bool {
         let owners = chain.iter().map(|fields| &fields.owner);
         owners
@@ -108,7 +108,8 @@ impl<'a> AlgorithmBytes<'a> {
             .then_some(AlgorithmBytes { algorithm, bytes })
     }
 
-    /// Whether it is an RSA key that Go accepts only in a trusted CA, not in a certificate that the other side sends.
+    /// Whether this is an RSA key of more than 8192 bits. Go accepts such a key in a trusted CA, but not in a
+    /// certificate received in a handshake.
     pub(super) fn is_oversized_rsa_key(&self) -> bool {
         let modulus = || Elements(self.bytes).read(SEQUENCE)?.read(INTEGER);
         *self.algorithm == *alg_id::RSA_ENCRYPTION
@@ -192,7 +193,8 @@ impl<'a> Fields<'a> {
         Some([dates.time()?, dates.time()?].map(UnixTime::since_unix_epoch))
     }
 
-    /// Parses an extension. Returns whether it was fully recognised, or its name as the error if it is invalid.
+    /// Parses an extension, and returns whether it was fully recognised. If the extension is invalid, the error is its
+    /// name.
     fn add(
         &mut self,
         id: &[u8],
@@ -326,14 +328,14 @@ fn common_name(name: Elements<'_>) -> Option<String> {
     Some(found)
 }
 
-/// Go rejects compressed points, which RustCrypto accepts.
+/// Parses a public key. Compressed elliptic curve points are rejected as in Go, although RustCrypto accepts them.
 fn public_key(key: Elements<'_>) -> Option<AlgorithmBytes<'_>> {
     let key = AlgorithmBytes::read(key)?;
     let kind = Elements(key.algorithm).identifier()?;
     (kind != ELLIPTIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
 }
 
-/// The list of extensions, from the fields after the key.
+/// Returns the list of extensions. `rest` holds the certificate fields that follow the public key.
 fn extensions(mut rest: Elements<'_>) -> Option<Elements<'_>> {
     // The unique IDs of issuer and subject.
     rest.optional(FIELD + 1)?;

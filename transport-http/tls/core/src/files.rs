@@ -1,4 +1,4 @@
-//! Reads the TLS files and builds the configurations for handshakes. Blocks.
+//! Reads the TLS files and builds the rustls configurations for handshakes. All file I/O here is blocking.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -79,11 +79,13 @@ impl FileContents {
         }
     }
 
-    /// Fails if a file appears to be still being written. Its intact blocks alone might be missing a CA that is in use.
+    /// Fails if a file appears to be only partly written. Loading just its complete PEM blocks could omit a CA that is
+    /// still in use.
     pub(super) fn check_complete(&self, previous: &FileContents) -> Result<(), TlsError> {
         let is_truncated = |bytes: &Vec<u8>| PemFile::read(bytes).is_truncated;
         for (path, bytes) in &self.0 {
-            // A file that has been in use with a damaged last block must not block rotation forever.
+            // Accept a damaged last block if the version in use has one too. Otherwise such a file would block
+            // certificate rotation forever.
             if is_truncated(bytes) && !previous.0.get(path).is_some_and(is_truncated) {
                 let path = path.display().to_string();
                 return Err(unusable(&path, "the last PEM block is incomplete"));
@@ -106,7 +108,7 @@ impl FileContents {
         }
     }
 
-    /// Returns the validity period of each certificate file, keyed by its etcd flag.
+    /// Returns the validity period of each certificate file, keyed by the name of the etcd flag that sets the file.
     pub(super) fn lifetimes(&self, settings: &TlsSettings) -> Vec<(&'static str, Lifetime)> {
         let read = |path| {
             let (path, bytes) = self.file(path)?;
@@ -197,7 +199,7 @@ fn server(
     let certificate = SingleCertAndKey::from(Arc::clone(own));
     let mut config = builder.with_cert_resolver(Arc::new(certificate));
     config.alpn_protocols = protocols(settings);
-    // A resumed session would skip the verification.
+    // Disable session resumption, because a resumed session would skip certificate verification.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -264,7 +266,8 @@ fn unusable(path: &str, reason: impl ToString) -> TlsError {
 /// The chain in a certificate file.
 fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     certificates_in(path, bytes, |block| block.is_certificate()).or_else(|error| {
-        // Release 0.1.1 used the reader in rustls, which tolerates text after an END line, for example.
+        // Fall back to the PEM reader in rustls, so that files that release 0.1.1 accepted still load. That reader
+        // tolerates text after an END line, for example.
         let found: Vec<_> = CertificateDer::pem_slice_iter(bytes)
             .map_while(Result::ok)
             .collect();
@@ -276,7 +279,8 @@ fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>
     })
 }
 
-/// The certificates in a CA file. Here etcd ignores labels, so it also reads `X509 CERTIFICATE`, for example.
+/// Parses the certificates in a CA file. etcd ignores PEM labels in this file, so blocks labelled `X509 CERTIFICATE`,
+/// for example, are accepted too.
 fn ca_certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     certificates_in(path, bytes, |block| {
         block.is_certificate() || Fields::read(&block.der).is_ok()
@@ -306,7 +310,7 @@ fn certificates_in(
 fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
     let mut blocks = PemFile::read(bytes).blocks.into_iter();
     let path = path.to_owned();
-    // As for certificates, a file that release 0.1.1 loaded must still load.
+    // Fall back to the PEM reader in rustls, so that key files that release 0.1.1 accepted still load.
     let tolerated = || {
         let der = PrivateKeyDer::from_pem_slice(bytes)
             .ok()?

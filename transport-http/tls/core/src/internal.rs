@@ -1,5 +1,5 @@
-//! Internal API, which may change in any version. It exposes path validation without a handshake, for fuzzing and for
-//! differential tests against Go, and the key parsers, for the server's JWT keys.
+//! Internal API, which may change in any version. It exposes path validation without a handshake, which fuzzing and
+//! differential tests against Go use. It also exposes the key parsers, which the server uses for its JWT keys.
 
 use std::time::Duration;
 

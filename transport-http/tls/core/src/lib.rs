@@ -44,7 +44,7 @@ mod private_key;
 mod read;
 mod refusal;
 mod reload;
-// For the server only, because it exposes a dependency's type.
+// Intended only for the server, because this module exposes a type from a dependency.
 #[cfg(feature = "reverse-dns")]
 #[doc(hidden)]
 pub mod resolv_conf;

@@ -19,8 +19,8 @@ pub struct Lifetime {
 }
 
 tokio::task_local! {
-    /// The validity period of the certificate presented in the current handshake. rustls retains nothing from a failed
-    /// handshake.
+    /// The validity period of the certificate presented in the current handshake. It is stored here because rustls
+    /// retains nothing from a failed handshake.
     static SHOWN: Cell<Option<Lifetime>>;
 }
 
@@ -34,7 +34,8 @@ impl Lifetime {
         })
     }
 
-    /// Returns the validity period that expires first among a certificate and its issuers in `others`.
+    /// Returns the validity period that ends first in a chain, which consists of the certificate `own` and its issuers
+    /// in `others`.
     pub(super) fn of_chain(own: &[u8], others: &[CertificateDer<'_>]) -> Option<Lifetime> {
         let mut last = Fields::read(own).ok()?;
         let mut first = Lifetime::of(&last)?;
@@ -49,8 +50,9 @@ impl Lifetime {
         Some(first)
     }
 
-    /// Returns the validity period that expires last among the CAs that signed `chain`, or among all CAs if none did.
-    /// During a rotation, a bundle still contains an old CA that is no longer needed.
+    /// Returns the validity period that ends last among the CAs in `bundle` that signed `chain`, or among all its CAs
+    /// if none did. The latest is used because, during a rotation, the bundle still contains an old CA that is no
+    /// longer needed.
     pub(super) fn of_authorities(
         bundle: &[CertificateDer<'_>],
         chain: &[CertificateDer<'_>],

@@ -23,7 +23,8 @@ pub(super) struct OriginChecker {
 }
 
 impl OriginChecker {
-    /// Uses the system's settings, as Go does: `/etc/hosts`, and if the address is not in it, DNS.
+    /// Creates a checker that resolves addresses as Go does: from `/etc/hosts` first, and from DNS if the address is
+    /// not listed there.
     pub(super) fn system() -> OriginChecker {
         OriginChecker {
             forward: Resolver::default(),

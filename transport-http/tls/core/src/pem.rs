@@ -70,7 +70,8 @@ impl Block<'_> {
         self.label == b"CERTIFICATE"
     }
 
-    /// The rest of the label says nothing reliable about the key's encoding.
+    /// Whether the label ends in `PRIVATE KEY`. A prefix such as `RSA` is ignored, because it does not reliably
+    /// indicate the key's encoding.
     pub(super) fn is_private_key(&self) -> bool {
         self.label == b"PRIVATE KEY" || self.label.ends_with(b" PRIVATE KEY")
     }
@@ -87,7 +88,7 @@ impl<'a> OpenBlock<'a> {
 
     fn close(self, boundary: &[u8]) -> Option<Block<'a>> {
         let label = self.boundary.strip_suffix(DASHES)?;
-        // rustls does not require padding, so it would not notice a lost character.
+        // Check the length here. rustls does not require base64 padding, so it would not notice a missing character.
         if boundary != self.boundary || !self.base64.len().is_multiple_of(4) {
             return None;
         }

@@ -1,7 +1,7 @@
 //! Checks the certificate policies of a chain (RFC 5280, section 6.1).
 //!
 //! etcd requires no particular policy, so a chain fails only if a CA requires an explicit policy and none is valid
-//! along the entire path. Tracking the deepest level of the RFC's policy tree is enough to decide that.
+//! along the entire path. Only the deepest level of the RFC's policy tree is needed for that decision.
 
 use std::collections::BTreeSet;
 

@@ -147,7 +147,8 @@ impl Curve {
     }
 }
 
-/// Parses an `ECPrivateKey` (RFC 5915). The curve of an enclosing PKCS #8 structure takes precedence over its own.
+/// Parses an `ECPrivateKey` (RFC 5915). If an enclosing PKCS #8 structure names a curve, that curve takes precedence
+/// over the one in the key.
 fn sec1<'a>(der: &'a [u8], curve: Option<&'a [u8]>) -> Option<PrivateKey<'a>> {
     let mut fields = Elements(der).read(SEQUENCE)?;
     fields.integer(INTEGER).filter(|version| *version == 1)?;
@@ -164,7 +165,7 @@ fn with_ring(der: PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     any_supported_type(&der).ok()
 }
 
-/// Encodes an `ECPrivateKey` with the point in a SubjectPublicKeyInfo.
+/// Encodes an `ECPrivateKey` from `scalar` and the public point in the SubjectPublicKeyInfo `public`.
 fn with_public_key(scalar: &[u8], public: &[u8]) -> Option<Vec<u8>> {
     let point = AlgorithmBytes::read(Elements(public).read(SEQUENCE)?)?.bytes;
     let point = element(BIT_STRING, &[&[0], point].concat())?;

@@ -1,4 +1,4 @@
-//! Reads files with a size limit. Blocks.
+//! Reads files with a size limit, using blocking I/O.
 
 use std::{
     fs::{File, Metadata},

@@ -95,8 +95,8 @@ pub(super) fn of_certificate(error: ChainError) -> Error {
 }
 
 tokio::task_local! {
-    /// The reason why the certificate in the current handshake was rejected. It is stored here because no rustls error
-    /// both carries a message and sends the `bad certificate` alert, as Go does.
+    /// The reason why the certificate in the current handshake was rejected. Go sends a `bad certificate` alert in this
+    /// case, but no rustls error that sends this alert can carry a message, so the message is stored here.
     static REFUSAL: RefCell<Option<HandshakeError>>;
 }
 
@@ -157,7 +157,8 @@ fn of_handshake(error: io::Error, hint: &str) -> HandshakeError {
             // TLS versions before 1.2 do not send this extension.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
         ) => "tls: client offered only unsupported versions".into(),
-        // Go ignores the name. rustls 0.23 has no setting for that; 0.24 adds `ServerConfig::invalid_sni_policy`.
+        // Go ignores an invalid server name (SNI). rustls 0.23 cannot be configured to do so, but 0.24 adds
+        // `ServerConfig::invalid_sni_policy`.
         Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName) => INVALID_SNI.into(),
         Error::AlertReceived(alert) => format!("remote error: tls: {}", of_alert(*alert)),
         Error::InvalidCertificate(error) => format!("{UNVERIFIED}x509: {}", unverified(error)),

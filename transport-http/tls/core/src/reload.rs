@@ -163,7 +163,7 @@ impl Tls {
         })))
     }
 
-    /// The settings it was loaded with.
+    /// Returns the settings from which the files were loaded.
     pub fn settings(&self) -> &TlsSettings {
         &self.0.settings
     }
@@ -187,7 +187,7 @@ impl Tls {
         &self.0.dial_failures
     }
 
-    /// The configurations for a new handshake, after a check of the files if one is due.
+    /// Returns the configurations for a new handshake. If a check for changed files is due, it runs first.
     pub(super) async fn current(&self) -> Arc<TlsConfigs> {
         if let Some((crl, interval)) = self.0.crl.as_ref().zip(self.0.reload_interval) {
             crl.refresh(interval).await;

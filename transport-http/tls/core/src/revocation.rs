@@ -43,7 +43,8 @@ struct Watch {
     checked: Instant,
     /// The file's last known metadata, and when it was first seen.
     seen: Option<(Stamp, Instant)>,
-    /// Whether the last read was late enough that any further write changes the metadata.
+    /// Whether the file was last read more than `TIMESTAMP_RESOLUTION` after its metadata was first seen. If so, any
+    /// further write is certain to change the metadata.
     is_settled: bool,
 }
 
@@ -51,13 +52,15 @@ struct Watch {
 struct Stamp {
     bytes: u64,
     modified: Option<SystemTime>,
-    /// The inode number and its change time, because tools such as `cp -p` preserve the modification time.
+    /// The inode number and the inode change time (ctime). They are compared because tools such as `cp -p` preserve the
+    /// modification time.
     #[cfg(unix)]
     inode: (u64, i64, i64),
 }
 
 impl RevocationFile {
-    /// Reads the file. If it is unusable, this fails only with `must_be_usable`. Blocks.
+    /// Reads the revocation list, using blocking I/O. An unusable file is an error if `must_be_usable` is set, and is
+    /// logged otherwise.
     pub(super) fn load(path: &Path, must_be_usable: bool) -> Result<RevocationFile, TlsError> {
         let mut watch = Watch {
             checked: Instant::now(),
@@ -88,13 +91,15 @@ impl RevocationFile {
         })
     }
 
-    /// The list for outgoing connections. etcd does not check those at all, so an unusable file must not block them.
+    /// Returns the last usable list, which applies to outgoing connections. etcd does not check revocation for outgoing
+    /// connections at all, so an unusable file must not block them.
     pub(super) fn last_usable(&self) -> Option<Arc<RevokedSerials>> {
         self.last_usable.lock().clone()
     }
 
-    /// Waits for a check in progress, and starts another if the last one is older than `interval`. The caller sets the
-    /// deadline. A cancelled call leaves its check running, so a hanging disk occupies only one thread.
+    /// Waits for any running check of the file, and starts a new check if the last one is older than `interval`. The
+    /// caller is responsible for the timeout. A cancelled call leaves its check running, so a hanging disk occupies
+    /// only one thread.
     pub(super) async fn refresh(self: &Arc<Self>, interval: Duration) {
         let mut watch = Arc::clone(&self.watch).lock_owned().await;
         if watch.checked.elapsed() < interval {
@@ -150,7 +155,7 @@ impl Watch {
     fn read(&mut self, path: &Path, file: File) -> Result<RevokedSerials, TlsError> {
         let age = self.seen.as_ref().map(|(_, since)| since.elapsed());
         let bytes = read::contents(path, file, CRL_BYTES_MAX)?;
-        // An I/O error may be temporary, so only a complete read counts.
+        // Set this only after a complete read, so that a read that failed with a temporary I/O error is retried.
         self.is_settled = age.is_some_and(|age| age > TIMESTAMP_RESOLUTION);
         RevokedSerials::parse(&bytes).map_err(|error| TlsError::Crl {
             path: path.display().to_string(),

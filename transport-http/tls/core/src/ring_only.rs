@@ -69,8 +69,9 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
     ],
 };
 
-/// Rejects every signature. The scheme is advertised only so that the other side sends its certificate, which lets us
-/// report the real cause. Otherwise it would abort with a bare "handshake failure".
+/// A placeholder for P-521 that rejects every signature. The scheme is advertised only so that the other side sends its
+/// certificate, which lets us report the real cause. Otherwise the other side would abort with a bare "handshake
+/// failure".
 #[derive(Debug)]
 struct RefusedP521;
 

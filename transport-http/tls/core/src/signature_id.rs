@@ -22,7 +22,8 @@ const WITH_ANY_PARAMETERS: [AlgorithmIdentifier; 6] = [
     alg_id::RSA_PKCS1_SHA512,
 ];
 
-/// Takes the content of an `AlgorithmIdentifier`. Returns `None` if the algorithm is unknown or insecure.
+/// Returns the rustls identifier for the algorithm in the content of an `AlgorithmIdentifier`, or `None` if the
+/// algorithm is unknown or insecure.
 pub(super) fn canonical(algorithm: &[u8]) -> Option<AlgorithmIdentifier> {
     if *algorithm == *alg_id::ED25519 {
         return Some(alg_id::ED25519);

@@ -64,8 +64,8 @@ fn rsa_key(pkcs1: &[u8]) -> Option<rsa::PrivateKey> {
         primes.push(secret(&mut others.read(SEQUENCE)?)?);
         Some(())
     })?;
-    // Primes of different lengths need slower arithmetic, which large keys cannot afford. The choice must not depend on
-    // the secret.
+    // Supporting primes of different lengths requires slower arithmetic, which is too slow for large keys. The choice
+    // depends only on the key size, so that it reveals nothing about the secret primes.
     if bits <= 4096 {
         rsa::PrivateKey::from_components_with_wide_primes(n, e, d, primes).ok()
     } else {
@@ -90,7 +90,8 @@ impl Key {
             SignatureScheme::RSA_PKCS1_SHA256,
         ];
         match self {
-            // PSS adds a salt of the hash's length and two bytes. With SHA-512 that is too long for 1024 bits.
+            // PSS padding needs room for the hash, a salt of the same length, and two more bytes. With SHA-512, that
+            // does not fit in a 1024-bit key.
             Key::Rsa(key) if key.size() < 2 * 64 + 2 => &RSA[1..],
             Key::Rsa(_) => RSA,
             Key::P521(_) => &[SignatureScheme::ECDSA_NISTP521_SHA512],

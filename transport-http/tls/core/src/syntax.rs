@@ -19,7 +19,7 @@ pub(super) fn text(tag: u8, bytes: &[u8]) -> Option<String> {
         NUMERIC_STRING => bytes.iter().all(|byte| b" 0123456789".contains(byte)),
         // The standard does not allow `*` and `&`, but real certificates contain them.
         PRINTABLE_STRING => consists_of(bytes, b" '()+,-./:=?*&"),
-        // Go reads it as Latin-1.
+        // Go decodes a T61String as Latin-1.
         T61_STRING => return Some(bytes.iter().copied().map(char::from).collect()),
         BMP_STRING => return ucs2(bytes),
         _ => false,
@@ -31,7 +31,7 @@ pub(super) fn text(tag: u8, bytes: &[u8]) -> Option<String> {
 fn ucs2(bytes: &[u8]) -> Option<String> {
     let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
     let letter = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
-        // Unicode reserves these. `from_u32` rejects the surrogates.
+        // Unicode reserves these code points as noncharacters. Surrogates are rejected by `from_u32`.
         0xfdd0..=0xfdef | 0xfffe.. => None,
         unit => char::from_u32(unit.into()),
     };
@@ -64,7 +64,8 @@ pub(super) fn is_address(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok()
 }
 
-/// Returns a URI's host without the port, which is empty if there is no host. Returns `None` if the URI is invalid.
+/// Returns a URI's host without the port, or an empty string if the URI has no host. Returns `None` if the URI is
+/// invalid.
 pub(super) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {
@@ -120,7 +121,7 @@ fn has_valid_escapes(text: &str) -> bool {
 /// An e-mail address.
 #[derive(Debug)]
 pub(super) struct Mailbox<'a> {
-    /// Without quotes and escapes.
+    /// The part before the `@`, with quotes and escapes removed.
     local: String,
     pub(super) domain: &'a str,
 }

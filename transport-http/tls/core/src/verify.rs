@@ -84,7 +84,8 @@ impl CertificateRules {
     }
 }
 
-/// Implemented here because rustls rejects wildcards such as `*.svc`.
+/// Checks that the certificate is valid for the server name. The check in rustls is not used, because it rejects
+/// wildcards such as `*.svc`.
 fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Error> {
     let names = CertificateNames::read(certificate).map_err(|_| CertificateError::BadEncoding)?;
     if names.are_for(&name.to_str()) {
@@ -135,8 +136,9 @@ macro_rules! delegate_signatures {
 /// Verifies the certificates of clients and servers.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// `None` accepts any server, for members with self-signed certificates. The handshake signature is then not
-    /// checked either, since it would only prove possession of an untrusted certificate's key.
+    /// The trusted CAs, or `None` to accept any server when members use self-signed certificates. With `None`, the
+    /// handshake signature is not checked either, since it would only prove possession of an untrusted certificate's
+    /// key.
     authorities: Option<Authorities>,
     /// The CAs' distinguished names, which clients use to choose a certificate.
     names: Vec<DistinguishedName>,
