@@ -11,15 +11,16 @@ use std::hash::Hash;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-/// Each lock is held for one lookup. With 16 shards, readers on a few cores rarely collide.
+/// Number of shards, each with its own lock. A lock is held for only one lookup, so readers on a few cores rarely
+/// contend.
 const SHARDS: usize = 16;
-/// Memory overhead per value: its slot in a map that is two thirds full (70 bytes), the reference counter (32), the row
-/// key stored in front of it (17), and allocator rounding.
+/// Memory overhead per value, in bytes. It covers the value's slot in a map that is two thirds full (70), the reference
+/// counter (32), the row key stored in front of the value (17), and allocator rounding.
 const OVERHEAD_BYTES: usize = 128;
 
 /// The key of a cached value.
 pub trait Key: Copy + Eq + Hash {
-    /// Returns a number whose low bits are evenly distributed over the keys in use. It selects the shard.
+    /// Returns the number that selects the key's shard. Its low bits must be evenly distributed over the keys in use.
     fn spread(self) -> u64;
 }
 

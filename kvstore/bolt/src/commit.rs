@@ -1,10 +1,13 @@
 //! Copy-on-write commits (shadow paging). A commit writes new pages into free space, and then writes the meta page that
 //! points to them.
 //!
-//! The tree code reads and writes pages through a [`Transaction`]. The [`Writer`] holds the state that outlives a
-//! transaction: which pages are free and which are *pending*. As in bbolt, a pending page is no longer part of the
-//! newest state, but still belongs to an older one. An older state is retained for as long as it has readers. The
-//! states of both meta pages are always retained, because either page may be the newest valid one after a crash.
+//! Each commit produces a new *state*, which is a consistent version of the whole database. A state is retained for as
+//! long as it has readers. The states that the two meta pages point to are always retained, because either meta page
+//! may be the newest valid one after a crash.
+//!
+//! The tree code reads and writes pages through a [`Transaction`]. The [`Writer`] tracks, across transactions, which
+//! pages are free and which are *pending*. As in bbolt, a pending page is no longer part of the newest state, but still
+//! belongs to an older one.
 //!
 //! Invariant: until its meta page is written, a transaction does not overwrite any page of the two preceding states.
 
@@ -33,12 +36,13 @@ const WRITE_BYTES: usize = 1 << 20;
 const RESERVE_SHARE: u64 = 8;
 const RESERVE_BYTES_MIN: u64 = 64 << 10;
 const RESERVE_BYTES_MAX: u64 = 16 << 20;
-/// The file counts as fragmented when more than one in this many pages is free, and more than a few commits' worth.
-/// Only then are leaves shortened to fit into free runs, because short leaves waste more space.
+/// The file counts as fragmented when more than `1 / FRAGMENTED_SHARE` of its pages, and more than
+/// `FRAGMENTED_PAGES_MIN` pages, are free. In a fragmented file, leaves are kept short enough to fit into the existing
+/// runs of free pages. This is not done otherwise, because short leaves waste more space.
 const FRAGMENTED_SHARE: u64 = 64;
 const FRAGMENTED_PAGES_MIN: u64 = 64;
-/// Readers count as holding up page reuse when they alone pin more than one in this many pages, and more than a few
-/// commits' worth.
+/// Readers are considered to block page reuse when the pages pinned only by readers exceed both `1 / HELD_SHARE` of the
+/// file and `HELD_PAGES_MIN`.
 const HELD_SHARE: u64 = 32;
 const HELD_PAGES_MIN: u64 = 32;
 
@@ -46,10 +50,10 @@ const HELD_PAGES_MIN: u64 = 32;
 #[derive(Debug, Default)]
 pub(super) struct Writer {
     pub space: Space,
-    /// Pending pages, keyed by the newest state that contains them.
+    /// Pending pages, keyed by the ID of the newest retained transaction that can still see them.
     pending: BTreeMap<u64, Vec<Pending>>,
     pending_pages: u64,
-    /// Maps each page that is newer than the oldest reader to the transaction that wrote it.
+    /// The ID of the transaction that wrote each page. Pages written before the oldest open reader started are omitted.
     born: HashMap<u64, u64>,
     born_since: u64,
     /// Pages of the current bucket list, as (first page, length).
@@ -64,14 +68,14 @@ pub(super) struct Writer {
     pub disk_time: Duration,
 }
 
-/// A run of pages that older states still contain.
+/// A run of pages that has been freed, but cannot be reused while an older transaction still refers to it.
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     page: u64,
     pages: u64,
-    /// The transaction that wrote it.
+    /// The ID of the transaction that wrote these pages.
     born: u64,
-    /// The first transaction whose state does not contain it.
+    /// The ID of the transaction that freed these pages.
     died: u64,
 }
 
@@ -87,8 +91,8 @@ impl Writer {
         }
     }
 
-    /// Marks a run of pages as pending: it is part of state `reader`, but not of the next state. `born` is the
-    /// transaction that wrote the run, or 0 if that is no longer tracked.
+    /// Marks a run of pages as pending. `reader` is the ID of the last transaction that can see the pages. `born` is
+    /// the ID of the transaction that wrote them, or 0 if that is no longer tracked.
     pub(crate) fn add_pending(&mut self, reader: u64, (page, pages): (u64, u64), born: u64) {
         let died = reader + 1;
         let pending = Pending {
@@ -103,9 +107,9 @@ impl Writer {
     }
 
     /// Frees the pending pages that no reader needs at the start of transaction `txid`. `readers` holds the transaction
-    /// IDs of the states that are being read.
+    /// IDs at which read views are open.
     fn release(&mut self, file: &PageFile, txid: u64, readers: &BTreeSet<u64>) {
-        // The states of both meta pages are treated as if they had readers.
+        // Keep the pages of the last two commits even if they have no readers, because the meta pages point to them.
         let kept_from = txid.saturating_sub(2);
         let ended: Vec<u64> = self
             .pending
@@ -229,18 +233,19 @@ pub(super) struct Transaction<'a> {
     buffer: Vec<u8>,
     /// Number of the first page in `buffer`.
     buffer_page: u64,
-    /// Pages that the new state does not contain.
+    /// Pages that this transaction has removed from the database, as (first page, length).
     removed: Vec<(u64, u64)>,
     /// New branch pages, which are added to the cache when the transaction commits.
     branches: Vec<Page>,
     /// Maximum file length in pages. A write that would exceed it fails as if the disk were full.
     pub ceiling: u64,
-    /// Whether leaves are given their optimal length even if that grows the file.
+    /// If set, leaves get their optimal length even if they then fit into no run of free pages and the file has to
+    /// grow.
     pub packs_tightly: bool,
 }
 
 impl<'a> Transaction<'a> {
-    /// Starts transaction `txid`. `readers` holds the transaction IDs of the states that are being read.
+    /// Starts transaction `txid`. `readers` holds the transaction IDs at which read views are open.
     pub(crate) fn begin(
         file: &'a PageFile,
         writer: &'a mut Writer,
@@ -266,8 +271,8 @@ impl<'a> Transaction<'a> {
         self.file.page_size
     }
 
-    /// Returns whether a leaf may grow from `from` pages to `to` pages. In a fragmented file, a leaf must not outgrow
-    /// the last free runs that can hold it.
+    /// Returns whether a leaf may grow from `from` pages to `to` pages. In a fragmented file, growth is denied if the
+    /// leaf currently fits into a run of free pages but would no longer fit afterwards.
     pub(crate) fn may_grow(&mut self, from: usize, to: usize) -> bool {
         let space = &mut self.writer.space;
         let end = space.high_water();
@@ -298,14 +303,14 @@ impl<'a> Transaction<'a> {
         self.writer.space.high_water() > self.ceiling
     }
 
-    /// Reads a page and removes it from the new state.
+    /// Reads a page and removes it from the database as of this transaction.
     pub(crate) fn remove_page(&mut self, number: u64) -> Result<Page, BoltError> {
         let page = self.read(number)?;
         self.discard(number, page.pages(self.page_size()));
         Ok(page)
     }
 
-    /// Removes a run of pages from the new state.
+    /// Removes a run of pages from the database as of this transaction.
     pub(crate) fn discard(&mut self, number: u64, pages: u64) {
         self.removed.push((number, pages));
     }
@@ -382,7 +387,7 @@ impl<'a> Transaction<'a> {
         }
         let at = self.buffer_page * self.page_size() as u64;
         self.reserve(at + self.buffer.len() as u64)?;
-        // No committed state contains these pages, so a failed write cannot corrupt anything.
+        // No committed transaction refers to these pages, so a failed write cannot corrupt anything.
         let written = self.file.disk.write(at, &self.buffer);
         written.map_err(|error| self.writer.failure(error))?;
         self.buffer.clear();
@@ -405,13 +410,14 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Returns the number of runs of pages written so far.
+    /// Returns the number of nodes written so far. Each node occupies one run of pages.
     pub(crate) fn written(&self) -> usize {
         self.writer.space.taken().len()
     }
 
-    /// Makes the new state durable: syncs its pages, and then the meta page that points to them. `root` is the root
-    /// page of the bucket list, which consists of all runs written after the first `before`.
+    /// Makes the transaction durable by syncing its pages, and then writing and syncing the meta page. `root` is the
+    /// root page of the bucket list. `before` is the number of nodes written before the bucket list, which must be
+    /// written last.
     pub(crate) fn commit(&mut self, root: u64, before: usize) -> Result<Meta, BoltError> {
         let list = self.writer.space.taken()[before..].to_vec();
         self.flush()?;
@@ -423,7 +429,8 @@ impl<'a> Transaction<'a> {
         self.write_meta(root)
     }
 
-    /// Writes the meta page that makes the bucket list at `root` current. All pages of that state must be durable.
+    /// Writes and syncs a meta page that points to the bucket list at `root`. All pages reachable from `root` must
+    /// already be durable.
     pub(crate) fn write_meta(&mut self, root: u64) -> Result<Meta, BoltError> {
         self.writer.space.trim();
         let high_water = self.writer.space.high_water();
@@ -461,7 +468,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Releases all pages that the transaction wrote. No state points to them.
+    /// Releases all pages that the transaction wrote. This is safe because no meta page or reader refers to them.
     pub(crate) fn roll_back(self) {
         // After a failed write nothing will be written again, so the bookkeeping does not matter.
         if !self.writer.has_failed {

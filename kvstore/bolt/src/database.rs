@@ -28,11 +28,11 @@ use crate::files::{beside, exists, rename, sync_parent};
 /// Page size of new files. Existing files keep theirs.
 const PAGE: usize = 4096;
 
-/// A size-limited commit may use one in this many of the pages that remain below the limit. The pages it releases only
-/// become free two commits later, so the commits in between need space too.
+/// A size-limited commit may use `1 / ROOM_SHARE` of the pages that remain below the limit. The rest is left for the
+/// following commits, because the pages that a commit releases only become free two commits later.
 const ROOM_SHARE: u64 = 8;
-/// At or above the limit, a commit may still allocate 1% of the limit, clamped to these page counts. Otherwise it would
-/// be impossible to free space in a full file.
+/// Even if the file has reached its size limit, a commit may allocate 1% of that limit, clamped to these page counts.
+/// Otherwise it would be impossible to free space in a full file.
 const SPARE_PAGES_MIN: u64 = 8;
 const SPARE_PAGES_MAX: u64 = 64;
 /// Number of further commits after which the pages released by a commit become free.
@@ -47,7 +47,7 @@ pub enum Fit {
     Committed,
     /// Nothing was committed, because the batch is too large. A smaller batch will fit.
     TooLarge,
-    /// Nothing was committed, because views of older states pin the pages that the changes need.
+    /// Nothing was committed, because older read views prevent the reuse of pages that the commit needs.
     Held,
 }
 
@@ -88,8 +88,8 @@ impl Database {
             drop(file);
             rename(&unfinished, path)?;
         }
-        // An existing file needs this too: the process that renamed it may have been killed before the rename was
-        // durable.
+        // Sync the directory even if the file already existed. The process that created the file may have been killed
+        // before its rename was durable.
         sync_parent(path)?;
         Database::on(DatabaseFile::open(path)?, cache_bytes)
     }
@@ -130,9 +130,10 @@ impl Database {
         self.commit_if(changes, None).map(drop)
     }
 
-    /// Like [`Self::commit`], but for changes that can be postponed or split. The commit is declined if it would use
-    /// too much of the space that remains below a [`size`](Self::size) of `limit` bytes. Even a deletion needs space,
-    /// because it copies the rest of its page. A single change is never [`Fit::TooLarge`].
+    /// Like [`Self::commit`], but for changes that can be postponed or split. `limit` is the maximum
+    /// [`size`](Self::size) of the file in bytes. The commit is declined if it would use too much of the space that
+    /// remains below the limit. Even a deletion needs space, because it copies the rest of its page. A single change is
+    /// never [`Fit::TooLarge`].
     pub fn commit_below(
         &self,
         changes: &[BucketChanges<'_>],
@@ -147,7 +148,8 @@ impl Database {
         limit: Option<u64>,
     ) -> Result<Fit, BoltError> {
         match self.try_commit(changes, limit) {
-            // On a full disk no other commit can succeed, so nothing else would free the pending pages.
+            // Pending pages only become free after further commits. On a full disk, only empty commits can succeed, so
+            // make those here and then retry.
             Err(BoltError::Full) if self.writer.lock().has_pending() => {
                 (0..SETTLING).try_for_each(|_| self.advance())?;
                 self.try_commit(changes, limit)
@@ -193,8 +195,8 @@ impl Database {
         Ok(Fit::Committed)
     }
 
-    /// Runs a transaction and returns its ID if it committed. `work` commits the transaction and returns the new state.
-    /// If it returns `None` or an error, the transaction is rolled back.
+    /// Runs a transaction and returns its ID if it committed. `work` must commit the transaction and return the
+    /// resulting `State`. If `work` returns `None` or an error, the transaction is rolled back.
     pub(super) fn transact(
         &self,
         work: impl FnOnce(&mut Transaction<'_>, &State) -> Result<Option<State>, BoltError>,
@@ -254,15 +256,15 @@ impl Database {
         self.size.load(Relaxed)
     }
 
-    /// Returns the total size in bytes of the pages that the newest state uses.
+    /// Returns the total size in bytes of the pages that are in use as of the last commit.
     pub fn size_in_use(&self) -> u64 {
         self.size_in_use.load(Relaxed)
     }
 }
 
-/// Rewrites the newest meta page unchanged and syncs it. The copy just read may exist only in the kernel's page cache:
-/// the process that wrote it may have been killed before its last sync, or the sync may have failed, after which Linux
-/// treats the page as clean.
+/// Rewrites the newest meta page unchanged and syncs it, because the page may exist only in the kernel's page cache.
+/// That happens if the previous process was killed before its last sync. It also happens if that sync failed, because
+/// Linux then treats the page as clean.
 fn renew_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
     let at = txid % 2 * file.page_size as u64;
     let mut page = vec![0; file.page_size];

@@ -2,9 +2,11 @@
 //! them.
 //!
 //! First, leaves that waste space are repacked. Then pages near the end of the file are moved to free space earlier in
-//! the file. If the free runs are too short for that, all pages slide towards the start of the file, which merges the
-//! runs (sliding compaction). Finally, the file is truncated and its free pages are zeroed. A long-lived view pins its
-//! pages. The store waits for such views to close; callers that do not wait reclaim less space.
+//! the file. If the runs of free pages are too short to hold them, all used pages slide towards the start of the file,
+//! which merges those runs (sliding compaction). Finally, the file is truncated and its free pages are zeroed.
+//!
+//! The pages that an open read view uses cannot be reclaimed. `kvstore` therefore waits for such views to close. A
+//! caller that does not wait reclaims less space.
 //!
 //! Invariants:
 //!
@@ -27,15 +29,16 @@ use super::{
     database::{SETTLING, spare_pages},
 };
 
-/// One free page per this many used pages is tolerated, plus [`SLACK_PAGES`]. A page must be copied before its old
-/// location becomes free, so the last few free pages cannot be reclaimed.
+/// Defragmentation may leave one free page for every `SLACK_SHARE` used pages, plus [`SLACK_PAGES`]. The last few free
+/// pages cannot be reclaimed, because a page must be copied before its old location becomes free.
 const SLACK_SHARE: u64 = 64;
 const SLACK_PAGES: u64 = 32;
-/// During defragmentation, the file may grow by one in this many pages or by [`GROWTH_PAGES`], whichever is more.
+/// During defragmentation, the file may grow by `1 / GROWTH_SHARE` of its size or by [`GROWTH_PAGES`], whichever is
+/// more.
 const GROWTH_SHARE: u64 = 8;
 const GROWTH_PAGES: u64 = 1024;
-/// Maximum number of consecutive rounds of each type. A round of moves leaves a few branch pages behind, which the next
-/// round picks up.
+/// Maximum number of consecutive rounds of each way of moving pages (`Phase::Lower` and `Phase::Slide`). A round can
+/// leave a few branch pages near the end of the file, which the next round moves.
 const LOWERINGS_MAX: u32 = 3;
 const SLIDES_MAX: u32 = 2;
 /// Maximum number of packing rounds. Packing pauses when it runs out of space, and resumes after other rounds have
@@ -54,15 +57,17 @@ pub struct Defragmentation {
     rounds: Rounds,
     /// File length in pages when the defragmentation started.
     began_with: u64,
-    /// The last transaction that packed or moved pages, and whether the current round has committed one.
+    /// The ID of the last transaction that packed or moved pages.
     wrote: u64,
+    /// Whether the current round has committed a transaction that packed or moved pages.
     has_written: bool,
     /// Maximum number of leaves per commit. Set once a commit has turned out too large.
     leaves_max: Option<usize>,
     /// File size in bytes that the commits must stay below.
     limit: Option<u64>,
-    /// Whether the disk was too full to grow the file, and whether a round of moves was abandoned as a result.
+    /// Whether an attempt to grow the file has failed because the disk was full.
     disk_is_full: bool,
+    /// Whether a round of page moves was abandoned because the disk was full.
     has_given_up: bool,
     /// Time that the last step spent syncing and truncating the file.
     pub disk_time: Duration,
@@ -74,7 +79,8 @@ pub struct Defragmentation {
 }
 
 impl Defragmentation {
-    /// Creates a defragmentation that waits for readers: its steps do nothing while views of older states pin pages.
+    /// Creates a defragmentation that waits for readers. Its steps do nothing while older read views prevent the reuse
+    /// of pages.
     #[doc(alias = "wait_for_readers")]
     pub fn patient() -> Self {
         Defragmentation {
@@ -98,12 +104,12 @@ impl Defragmentation {
         self.waste = Waste::none();
     }
 
-    /// Returns whether the last step did nothing because a view of an older state pins pages.
+    /// Returns whether the last step did nothing because an older read view prevents the reuse of pages.
     pub fn waits_for_readers(&self) -> bool {
         self.is_waiting
     }
 
-    /// Chooses the next round. `is_read` is true if a view of an older state pins pages.
+    /// Chooses the next round. `is_read` is true if an older read view prevents the reuse of pages.
     fn choose(&mut self, database: &Database, is_read: bool) -> Phase {
         let Usage { end, used, free } = database.usage();
         let (rounds, slack) = (&mut self.rounds, slack(used));
@@ -150,7 +156,7 @@ impl Defragmentation {
     }
 }
 
-/// The number of rounds of each type so far.
+/// Counts the rounds of packing and moving pages that a defragmentation has run, by type.
 #[derive(Clone, Debug, Default)]
 struct Rounds {
     packings: u32,
@@ -170,7 +176,7 @@ enum Phase {
     Pack,
     /// Moves each page in this range to an earlier free location, if there is one.
     Lower(Range<u64>),
-    /// Moves all pages in this range. Their old locations merge with the free runs between them.
+    /// Moves all used pages in this range, so that the space they vacate merges with the free pages between them.
     Slide(Range<u64>),
     /// Commits once more, so that both meta pages record the final length.
     Close,
@@ -224,7 +230,7 @@ impl Database {
                 || (rewrites && writer.is_held(&self.file, newest.txid + 1, &readers)))
     }
 
-    /// Returns whether a view is open on a state older than `txid`.
+    /// Returns whether any open read view predates transaction `txid`.
     fn is_read(&self, txid: u64) -> bool {
         let (_, readers) = self.readers.now();
         readers.first().is_some_and(|oldest| *oldest < txid)
@@ -266,8 +272,8 @@ impl Database {
             Phase::Pack => self.pack_some(progress)?,
             Phase::Lower(pages) => self.move_some(progress, pages, Blocked::Skip)?,
             Phase::Slide(pages) => {
-                // The free run in front of the next page keeps growing until the pages released by the last commit are
-                // free.
+                // Do not move a page towards the end of the file until the pages released by the last commit are free.
+                // They may enlarge the free space in front of that page enough to hold it.
                 let blocked = match self.is_settled(progress) {
                     true => Blocked::Evacuate(progress.ceiling(self)),
                     false => Blocked::Stop,
@@ -300,7 +306,8 @@ impl Database {
         self.newest() > progress.wrote && !self.is_read(progress.wrote)
     }
 
-    /// Makes progress towards [`Self::is_settled`]. If a view is in the way and waiting is disabled, ends the round.
+    /// Makes progress towards [`Self::is_settled`]. Ends the current round if a read view pins the released pages and
+    /// this defragmentation does not wait for views.
     fn settle(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
         if self.newest() == progress.wrote {
             return self.advance();
@@ -316,7 +323,7 @@ impl Database {
         let rounds = &mut progress.rounds;
         match (&progress.phase, std::mem::take(&mut progress.has_written)) {
             (Phase::Pack, true) => (rounds.lowerings, rounds.slides) = (0, 0),
-            // The moves before this round did not free enough space either, so stop packing.
+            // Nothing could be packed even after moving pages to make room, so stop packing.
             (Phase::Pack, false) if rounds.packings > 1 => rounds.packings = PACKINGS_MAX,
             (Phase::Lower(_), false) => rounds.lowerings = LOWERINGS_MAX,
             _ => {}
@@ -324,7 +331,7 @@ impl Database {
         (progress.phase, progress.awaited) = (Phase::Settle { commits: 0 }, Some(self.newest()));
     }
 
-    /// Packs as many leaves as fit below the ceiling.
+    /// Repacks the next batch of leaves, as far as the limit on the file's growth allows.
     fn pack_some(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
         let leaves_max = progress.leaves_max.unwrap_or(usize::MAX);
         let Some(part) = (progress.waste).next_part(&self.file, self.view().state(), leaves_max)?

@@ -45,7 +45,8 @@ pub trait Disk: Send + Sync + 'static {
     fn truncate(&self, len: u64) -> io::Result<()>;
 }
 
-/// A database file on the file system. It is locked, so neither another process nor this one can open it again.
+/// A database file on the file system. The file is locked while it is open, so it cannot be opened a second time, even
+/// by the same process.
 ///
 /// It takes the same lock as bbolt (bolt_unix.go, `flock`), so etcd and `node-bin` cannot use a file at the same time.
 pub struct DatabaseFile(File);

@@ -1,13 +1,13 @@
 //! Reads pages from the open database file, on behalf of both readers and the writer.
 //!
-//! Branches are cached. Leaves are not: the row cache above needs less memory for the same rows. Scans read several
-//! neighbouring leaves at once.
+//! Branch pages are cached. Leaf pages are not, because the row cache in `kvstore` holds the same rows in less memory.
+//! Scans read several neighbouring leaves at once.
 //!
-//! Invariant: a page is in the cache only while some state that can be read contains it. After that, its number may
-//! belong to other content.
+//! Invariant: a page stays in the cache only while a transaction can still read it. After that, its page number may be
+//! reused for other content.
 //!
-//! Invariant: every read ends within a page of the state that is being read. A defragmentation may truncate the file
-//! right after that state's last page, even if its high-water mark is greater.
+//! Invariant: every read ends inside a page that the reading transaction can see. Defragmentation may truncate the file
+//! right after the last such page, even if the transaction's high-water mark is greater.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -46,7 +46,7 @@ impl PageFile {
         })
     }
 
-    /// Reads a page of a state with `high_water` pages. Branches are cached.
+    /// Reads a page, using the cache for branches. `high_water` is the file length in pages as the transaction sees it.
     pub(crate) fn page(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
         if let Some(page) = self.cache.get(number) {
             return Ok(page);
@@ -77,7 +77,8 @@ impl PageFile {
         Page::parse(number, header, bytes.into())
     }
 
-    /// Loads the first child in `places`, and any following children within `ahead` pages of it, in a single read.
+    /// Loads the first of the branch's children in `places`. Following children within `ahead` pages of it are loaded
+    /// in the same read.
     pub(crate) fn load_children(
         &self,
         branch: &Page,

@@ -1,9 +1,10 @@
-//! Database images. An image presents one committed state as a standalone file, for backups and for snapshots sent to
-//! other members.
+//! Database images. An image presents the database as of one commit as a standalone file. Images are used for backups
+//! and for snapshots sent to other members.
 //!
-//! The branch pages are used to find where each page of the state starts. The leaves are read only once, in file order.
+//! The branch pages are read first, to find where each page in use starts. The leaves are then read only once, in file
+//! order.
 //!
-//! Invariant: every byte after the meta pages is either zero or part of a validated page of the state.
+//! Invariant: every byte after the meta pages is either zero or part of a page that is in use and has been validated.
 
 use std::{collections::VecDeque, io, sync::OnceLock};
 
@@ -69,7 +70,8 @@ impl Image {
         let (page_size, end) = (file.page_size as u64, at + buffer.len() as u64);
         let offset = |start: &Start| start.number() * page_size;
         let first = starts.partition_point(|start| offset(start) < at);
-        // The bytes before the first page start are either free or the tail of a page that is loaded in full below.
+        // The bytes before the first page that starts in this buffer are either free space or the tail of an earlier
+        // page. In the latter case, that page is loaded in full below.
         if let Some(from) = starts.get(first).map(offset).filter(|from| *from < end) {
             read_or_zeros(file, from, &mut buffer[(from - at) as usize..])?;
         }
@@ -136,7 +138,7 @@ impl Image {
     }
 }
 
-/// Finds all leaves and branches of a state. Reads every branch, but only one leaf per tree.
+/// Finds the start of every leaf and branch that `state` uses. Reads every branch, but only one leaf per tree.
 fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
     let roots = state.buckets.iter().filter_map(|bucket| match bucket.root {
         Root::Tree(root) => Some(root),
@@ -174,8 +176,8 @@ fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
     Ok(starts)
 }
 
-/// Reads from the file, returning zeros past its end. The file may have been truncated since this state was committed,
-/// but truncation only removes free pages.
+/// Reads from the file, returning zeros past its end. The file may have been truncated since the image was opened, but
+/// truncation only removes free pages.
 fn read_or_zeros(file: &PageFile, at: u64, buffer: &mut [u8]) -> io::Result<()> {
     loop {
         let len = file.disk.size()?.saturating_sub(at);

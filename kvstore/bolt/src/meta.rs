@@ -58,8 +58,8 @@ impl Meta {
         page
     }
 
-    /// Serializes both meta pages, with padding, for a file that holds a single state. The next transaction is
-    /// `txid + 1`.
+    /// Serializes both meta pages, with padding, so that both point to the same bucket list. The file's next
+    /// transaction will be `txid + 1`.
     pub(crate) fn render_both(&self) -> Vec<u8> {
         let mut pages = Vec::new();
         for (number, txid) in [(0, self.txid), (1, self.txid.saturating_sub(1))] {

@@ -1,10 +1,11 @@
 //! Pages under construction. This module collects the elements of leaves and branches, packs them into nodes, and
 //! serializes the nodes.
 //!
-//! Pages written by this crate end with a marker and a CRC-32C of the preceding bytes, both of which bbolt ignores.
-//! They also have a gap between the element headers and the first key, which signals that a checksum is present. The
-//! gap is visible in the first 32 bytes, so a disk cannot lose it without also losing the page header. A flag would not
-//! work: bbolt rejects unknown page flags, and copies row flags into the pages that it writes.
+//! Pages written by this crate end with a marker and a CRC-32C of the preceding bytes, both of which bbolt ignores. To
+//! signal that a checksum is present, these pages also have a gap between the element headers and the first key. The
+//! gap can be detected from the first 32 bytes of the page, so a disk cannot lose this signal without also losing the
+//! page header. A flag could not serve as the signal, because bbolt rejects unknown page flags and copies row flags
+//! into the pages that it writes.
 //!
 //! Invariant: a node's elements are in ascending key order. A [`Packer`] only returns a branch with a single child if
 //! that child was its only input.
@@ -13,7 +14,8 @@ use super::{BRANCH, ELEMENT, IS_BUCKET, LEAF, PAGE_HEADER};
 
 /// Size of the page trailer, which holds a marker and the checksum of all preceding bytes.
 pub(super) const TRAILER: usize = 8;
-/// Indicates that a checksum follows. In pages written by bbolt, these bytes are zeros or part of a row.
+/// The marker that precedes a page's checksum. In pages written by bbolt, the bytes at that position are zeros or part
+/// of a row.
 pub(super) const MARKER: u32 = u32::from_le_bytes(*b"c32c");
 /// Size of the gap between the element headers and the first key in a checksummed page. bbolt tolerates such a gap, but
 /// never writes one.
@@ -24,10 +26,10 @@ pub(super) const GAP: usize = 1;
 const WIDE_PAGES: usize = 4;
 /// Wide leaves are used if the average row is larger than the page size divided by this number.
 const WIDE_SHARE: usize = 6;
-/// A leaf may waste the page size divided by this number for each row. That matches bbolt's average for a leaf with two
-/// large rows.
+/// For each row that it holds, a leaf may leave `1 / ROW_WASTE_SHARE` of a page unused. That matches bbolt's average
+/// for a leaf with two large rows.
 const ROW_WASTE_SHARE: usize = 4;
-/// A leaf may always waste its own size divided by this number.
+/// Regardless of its number of rows, a leaf may leave `1 / LEAF_WASTE_SHARE` of its size unused.
 const LEAF_WASTE_SHARE: usize = 32;
 /// A row of at least this many pages gets its own leaf. That wastes little space, and reads of adjacent rows do not
 /// have to load it.
@@ -52,7 +54,8 @@ pub(super) enum Kind {
     Child(u64),
 }
 
-/// The elements of a page that has not been written yet. They are either all rows or all children.
+/// The elements of a page that has not been written yet. They are either all rows (for a leaf) or all child pointers
+/// (for a branch).
 #[derive(Debug, Default)]
 pub(super) struct Node {
     heads: Vec<Head>,
@@ -166,7 +169,7 @@ impl Node {
     /// Appends the rendered page to `out`, without padding. A node without elements is a leaf.
     fn render(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
         let kind = if self.is_branch() { BRANCH } else { LEAF };
-        // The packer ensures that both numbers fit.
+        // `Packer` limits the size of a node, so neither cast can truncate.
         header(out, number, kind, self.len() as u16, overflow as u32);
         let elements = self.len() * ELEMENT;
         for (place, head) in self.heads.iter().enumerate() {
@@ -215,7 +218,8 @@ pub(super) fn header(page: &mut Vec<u8>, number: u64, kind: u16, count: u16, ove
 #[derive(Debug)]
 pub(super) struct Packer {
     page_size: usize,
-    /// A full node. It is held back until the next one is full, because the last two are balanced.
+    /// The most recent full node. It is held back until the next node is full too, so that `finish` can balance the
+    /// sizes of the last two nodes.
     full: Option<Node>,
     filling: Node,
 }

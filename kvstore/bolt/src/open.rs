@@ -1,4 +1,4 @@
-//! Opens a database file by reading and validating all of it once. Pages that belong to no state are free.
+//! Opens a database file by reading and validating all of it once. Pages that neither meta page leads to are free.
 //!
 //! Invariant: both this crate and bbolt can safely write to any file that opens successfully. Opening never modifies or
 //! repairs the file.
@@ -21,7 +21,7 @@ const AHEAD_PAGES: u64 = 64;
 /// Maximum number of buckets in a file. etcd uses ten.
 const BUCKETS_MAX: usize = 1024;
 
-/// Reads the newest state of a file and rebuilds the writer's page bookkeeping.
+/// Loads the database as of its last commit, and rebuilds the writer's lists of free and pending pages.
 pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     let (newest, older) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     let reserved = file.disk.size()?;
@@ -34,7 +34,8 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     }
     let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
     let mut writer = Writer::new(walk.list, reserved, ends);
-    // A freelist stored by bbolt must be preserved, because its meta page may become current again after a crash.
+    // If bbolt stored a freelist, its pages must not be reused yet. After a crash, the meta page that points to them
+    // may become the current one again.
     let (mut space, mut pending) = (walk.space, Vec::new());
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
@@ -51,7 +52,8 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
             found: Vec::new(),
         };
         if let Err(error) = older_pages.state(&older) {
-            // The older state only matters if the newest one is lost. In that case it is validated again and rejected.
+            // Damage to the previous commit only matters if the newest meta page is lost. In that case, the next open
+            // validates the previous commit and rejects the file.
             tracing::debug!(%error, "the state before the last commit is damaged");
         }
         space = older_pages.space;
@@ -66,7 +68,7 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     Ok((state, writer))
 }
 
-/// Reads the newest state of a file, but validates only the bucket list.
+/// Loads the database as of its last commit, but validates only the bucket list.
 pub(super) fn peek(file: &PageFile) -> Result<State, BoltError> {
     let (newest, _) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     Walk::new(file, &newest, file.disk.size()?)?.state(&newest)
@@ -89,7 +91,7 @@ fn freelist_pages(file: &PageFile, meta: &Meta) -> Result<u64, BoltError> {
         .ok_or(damaged(number, "it is not a freelist"))
 }
 
-/// Checks all trees of a state.
+/// Validates all B+ trees that are reachable from one meta page.
 struct Walk<'f> {
     file: &'f PageFile,
     high_water: u64,
@@ -149,8 +151,8 @@ impl<'f> Walk<'f> {
     }
 
     fn load(&self, number: u64) -> Result<Page, BoltError> {
-        // Check this before reading the page. If pages could overlap, each one could be as expensive as the entire
-        // file.
+        // Check for overlap before reading the page. Otherwise, a corrupt file could have many overlapping pages that
+        // each span the entire file.
         if number < self.high_water && !self.space.is_free(number) {
             return Err(damaged(number, "it is used twice"));
         }
@@ -242,7 +244,7 @@ fn rows_of(page: &Page, tree: &mut Tree) -> Result<(), BoltError> {
     Ok(())
 }
 
-/// Finds the pages of the older state that are not part of the newest.
+/// Finds the pages that the previous commit uses but the last commit does not.
 struct OlderPages<'f> {
     file: &'f PageFile,
     high_water: u64,
@@ -274,7 +276,7 @@ impl OlderPages<'_> {
         depth: usize,
         visit: &mut dyn FnMut(&Page) -> Result<(), BoltError>,
     ) -> Result<(), BoltError> {
-        // If a page belongs to both states, so do all pages below it.
+        // If both commits share a page, they also share all pages below it.
         if number < self.high_water && !self.space.is_free(number) {
             return Ok(());
         }

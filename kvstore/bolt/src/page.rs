@@ -98,8 +98,8 @@ impl Page {
         page.checked()
     }
 
-    /// Verifies the checksum, if any. bbolt writes none, and earlier versions of this crate wrote the marker without
-    /// the gap.
+    /// Verifies the page's checksum, if it has one. Pages written by bbolt have none. Earlier versions of this crate
+    /// wrote a checksum without the gap after the element headers that now signals it.
     fn check_sum(&self) -> Result<(), BoltError> {
         let Some(at) = self.bytes.len().checked_sub(TRAILER) else {
             return Ok(());
@@ -128,7 +128,7 @@ impl Page {
         let mut before: &[u8] = &[];
         for place in 0..self.count {
             let (from, key_len, value_len) = self.extent(place);
-            // Overlapping rows could make a small page look like gigabytes.
+            // Reject overlapping rows, which could make a small page appear to hold gigabytes of data.
             if from < end {
                 return wrong("its rows overlap");
             }

@@ -3,7 +3,8 @@
 //! Opening a file normally fails at the first bad page. A [`Walk`] instead records the key range that the page covered,
 //! and continues.
 //!
-//! Invariant: this module never writes to the file. A walk reads at most a fixed multiple of the file's length.
+//! Invariant: this module never writes to the file. The amount of data that a walk reads is bounded by a fixed multiple
+//! of the file's length.
 
 mod overlay;
 mod suspicion;
@@ -30,7 +31,8 @@ use crate::cache::Cache;
 
 /// Number of page headers sampled to infer the page size when neither meta page is valid.
 const SAMPLED_PAGES: u64 = 256;
-/// A walk reads at most this many overflow pages per page in the file, since a corrupt header can claim any number.
+/// Limits the total number of overflow pages that a walk reads, as a multiple of the number of pages in the file. The
+/// limit is needed because a corrupt header can claim any number of overflow pages.
 const OVERFLOW_FACTOR: u64 = 4;
 
 /// A database file that may be corrupt.
@@ -130,7 +132,7 @@ fn page_size_by_headers(disk: &impl Disk) -> Option<u64> {
     (count > 0).then_some(size)
 }
 
-/// A traversal of one state that visits every page that is still readable.
+/// A traversal of the database as of one commit, which visits every page that is still readable.
 pub struct Walk {
     remains: Remains,
     list: u64,
@@ -140,9 +142,10 @@ pub struct Walk {
     pub buckets: Vec<Bytes>,
     /// The unreadable key ranges, in ascending order within each bucket.
     pub gaps: Vec<Gap>,
-    /// Key ranges that were visited even though their page has no checksum and looks corrupt.
+    /// Key ranges whose page has no checksum and looks corrupt. Their rows were still passed to the visitor.
     pub doubts: Vec<Gap>,
-    /// Weak signs of corruption. They are only reported if the file has no intact page written by bbolt.
+    /// Key ranges with only weak signs of corruption. They are reported only if the file appears to contain no intact
+    /// page written by bbolt, because such pages can show the same signs.
     faint_doubts: Vec<Gap>,
     checked_pages: u64,
     /// Number of leaves and branches without a checksum. bbolt does not write checksums.
@@ -174,7 +177,8 @@ impl Tree<'_> {
 }
 
 impl Walk {
-    /// Visits the rows of the state whose bucket list is at page `list`, bucket by bucket and in ascending order.
+    /// Visits all rows that are reachable from the bucket list at page `list`, bucket by bucket and in ascending key
+    /// order.
     pub fn state(&mut self, list: u64, visit: &mut VisitRow<'_>) {
         self.list = list;
         let mut buckets = Vec::new();
@@ -225,8 +229,8 @@ impl Walk {
         }
     }
 
-    /// Returns a file containing only the walked state, which must have no gaps. Writes to it are redirected to
-    /// `scratch`.
+    /// Returns a virtual database file that contains only the pages that this walk visited. The walk must have found no
+    /// gaps. Writes to the virtual file are redirected to `scratch`.
     pub fn overlay(&self, scratch: Box<dyn Disk>) -> Result<Overlay, BoltError> {
         let (file, unreached) = (self.remains.file.clone(), self.unreached.clone());
         Ok(Overlay::over(file, unreached, self.list, scratch)?)

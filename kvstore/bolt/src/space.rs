@@ -16,9 +16,10 @@ pub(super) struct Space {
     free_pages: u64,
     /// Length of the file in pages; greater page numbers are unused.
     high_water: u64,
-    /// One bit per page, set if a leaf or branch of the newest state starts there.
+    /// One bit per page, set if a leaf or branch that is currently in use starts there.
     starts: Vec<u64>,
-    /// Search hints for the current commit: for each run length, the page before which no such free run starts.
+    /// Search hints for the current commit. Maps a number of pages to the lowest page at which a free run of that
+    /// length may start.
     searched: BTreeMap<u64, u64>,
     /// Runs of pages allocated since [`Self::begin`].
     taken: Vec<(u64, u64)>,
@@ -120,7 +121,7 @@ impl Space {
         first_bit(&self.free, from, free).filter(|page| *page < self.high_water)
     }
 
-    /// Returns the first page at or after `from` where a leaf or branch of the newest state starts.
+    /// Returns the first page at or after `from` where a leaf or branch that is currently in use starts.
     pub(crate) fn next_start(&self, from: u64) -> Option<u64> {
         first_bit(&self.starts, from, true)
     }
@@ -148,7 +149,7 @@ impl Space {
         self.retire(page);
     }
 
-    /// Records that the run starting at `page` is no longer part of the newest state.
+    /// Records that the leaf or branch starting at `page` is no longer in use. This does not free its pages yet.
     pub(crate) fn retire(&mut self, page: u64) {
         if let Some(word) = self.starts.get_mut((page / WORD) as usize) {
             *word &= !(1 << (page % WORD));

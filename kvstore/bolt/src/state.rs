@@ -1,4 +1,5 @@
-//! The committed states of a file, and their readers.
+//! Tracks the committed states of a database and their readers. A *state* is the version of the database that one
+//! commit produced.
 //!
 //! Invariant: a reader is registered before the writer begins its next transaction, so no page that it reads is reused.
 
@@ -18,7 +19,7 @@ use super::{
     u64_at,
 };
 
-/// The state after a transaction.
+/// The version of the database that one transaction committed.
 #[derive(Debug)]
 pub(super) struct State {
     pub txid: u64,
@@ -26,7 +27,7 @@ pub(super) struct State {
     pub list: u64,
     /// Length of the file in pages when the state was committed. Unused pages at the end may have been truncated since.
     pub high_water: u64,
-    /// By ascending name.
+    /// The buckets, sorted by name.
     pub buckets: Vec<Bucket>,
 }
 
@@ -87,7 +88,7 @@ impl Bucket {
     }
 }
 
-/// The newest state, and the number of readers of each state.
+/// Tracks the most recently committed `State`, and how many readers each `State` has.
 #[derive(Debug)]
 pub(super) struct Readers(Mutex<Reading>);
 

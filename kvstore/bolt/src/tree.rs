@@ -31,7 +31,7 @@ pub enum Edit<'a> {
     Put(&'a [u8]),
     /// Deletes the row if it exists.
     Delete,
-    /// Leaves the row as it is, but rewrites the page that holds or would hold its key.
+    /// Leaves the row unchanged, but rewrites the leaf that covers its key, whether or not the row exists.
     Keep,
 }
 
@@ -177,10 +177,11 @@ fn branch(
 
 /// A run of adjacent modified children that are repacked into new pages together.
 struct Run {
-    /// If the children are leaves: their rows, and the pages that are already written.
+    /// Packs the rows into new leaves. Used only if the children are leaves.
     packer: Packer,
+    /// The new leaves that have already been written.
     written: Vec<Child>,
-    /// If the children are branches: the new children of those branches.
+    /// The new children of the modified branches. Used only if the children are branches.
     grandchildren: Vec<Child>,
     may_shrink: bool,
 }
@@ -265,8 +266,8 @@ fn write(txn: &mut Transaction<'_>, node: &Node) -> Result<Child, BoltError> {
     })
 }
 
-/// Packs children into branches. A branch with a single child is left unwritten so that it can be merged. If
-/// `may_shrink` is set, the same applies to a small branch.
+/// Packs children into branches. A branch with a single child is left unwritten, so that it can be merged with a
+/// sibling. If `may_shrink` is set, a small branch is also left unwritten.
 fn pack_branches(
     txn: &mut Transaction<'_>,
     children: Vec<Child>,

@@ -1,6 +1,7 @@
-//! Read transactions. A view reads single rows, ranges of rows, or a complete file image from one committed state.
+//! Read transactions, called *views*. A view reads single rows, ranges of rows, or a complete file image from the
+//! database as of one commit.
 //!
-//! Invariant: no page of a state is overwritten while a view of that state is open.
+//! Invariant: no page that an open view can read is overwritten.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -22,7 +23,7 @@ use super::{
     tree::Root,
 };
 
-/// A read-only view of one state of a database file.
+/// A consistent, read-only view of a database file as of one commit.
 pub struct FileView {
     file: Arc<PageFile>,
     readers: Arc<Readers>,
@@ -128,13 +129,13 @@ impl FileView {
         Ok(())
     }
 
-    /// Returns the length in bytes of this state's file image.
+    /// Returns the length in bytes of the file image that `read_image` produces.
     pub fn image_len(&self) -> u64 {
         self.state.high_water * self.file.page_size as u64
     }
 
-    /// Fills `buffer` from offset `at` of this state's image, a database file that contains only this state. Free pages
-    /// read as zeros, so the image contains no rows from other states.
+    /// Fills `buffer` from offset `at` of this view's image. The image is a standalone database file that holds exactly
+    /// the data in this view. Its free pages read as zeros, so it contains no rows from earlier or later commits.
     ///
     /// # Errors
     /// Returns [`BoltError::Damaged`] if a page that overlaps the buffer fails validation.

@@ -1,7 +1,7 @@
 //! The table of all gRPC methods, with the properties that determine how the server, client and proxy handle each one.
 //!
-//! Invariant: no column has a default. A method without a row is not served, and is rejected when a namespace is in
-//! use.
+//! Invariant: every row must specify every property, because there are no defaults. The server does not serve a method
+//! that has no row, and such a method is also rejected when a key namespace is in use.
 
 /// Passes the table to the macro `$reader`.
 ///
@@ -116,7 +116,8 @@ pub enum Traffic {
     Urgent,
     /// A stream that is idle most of the time. It waits for memory when it has something to send.
     Events,
-    /// Waits indefinitely for other clients, as a lock does. It must not hold capacity that their requests need.
+    /// An RPC that can wait indefinitely for other clients, such as a lock request. It must not hold capacity that
+    /// those clients' requests need.
     Contest,
     /// Any other RPC.
     Plain,
@@ -134,8 +135,8 @@ impl Traffic {
 pub enum WhenBehind {
     /// The RPC waits for changes that would never arrive, so it is terminated and new ones are rejected.
     Ends,
-    /// The RPC is terminated so that the client tries another member. New ones are served, because the response comes
-    /// from the leader anyway.
+    /// The RPC is terminated so that the client tries another member. New RPCs of this type are still served, because
+    /// their responses come from the leader anyway.
     Moves,
     /// The RPC continues, because it does not depend on further changes or has its own timeout.
     Continues,

@@ -1,4 +1,7 @@
-//! Reads backup histories from a bucket. All operations block.
+//! Reads backups from a bucket. All operations block.
+//!
+//! A *base* is a full snapshot of the database, and a *segment* is a batch of applied Raft entries. A *history* is a
+//! gap-free sequence of segments from one process, together with its bases.
 
 mod compare;
 mod download;
@@ -94,8 +97,8 @@ impl Archive {
         Ok(histories)
     }
 
-    /// Like [`histories`](Self::histories), but fails if there are none. S3 lists a mistyped path as empty, which a
-    /// daily job would otherwise never notice.
+    /// Like [`histories`](Self::histories), but fails if there are none. S3 returns an empty listing for a mistyped
+    /// path, so a scheduled job would otherwise never notice the mistake.
     pub fn some_histories(&self) -> Result<Vec<History>, BackupError> {
         let histories = Some(self.histories()?).filter(|all| !all.is_empty());
         histories.ok_or_else(|| BackupError::Empty(self.url.clone()))
@@ -138,8 +141,8 @@ impl Archive {
         Info::parse(name, &downloads.content(name, bytes, INFO_BYTES_MAX)?)
     }
 
-    /// Runs `work`, and retries if a listed object has disappeared. The argument tells `work` whether its listing is
-    /// stale.
+    /// Runs `work`, and retries if a listed object has disappeared. `work` receives `true` on a retry, which tells it
+    /// to list the objects again.
     fn retry_if_pruned<T>(
         &self,
         mut work: impl FnMut(bool) -> Result<T, BackupError>,

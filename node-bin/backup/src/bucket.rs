@@ -27,8 +27,8 @@ use crate::{
     name::{HistoryId, Name},
 };
 
-/// Maximum number of objects in a listing, which then uses 400 MB of memory. One sender takes more than a year to
-/// create this many.
+/// Maximum number of objects in a listing. A listing of this size uses 400 MB of memory, and one member takes more than
+/// a year to create that many objects.
 pub(crate) const OBJECTS_MAX: usize = 10_000_000;
 
 /// Looks up an environment variable.
@@ -41,7 +41,8 @@ pub(crate) type Visitor<'a> = &'a mut dyn FnMut(Name, u64) -> bool;
 /// The write-only bucket interface that the sender uses.
 pub(crate) trait Sink: Send + Sync {
     /// Stores an object atomically and durably, and returns whether it is new. Names are unique, so an existing object
-    /// can only come from an earlier attempt. A service without conditional writes overwrites it and reports it as new.
+    /// can only come from an earlier attempt. A service that does not support conditional writes overwrites an existing
+    /// object, and this method then returns `true`.
     ///
     /// `content` may be called again, and must then write the whole object again.
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool>;

@@ -143,7 +143,8 @@ pub fn unseal(
     if object.fill_buf().map_err(damaged)?.starts_with(&GZIP_MAGIC) {
         return decompress(name, &mut object, take);
     }
-    // Formatting age's errors would link its translations into the binary.
+    // Use fixed messages, because formatting the `age` crate's errors would link its translated messages into the
+    // binary.
     let refused = |error| match error {
         DecryptError::NoMatchingKeys if identities.0.is_empty() => {
             BackupError::NoIdentity(name.to_string())
@@ -183,7 +184,7 @@ fn decompress(
         take(&buffer[..bytes])?;
         bytes = gzip.read(&mut buffer).map_err(damaged)?;
     }
-    // This also makes age check its last chunk.
+    // Reading to the end of the input also makes `age` authenticate its last chunk.
     match gzip.into_inner().fill_buf().map_err(damaged)? {
         [] => Ok(()),
         _ => Err(BackupError::damaged(name, "bytes follow its end")),

@@ -30,7 +30,7 @@ impl FromStr for HistoryId {
     }
 }
 
-/// Identifies the state stored in a base.
+/// The name of a base, which identifies the point at which this full snapshot of the database was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseName {
     /// Index of the last applied entry.
@@ -69,7 +69,7 @@ impl Name {
         let (history, rest) = text.split_once('/')?;
         let history = history.parse().ok()?;
         let (kind, numbers) = rest.split_once('/').unwrap_or((rest, "0"));
-        // Below 2^63, so that the index of the next entry cannot overflow.
+        // The numbers must be below 2^63, so that the index of the next entry cannot overflow.
         let numbers = numbers.split('-').map(|number| number.parse().ok());
         let numbers: Vec<i64> = numbers.collect::<Option<_>>()?;
         let name = match (kind, &numbers[..]) {

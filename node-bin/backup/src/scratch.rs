@@ -84,7 +84,7 @@ impl Disk for Scratch {
         self.file()?.write_all_at(bytes, at)
     }
 
-    // Nothing reads the file after a crash.
+    // Syncing is unnecessary, because nothing reads the file after a crash.
     fn sync(&self) -> io::Result<()> {
         Ok(())
     }

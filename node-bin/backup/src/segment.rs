@@ -36,8 +36,8 @@ pub struct Record {
 /// Returns an entry's data with any authentication token removed, since the token would give readers of the backup
 /// access to the cluster.
 fn without_token(entry: &Entry) -> Bytes {
-    // Fields are encoded in ascending order, and key-value and lease requests (fields 2 to 11) precede the header, so
-    // they are recognised without decoding.
+    // Protobuf fields are encoded in ascending order, and key-value and lease requests (fields 2 to 11) precede the
+    // request header. The first byte is therefore enough to recognise those requests without decoding them.
     let is_plain = entry
         .data
         .first()

@@ -1,11 +1,12 @@
 //! The backup sender, which ships a member's log to the bucket.
 //!
-//! Four loops run concurrently. They request a ReadIndex, upload segments, create bases, and confirm that the bucket
-//! still holds the history. `coverage` combines their results. Compression, disk I/O and network I/O run on blocking
-//! threads.
+//! Four loops run concurrently. The first requests a ReadIndex, the second uploads segments of entries, and the third
+//! creates bases (full snapshots). The fourth *confirms* that the bucket still holds the current history. `coverage`
+//! combines their results into the latest time that can be restored. Compression, disk I/O and network I/O run on
+//! blocking threads.
 //!
-//! Invariant: if the bucket loses a history, the next confirmation either detects the loss, or fails and makes a new
-//! base due.
+//! Invariant: if the bucket loses a history, the next confirmation either detects the loss or fails. A failed
+//! confirmation causes a new base to be uploaded.
 //!
 //! The upload schedule is as follows:
 //!
@@ -13,11 +14,11 @@
 //!   history. A bucket outage only delays the current history.
 //! - A segment is uploaded every 5 s, when it reaches 4 MiB, and on graceful shutdown. Killing the member loses the
 //!   last few seconds, and stopping it during an outage loses the queue. `log` and `verify` warn about such gaps.
-//! - A member with existing data copies a base at startup, even if the bucket is down. This makes the entries that it
-//!   missed while stopped exportable.
-//! - Further bases are uploaded when a history starts, after 6 hours, after an outage, and when the segments outgrow
-//!   the database, but at most once every 10 minutes. After a snapshot or an overflow, states before the next base
-//!   cannot be exported.
+//! - A member with existing data copies its database for a base at startup, even if the bucket is down. The entries
+//!   that the member missed while it was stopped then follow a base, so they can be exported.
+//! - Further bases are uploaded when a history starts, after 6 hours, after an outage, and when the segments since the
+//!   last base are larger than the database. They are uploaded at most once every 10 minutes. After a snapshot from the
+//!   leader or a queue overflow, no point between that event and the next base can be exported.
 
 mod bases;
 mod coverage;
@@ -85,7 +86,8 @@ pub struct Destination {
     /// Whether the bucket overwrites an existing object and reports it as new. Some S3-compatible services ignore
     /// `If-None-Match`.
     overwrites: AtomicBool,
-    /// Number of failed [confirmations](Self::confirm). Each may have recreated `info` and thereby masked a loss.
+    /// Number of failed [confirmations](Self::confirm). A failed request may still have recreated a deleted `info`
+    /// object, which would hide the deletion from later confirmations.
     doubts: AtomicU64,
 }
 
@@ -116,8 +118,8 @@ impl Destination {
         (self.sink).create(name, &mut |to| plain.seal(name, &mut &json[..], to))
     }
 
-    /// Stores a history's `info` object. Storing it twice reveals whether the bucket supports
-    /// [confirmation](Self::confirm).
+    /// Stores a history's `info` object twice. The second attempt reveals whether the bucket recognises an existing
+    /// object, which [confirmation](Self::confirm) depends on.
     fn begin(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         self.create_info(history, info)?;
         self.overwrites
@@ -126,8 +128,8 @@ impl Destination {
     }
 
     /// Fails with [`Lost`] if the bucket no longer holds the history. The sender has no read access, so it checks by
-    /// trying to create `info` again. An error never proves a loss, because a proxy may return 404 while the bucket
-    /// restarts.
+    /// trying to create `info` again, which succeeds only if the object is gone. A failed request never proves a loss,
+    /// because a proxy may return 404 while the storage service restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         let is_new = self.create_info(history, info);
         self.doubts.fetch_add(is_new.is_err().into(), Relaxed);
@@ -160,15 +162,16 @@ pub struct SenderOptions {
     pub recorder: SharedRecorder,
 }
 
-/// Sends the state of a store and its entries to a bucket.
+/// Uploads snapshots of a store, and the entries that it applies, to a bucket.
 pub struct Sender {
     destination: Arc<Destination>,
     options: SenderOptions,
     reader: Reader,
     queue: Arc<Queue>,
-    /// The initial run of entries, and the state before its first entry.
+    /// The first contiguous run of entries after startup, and an image of the database before those entries.
     start: (Run, Option<Image>),
-    /// The history for the initial run. `None` if the run ended before the bucket accepted it.
+    /// The history that holds the first run of entries. `None` if that run ended before the history could be created in
+    /// the bucket.
     first_history: SetOnce<Option<Sent>>,
     coverage: Mutex<Coverage>,
     failures: Arc<Failures>,
@@ -198,7 +201,7 @@ impl Sender {
         }
     }
 
-    /// The queue for the apply thread.
+    /// Returns the queue to which the apply thread pushes entries.
     pub fn queue(&self) -> Arc<Queue> {
         self.queue.clone()
     }
@@ -295,7 +298,7 @@ impl Sender {
         }
     }
 
-    /// Starts a new history in the bucket. Returns `None` if the run ends first.
+    /// Creates a new history in the bucket for the entries of `run`. Returns `None` if `run` ends before that succeeds.
     async fn begin_history(&self, run: Run) -> Option<Sent> {
         let (history, began_ms) = (HistoryId(rand::random()), self.now_ms());
         let info = self.info(began_ms);
@@ -305,7 +308,7 @@ impl Sender {
         Some((self.coverage.lock()).began(history, began_ms, run, self.now_ms()))
     }
 
-    /// Uploads a run's segments. Returns `None` when the run ends, and `Some` when the queue is closed and empty.
+    /// Uploads the segments of `run`. Returns `None` when `run` ends, and `Some` when the queue is closed and empty.
     async fn send_segments(&self, Sent { history, run, .. }: Sent) -> Option<()> {
         loop {
             match self.queue.next(run).await {
@@ -332,7 +335,7 @@ impl Sender {
         }
     }
 
-    /// Retries `create` until it succeeds. Returns `None` if the run ends first.
+    /// Retries `create` until it succeeds. Returns `None` if the queue starts a new run of entries first.
     async fn store(
         &self,
         run: Run,
@@ -373,7 +376,8 @@ impl Sender {
             ErrorKind::InvalidData => Reason::Disk,
             _ => Reason::Bucket,
         };
-        // The bucket may come back empty.
+        // The bucket may be empty when it comes back, so do not advance the recovery point until the history has been
+        // confirmed again.
         self.coverage.lock().await_confirmation();
         if is_lost(&error) {
             // Log this separately, because the report below is rate-limited and would be suppressed just after an

@@ -84,8 +84,9 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// holds the lock, in this process or another.
     fn try_lock(&self) -> io::Result<bool>;
 
-    /// Returns the device and inode numbers, or any other pair that is unique among open files. With the default,
-    /// `None`, the log can detect that a file was deleted but not that it was replaced.
+    /// Returns the device and inode numbers, or any other pair that is unique among open files. The default
+    /// implementation returns `None`, in which case the log can detect that a file was deleted but not that it was
+    /// replaced.
     fn identity(&self) -> io::Result<Option<(u64, u64)>> {
         Ok(None)
     }
@@ -117,9 +118,9 @@ impl<T> During<T> for io::Result<T> {
 /// Maximum number of zero bytes written between two syncs.
 pub(crate) const ZERO_STEP_BYTES: usize = 1 << 20;
 
-/// The buffer for one zero-fill write. Linux caches the data from a single write in one folio, and treats the entire
-/// folio as dirty when any part of it changes. Small writes avoid that, and also make syncs about 7% faster. Direct I/O
-/// (`O_DIRECT`) is no faster, so the log does not use it.
+/// The buffer for one zero-fill write. It is small because Linux caches the data from a single write in one folio (a
+/// group of pages), and treats the entire folio as dirty when any part of it changes. Small writes also make syncs
+/// about 7% faster. Direct I/O (`O_DIRECT`) is no faster, so the log does not use it.
 static ZEROS: [u8; 4096] = [0; 4096];
 
 /// Returns whether an error means that the disk is full or a quota is exhausted.
@@ -130,8 +131,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Returns true if `path` provably no longer refers to the open segment `file`, or if the file was truncated. Other I/O
-/// errors are inconclusive and return false.
+/// Returns true if the open segment `file` was truncated, or if `path` provably no longer refers to it. Returns false
+/// if an I/O error prevents the check.
 pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool {
     use io::ErrorKind::{NotADirectory, NotFound};
     // If the file was written to after being truncated, it now starts with zeros.

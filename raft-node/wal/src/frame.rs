@@ -5,9 +5,9 @@
 //! to the next multiple of 8. If there is padding, the top byte of the length is `0x80 | padding`. The CRC is the
 //! running CRC-32C over the data of all records since the start of the log.
 //!
-//! Fields are written as etcd writes them up to version 3.6, including zero values, so the same entry produces the same
-//! bytes. CRC records written by this crate start with an extra field, {4 tag}, which etcd skips (see `mark`). etcd:
-//! server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
+//! Fields are written as etcd writes them up to version 3.6, including zero values, so an entry is encoded to the same
+//! bytes as in etcd. CRC records written by this crate start with an extra field, {4 tag}, which etcd skips (see
+//! `mark`). etcd: server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
 
 use std::ops::Range;
 
@@ -18,7 +18,8 @@ use super::{Metadata, WalSnapshot};
 
 pub(crate) const LENGTH_BYTES: usize = 8;
 
-/// Size of a tag. The encoded field fills exactly one word, so a torn write keeps either all of it or none.
+/// Size of a sync mark's tag in bytes. With its protobuf key and length, the tag fills exactly one 8-byte word, so a
+/// torn write keeps either all of it or none.
 pub(crate) const TAG_BYTES: usize = 6;
 /// The protobuf key and length of the tag field.
 const TAG_HEAD: [u8; 2] = [4 << 3 | 2, TAG_BYTES as u8];
@@ -80,7 +81,8 @@ fn padding_of(record_len: u64) -> u64 {
     (8 - record_len % 8) % 8
 }
 
-/// Appends a record holding the running CRC. Every segment starts with one; anywhere else, it is a sync mark.
+/// Appends a record holding the running CRC. Every segment starts with such a record. Anywhere else in a segment, the
+/// record serves as a sync mark (see `mark`).
 pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32, tag: Option<Tag>) {
     let fields = Fields::new([RecordType::Crc as u64, u64::from(crc)]);
     match tag {
@@ -196,7 +198,7 @@ pub(crate) enum Length {
     Zero,
     /// Sizes of the record and its padding, in bytes.
     Frame { record: u64, padding: u64 },
-    /// A length that no writer produces.
+    /// A value that no WAL writer produces, which indicates corruption.
     Invalid,
 }
 

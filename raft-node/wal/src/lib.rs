@@ -1,8 +1,8 @@
 #![doc = include_str!("../README.md")]
 //! # On-disk format
 //!
-//! A log is a directory of segment files named `%016x-%016x.wal`, after the segment's sequence number and the index of
-//! the next entry at the time the segment was created.
+//! A log is a directory of segment files named `%016x-%016x.wal`. The first number is the segment's sequence number.
+//! The second is the index of the next entry at the time the segment was created.
 //!
 //! Invariants: [`Wal::open`] recovers everything that [`Wal::sync`] made durable. After a failed write or sync, the log
 //! rejects further writes. Only the last segment may end in a torn write. etcd: server/storage/wal.
@@ -91,7 +91,8 @@ pub struct WalOptions {
     /// Size of a new segment, in bytes. A segment is made larger to fit an oversized batch, and smaller if the disk is
     /// nearly full.
     pub segment_bytes: u64,
-    /// Number of segments to retain; 0 retains all. Only released segments are removed, oldest first.
+    /// Number of segments to retain; 0 retains all. Only segments that `Wal::release_to` has released are removed,
+    /// oldest first.
     pub segments_max: usize,
     /// Which thread preallocates the next segment.
     pub prepare: Prepare,
@@ -126,7 +127,8 @@ pub struct Replay {
     pub metadata: Metadata,
     /// The last hard state, or all zeros if none was written.
     pub hard_state: HardState,
-    /// The contiguous entries after the start snapshot. Those above `hard_state.commit` may still be overwritten.
+    /// The contiguous entries after the snapshot that replay started from. Those above `hard_state.commit` may still be
+    /// overwritten.
     pub entries: Vec<Entry>,
     /// The snapshot records from all segments that were read, in order.
     pub snapshots: Vec<WalSnapshot>,
@@ -142,7 +144,7 @@ pub struct Repair {
     pub file: PathBuf,
     /// Byte offset of the end of the valid records.
     pub offset: u64,
-    /// What was wrong with the next record.
+    /// What was wrong with the record at `offset`.
     pub reason: &'static str,
 }
 
@@ -172,7 +174,8 @@ pub enum WalError {
         /// The directory.
         dir: PathBuf,
     },
-    /// No segment is old enough to contain the start snapshot.
+    /// No segment is old enough to contain the start snapshot, which is the snapshot that replay was asked to start
+    /// from.
     #[error("wal: no segment in {} reaches back to index {index}; {WAY_OUT}", dir.display())]
     SegmentNotFound {
         /// The directory.
@@ -211,7 +214,7 @@ pub enum WalError {
         /// What is wrong with the frame.
         reason: String,
     },
-    /// The log has no record of the start snapshot.
+    /// The log has no record of the snapshot that replay was asked to start from.
     #[error("wal: no record of the snapshot at index {index}, term {term}")]
     SnapshotNotFound {
         /// Index of the start snapshot.
@@ -219,7 +222,7 @@ pub enum WalError {
         /// Term of the start snapshot.
         term: u64,
     },
-    /// The log's record of the start snapshot has a different term.
+    /// The log records a different term for the snapshot that replay was asked to start from.
     #[error("wal: the snapshot at index {index} has term {found} in the log, not {term}")]
     SnapshotMismatch {
         /// Index of the start snapshot.
@@ -230,7 +233,7 @@ pub enum WalError {
         found: u64,
     },
     /// The entries after the start snapshot conflicted with the leader's log, and were replaced by a snapshot from the
-    /// leader. Replay must start from that snapshot or a newer one.
+    /// leader. Replay must start from the leader's snapshot or a newer one.
     #[error(
         "wal: the log after index {start} was replaced by the snapshot at index {index}, term {term}"
     )]
@@ -242,7 +245,7 @@ pub enum WalError {
         /// Term of the required snapshot.
         term: u64,
     },
-    /// The records would make the log unreadable. Nothing was written.
+    /// The write was rejected because its records would make the log unreadable. Nothing was written.
     #[error("wal: refused to write: {0}")]
     Refused(String),
     /// An earlier write or sync failed. The log must be reopened to determine what reached the disk.

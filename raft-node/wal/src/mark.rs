@@ -3,14 +3,16 @@
 //! The first write after each sync starts with a mark. A mark is a CRC record, which every etcd version accepts
 //! anywhere in a segment.
 //!
-//! Frame boundaries are unknown after a hole, so the search for marks also scans client data. To prevent forgery, each
-//! mark carries a tag: the sum of its offset and a random per-segment key, which is stored in the CRC record at
-//! offset 0. Clients never learn the key. If a client stores a copy of the segment as a value, the copied marks are at
-//! the wrong offsets and do not match.
+//! When recovery finds a hole (a missing or invalid region), it searches the rest of the segment for marks. Frame
+//! boundaries are unknown there, so the search also scans client data. To prevent clients from forging a mark, each
+//! mark carries a tag, which is the sum of the mark's offset and a random per-segment key. The key is stored in the CRC
+//! record at offset 0, and clients never learn it. If a client stores a copy of the segment as a value, the copied
+//! marks are at the wrong offsets and their tags do not match.
 //!
-//! Invariant: in a segment with a key, only the writer can produce a mark. Earlier releases wrote untagged marks. Those
-//! are trusted only if the segment's valid records include one, and the writer starts a new segment rather than
-//! appending to such a segment.
+//! Invariant: in a segment with a key, only the writer can produce a mark.
+//!
+//! Earlier releases wrote marks without a tag. An untagged mark after a hole is trusted only if the segment's valid
+//! records also include an untagged mark. The writer starts a new segment rather than appending to such a segment.
 
 use crate::frame::{self, LENGTH_BYTES, TAG_BYTES, Tag};
 

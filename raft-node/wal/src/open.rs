@@ -78,7 +78,7 @@ impl Wal {
     /// beginning.
     ///
     /// A torn write at the end is moved to a `.broken` file. Everything returned is durable, including data that the
-    /// previous process had not synced. On error, the log is unchanged unless the error came from a write.
+    /// previous process had not synced. If this fails for any reason other than a failed write, the log is unchanged.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,

@@ -1,7 +1,7 @@
 //! Preallocates the next WAL segment, and truncates and removes old ones.
 //!
-//! The next segment is zero-filled as far as the writer requests, in small steps that leave most of the disk's time to
-//! the log.
+//! The writer decides how much of the next segment to fill with zeros. The zeros are written in small steps with pauses
+//! in between, so that they rarely delay writes to the log.
 //!
 //! Invariant: at most one preallocated segment exists, named `%016x.tmp` after its sequence number. etcd:
 //! server/storage/wal/file_pipeline.go.
@@ -23,16 +23,16 @@ use parking_lot::Mutex;
 use super::{Prepare, WalError, zeros::ZeroStep};
 use crate::disk::{Disk, DiskError, DiskFile, During, ZERO_STEP_BYTES, is_full, zero_fill};
 
-/// Minimum pause between two steps. At this pace, filling 64 MB takes at least 0.7 s.
+/// Minimum pause between two zero-fill steps. At this pace, filling 64 MB takes at least 0.7 s.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The ratio of each pause to the duration of the preceding step.
+/// After each zero-fill step, the thread pauses for this multiple of the time that the step took.
 const PAUSE_PER_STEP: u32 = 4;
 
 /// Minimum segment size when segments are shrunk because the disk is nearly full.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// Capacity of the job queue, which blocks the caller when full. Each new segment adds one job, as does each released
-/// segment.
+/// Capacity of the background thread's job queue. The caller blocks when the queue is full. One job is queued whenever
+/// a segment is started or a released segment is removed.
 const JOBS_MAX: usize = 64;
 
 /// A preallocated segment file that does not have its final name yet. It reads as all zeros.
@@ -143,7 +143,7 @@ struct Shared {
     segment_bytes: u64,
     /// Number of bytes of the next segment to zero-fill, or 0 if the segment should not exist yet.
     wanted: AtomicU64,
-    /// Held for the duration of each step.
+    /// The next segment. The lock is held for the duration of each zero-fill step.
     next: Mutex<Next>,
 }
 
@@ -201,8 +201,8 @@ impl Preparer {
         }
     }
 
-    /// Returns the next segment, however much of it is prepared, or creates one of `size` bytes. Waits for at most one
-    /// background step. It is safe to retry after an error.
+    /// Returns the preallocated next segment, even if it is only partly zero-filled. If there is none, creates one of
+    /// `size` bytes. Waits for at most one background step. It is safe to retry after an error.
     pub(crate) fn take(&self, size: u64) -> Result<Spare, DiskError> {
         let Shared { disk, dir, .. } = &*self.shared;
         self.shared.wanted.store(0, Relaxed);
@@ -248,7 +248,7 @@ impl Shared {
     /// Runs jobs until the sender is dropped and the queue is empty.
     fn run(&self, queue: &Receiver<Job>) {
         let mut step = ZeroStep::up_to(ZERO_STEP_BYTES as u64);
-        // When the pause after the last step ends.
+        // The time at which the next zero-fill step may start.
         let mut due: Option<Instant> = None;
         loop {
             let job = match due {

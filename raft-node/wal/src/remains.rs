@@ -1,8 +1,8 @@
 //! Handling of data after the last valid record, which is either a torn write or records that follow a hole.
 //!
-//! A power loss may persist any subset of the sectors written since the last sync, so intact records after a gap do not
-//! prove that durable data was lost. A sync mark after the gap does prove it (see `mark`). etcd writes no marks, so a
-//! hole in its logs can only be detected by comparing with the state machine.
+//! A power loss may persist any subset of the sectors written since the last sync, so intact records after a hole do
+//! not prove that durable data was lost. A sync mark after the hole does prove it (see `mark`). Upstream etcd writes no
+//! marks, so a hole in one of its logs can only be detected by comparing the log with the state machine.
 //!
 //! Invariant: everything before a sync mark was durable before the mark was written.
 
@@ -17,11 +17,12 @@ use crate::disk::{
     Disk, DiskError, During, ZERO_STEP_BYTES, is_full, parent, read_full, zero_fill,
 };
 
-/// Returns the end of any data after the valid records, which end at `offset`. Returns `offset` if only zeros follow.
+/// Returns the offset at which the non-zero data in the segment ends. `offset` is the end of the valid records, and is
+/// returned unchanged if only zeros follow it.
 ///
 /// # Errors
-/// Returns `Corrupt` if that data contains a sync mark, because the missing records were durable and may have been
-/// acknowledged.
+/// Returns `Corrupt` if there is a sync mark after `offset`. The mark shows that the missing records were durable, so
+/// they may have been acknowledged.
 pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u64, WalError> {
     // Chunks overlap, so that every mark lies entirely within one of them.
     let mut chunk = vec![0; ZERO_STEP_BYTES + MARK_BYTES];

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::disk::{Access, Disk};
 
-/// Payloads below this size are copied, because a slice keeps the entire read buffer alive. A larger payload retains at
-/// most 64 times its own size.
+/// Payloads below this size are copied, because a slice keeps the entire read buffer alive. A larger payload is not
+/// copied, and keeps a buffer of at most 64 times its own size alive.
 const COPY_BELOW_BYTES: usize = 16 << 10;
 
 /// Returns whether the directory contains a log.
@@ -30,7 +30,8 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     Ok(!segment::list(disk, dir)?.is_empty())
 }
 
-/// Returns the log's records of committed snapshots, in order. A snapshot file without a record must not be used.
+/// Returns the committed snapshots that the log records, in order. A snapshot file that is not in this list must not be
+/// used.
 pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
     let names = segment::list(disk, dir)?;
     // An interrupted purge may have left a gap. The segments before it are not needed.
@@ -54,8 +55,8 @@ pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalErr
     Ok(found)
 }
 
-/// Turns a corruption error into [`WalError::Locked`] if another process has the log open. A log that is read without
-/// its lock while it grows can appear to have a hole.
+/// Turns a corruption error into [`WalError::Locked`] if another process has the log open. A log can appear to have a
+/// hole if it is read while another process appends to it.
 fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
     let lock = || {
         let names = segment::list(disk, dir)?;
@@ -200,7 +201,8 @@ fn scan_segment(
                     metadata = Some((decoded, Bytes::copy_from_slice(&data)));
                 }),
             },
-            // The CRC does not cover the type, and a single bit flip turns a sync mark into this record.
+            // The CRC does not cover the record type, so a single flipped bit can turn a sync mark into an empty
+            // snapshot record.
             (3.., RecordType::Snapshot) if data.is_empty() => {
                 Err("an empty snapshot record".into())
             }
@@ -252,7 +254,8 @@ pub(crate) struct LogView {
     mismatch: Option<u64>,
     /// Term of the latest entry seen at the start snapshot's index.
     term_at_start: Option<u64>,
-    /// A later snapshot from which the entries continue, if there is a gap in the log before it.
+    /// A later snapshot that the entries continue from. Set only if entries are missing between the start snapshot and
+    /// that one.
     beyond: Option<WalSnapshot>,
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
@@ -285,8 +288,8 @@ impl LogView {
         }
     }
 
-    /// Applies a hard state record. The CRC does not cover the record type, but if corruption turns an entry into a
-    /// hard state or vice versa, the result has values that raft cannot produce.
+    /// Applies a hard state record. The CRC does not cover the record type, so corruption can turn an entry into a hard
+    /// state or vice versa. This is detected because the decoded record then has values that raft cannot produce.
     fn state(&mut self, state: HardState) -> Result<(), String> {
         if !follows(&self.hard_state, &state) {
             return Err("a hard state goes back in term or commit".into());
@@ -295,7 +298,8 @@ impl LogView {
         Ok(())
     }
 
-    /// Applies an entry record. It replaces all entries from its index on, even if that index precedes the start.
+    /// Applies an entry record. The entry replaces all entries from its index on, even if that index precedes the start
+    /// snapshot.
     fn entry(&mut self, mut entry: Entry) -> Result<(), String> {
         if entry.term == 0 || EntryType::try_from(entry.entry_type).is_err() {
             return Err(format!("entry {} is not one of raft's", entry.index));
@@ -347,7 +351,7 @@ impl LogView {
             } else {
                 self.found_start = true;
                 // A snapshot from the leader replaces a conflicting log, so that log's later entries must be discarded.
-                // (etcd's reader returns them.)
+                // Upstream etcd, by contrast, returns those entries.
                 if self.term_at_start.is_some_and(|term| term != snapshot.term) {
                     self.entries.clear();
                 }
@@ -376,8 +380,9 @@ impl LogView {
         }
     }
 
-    /// Returns the newest committed snapshot after the start that conflicts with the entries. The leader sent it to
-    /// replace the log, so the entries before it are not part of the cluster's history.
+    /// Returns the newest committed snapshot that follows the start snapshot and conflicts with the replayed entries.
+    /// The leader sent such a snapshot to replace this member's log, so the entries before it are not part of the
+    /// cluster's history.
     fn replaced_by(&self) -> Option<&WalSnapshot> {
         let term_at = |index: u64| {
             let at = index.checked_sub(self.start.index + 1)?;

@@ -3,8 +3,9 @@
 //! A *run* is a sequence of records with an unbroken CRC chain. After a damaged region, a new run starts from the CRC
 //! stored in the next frame.
 //!
-//! Invariant: an entry is considered committed only if a hard state in the same run commits it, because a record lost
-//! in a damaged region may have replaced the entry. This module never writes, and runs in time linear in the file size.
+//! Invariant: an entry is considered committed only if a hard state in the same run commits it. A hard state in a later
+//! run is not enough, because a record lost in between may have replaced the entry. This module never writes, and takes
+//! time linear in the file size.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,7 +28,8 @@ use crate::disk::{Access, Disk, DiskFile, During, read_full};
 
 /// Block size for retrying a failed read and for locating the end of the data.
 const BLOCK_BYTES: usize = 4096;
-/// Records up to this size are decoded without checking their leading fields, because they may omit empty fields.
+/// Records up to this size are decoded without comparing their length with their leading fields. Such small records may
+/// omit empty fields, which would make that check fail.
 const SMALL_BYTES: u64 = 16;
 
 /// The salvaged contents of a log.
@@ -93,8 +95,9 @@ pub fn read(
 }
 
 /// Like [`read`], for a log whose database has applied the entries up to `applied`. Damage before that entry cannot be
-/// a torn write, so the records after the damage are accepted even without sync marks. This matters because etcd writes
-/// no marks, even when it appends to a segment that this crate created.
+/// a torn write, so the records after the damage are accepted even without sync marks (the CRC records that this crate
+/// writes after each sync). This matters because upstream etcd writes no sync marks, even when it appends to a segment
+/// that this crate created.
 pub fn read_with_applied(
     disk: &dyn Disk,
     dir: &Path,
@@ -160,13 +163,14 @@ struct Run {
     /// The running CRC before the first record and after the last.
     crcs: (u32, u32),
     records: Vec<(RecordType, Bytes)>,
-    /// Whether the run could be part of an entry's payload: the segment has tagged marks, but there is none in or
-    /// immediately before the run.
+    /// Whether these records could be look-alike bytes inside an entry's payload. This is the case if the segment uses
+    /// tagged sync marks, but no mark occurs in or immediately before these records.
     lacks_mark: bool,
 }
 
-/// Returns the first and last runs of a segment, and the end of its data. Runs in between are omitted, because they may
-/// be part of an entry's payload or of a misdirected page.
+/// Returns the first and last `Run` of a segment, and the offset at which its data ends. Runs in between are omitted,
+/// because they may be look-alike bytes in an entry's payload, or come from a page that the disk wrote to the wrong
+/// place.
 fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     let mut blocks = bytes.chunks(BLOCK_BYTES);
     let last = blocks.rposition(|block| block != &[0; BLOCK_BYTES][..block.len()]);
@@ -235,15 +239,15 @@ struct Reader {
     log: LogRemains,
     /// The previous segment's sequence number, and its final CRC if its end is intact.
     before: Option<(u64, Option<u32>)>,
-    /// The last hard state of this run.
+    /// The last hard state in the current run of records.
     state: HardState,
-    /// The lowest index at which two runs commit different entries.
+    /// The lowest index for which two runs of records commit different entries.
     disputed: Option<u64>,
 }
 
 impl Reader {
-    /// Reads one segment. `torn_from` is set only for the last segment, which may end in a torn write after that index.
-    /// Data following a torn write may be part of an entry's payload.
+    /// Reads one segment. `torn_from` is set only for the last segment, and is the entry index after which a torn write
+    /// is possible. Apparent records after a torn write may really be part of an entry's payload.
     fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, torn_from: Option<u64>) {
         self.log.segments += 1;
         let (mut runs, end) = runs(bytes);
@@ -294,8 +298,8 @@ impl Reader {
         self.state = HardState::default();
     }
 
-    /// Applies a record, or returns `None` if it is implausible. This check is needed because the CRC does not cover
-    /// the type.
+    /// Applies a record, or returns `None` if it is implausible. The plausibility check is needed because the CRC does
+    /// not cover the record type.
     fn record(&mut self, kind: RecordType, data: Bytes) -> Option<()> {
         match kind {
             RecordType::Entry => self.entry(decode_entry(data).ok()?),
@@ -336,7 +340,7 @@ impl Reader {
         if !follows(&self.state, &state) || state.term < last.map_or(1, |(_, term)| term) {
             return None;
         }
-        // This hard state belongs to a snapshot that replaces the uncommitted entries.
+        // A commit index beyond the last entry means that a snapshot has replaced the uncommitted entries.
         if last.is_some_and(|(index, _)| index < state.commit) {
             open.clear();
         }
@@ -369,7 +373,8 @@ impl Reader {
             log.uncommitted.clear();
             log.flaws.push((dir.into(), Flaw::Impossible));
         }
-        // etcd may write the hard state for a received snapshot before the snapshot record.
+        // etcd may write the hard state for a received snapshot before the snapshot record. The entries that the
+        // snapshot replaced then appear to be committed, so discard them.
         let contradicts = |snapshot: &&WalSnapshot| {
             let entry = log.committed.get(&snapshot.index);
             entry.is_some_and(|entry| entry.term != snapshot.term)

@@ -146,7 +146,7 @@ pub(crate) fn select(names: &[SegmentName], dir: &Path, index: u64) -> Result<us
     Ok(first)
 }
 
-/// A record whose CRC was verified, except that the caller must verify CRC records itself.
+/// A record read from a segment. Its CRC has been verified, unless it is a CRC record, which the caller must verify.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) kind: RecordType,
@@ -173,7 +173,7 @@ pub(crate) struct SegmentReader<'a> {
     last: bool,
     /// The running CRC. The caller sets it after a CRC record.
     pub(crate) crc: u32,
-    /// The sync mark format, as determined from the records read so far.
+    /// The information needed to recognize this segment's sync marks, collected from the records read so far.
     pub(crate) marks: Marks,
     window: BytesMut,
     offset: u64,
@@ -203,7 +203,8 @@ impl<'a> SegmentReader<'a> {
 
     pub(crate) fn next(&mut self) -> Result<Step, WalError> {
         if !self.fill(LENGTH_BYTES)? {
-            // A segment's unused space can have any length, and a crash can undo the truncation that removed it.
+            // Fewer bytes than a length field remain. Zeros are normal here, because a segment's unused space can have
+            // any length, and a crash can undo the truncation that removed that space.
             return if self.window.iter().all(|byte| *byte == 0) {
                 Ok(self.end(None))
             } else {
@@ -338,8 +339,8 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    /// Returns the current record's length according to its leading fields, and loads the record into the window.
-    /// Returns `None` if those fields are invalid or the file is too short.
+    /// Returns the current record's length according to its leading fields, and loads the record into the read buffer
+    /// (`window`). Returns `None` if those fields are invalid or the file is too short.
     fn record_here(&mut self) -> Result<Option<usize>, WalError> {
         let left = self.size - self.offset - LENGTH_BYTES as u64;
         let look = left.min(PREFIX_BYTES_MAX as u64) as usize;
@@ -380,7 +381,7 @@ impl<'a> SegmentReader<'a> {
         self.length_is_damaged(0)
     }
 
-    /// Reads until the window has at least `need` bytes. Returns false if the file ends first.
+    /// Reads until the read buffer (`window`) holds at least `need` bytes. Returns false if the file ends first.
     fn fill(&mut self, need: usize) -> Result<bool, WalError> {
         let have = self.window.len();
         if have >= need {

@@ -57,7 +57,8 @@ pub enum SnapError {
 }
 
 impl SnapError {
-    /// Returns whether the disk is full. An incomplete file never gets its final name, so the operation can be retried.
+    /// Returns whether the error was caused by a full disk. The operation can then be retried, because an incomplete
+    /// file never gets its final name.
     pub fn is_full(&self) -> bool {
         matches!(self, SnapError::Io { source, .. } if is_full(source))
     }
@@ -202,7 +203,7 @@ impl Snapshotter {
     }
 
     /// Like [`purge`](Snapshotter::purge), but ignores snapshots after `index`. The WAL may not have recorded those
-    /// yet, in which case recovery needs an older one.
+    /// snapshots yet, in which case recovery needs an older snapshot.
     pub fn purge_up_to(&self, index: u64, max: usize) -> Result<(), SnapError> {
         if max == 0 {
             return Ok(());

@@ -59,7 +59,8 @@ pub struct Wal {
     /// The raw metadata record.
     metadata: Bytes,
     hard_state: HardState,
-    /// Index of the last entry, or of a later snapshot. The next segment is named after the index that follows it.
+    /// Index of the last entry, or of the last snapshot if that is higher. The next segment's file name contains this
+    /// index plus one.
     last_index: u64,
     crc: u32,
     /// Locked segments, oldest first. Records are appended to the last one.
@@ -73,7 +74,7 @@ pub struct Wal {
     /// End of the zeros that were written ahead of the records.
     filled: u64,
     step: ZeroStep,
-    /// Whether the next sync includes a zero-fill step.
+    /// Whether zeros have been written ahead of the records since the last sync.
     has_new_zeros: bool,
     /// Bytes that this process has written to the second half of the last segment.
     late_bytes: u64,
@@ -84,9 +85,10 @@ pub struct Wal {
     unsynced: bool,
     /// Whether the next write must start with a sync mark.
     is_mark_due: bool,
-    /// The mark format of the last segment.
+    /// The information needed to write sync marks to the last segment.
     marks: Marks,
-    /// Whether the next write must start a new segment, because a payload could be mistaken for a mark in this one.
+    /// Whether the next write must start a new segment. This is needed if an entry's payload could be mistaken for a
+    /// sync mark in the current segment.
     is_cut_due: bool,
     failed: bool,
     buffer: Vec<u8>,
@@ -210,11 +212,11 @@ impl Wal {
 
     /// Appends a record for a snapshot that was taken or received. Call [`Wal::sync`] to make it durable.
     ///
-    /// If necessary, this also appends a hard state that commits the snapshot's index. Without it, recovery would
-    /// ignore the record and then find a gap before the following entries.
+    /// If necessary, this also appends a hard state that commits the snapshot's index. Without that hard state,
+    /// recovery would ignore the snapshot record and then find a gap before the following entries.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         if snapshot.index > 0 && snapshot.conf_state.is_none() {
-            // etcd's tools reject such a record.
+            // etcd's tools reject a snapshot record that has no `conf_state`.
             return Err(WalError::Refused(format!(
                 "the snapshot at index {} has no configuration",
                 snapshot.index
@@ -230,7 +232,7 @@ impl Wal {
         if is_new {
             state.commit = snapshot.index;
             if state.term < snapshot.term {
-                // This member learned of the term with the snapshot, so it has not voted in it.
+                // This member first learned of the term from the snapshot, so it has not voted in that term.
                 (state.term, state.vote) = (snapshot.term, 0);
             }
         }
@@ -262,7 +264,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns the index of the last entry, or of a later snapshot.
+    /// Returns the index of the last entry, or of the last snapshot if that is higher.
     pub fn last_index(&self) -> u64 {
         self.last_index
     }
@@ -307,7 +309,8 @@ impl Wal {
         )))
     }
 
-    /// Validates `state` and returns it, with its commit index raised to that of a later snapshot if there is one.
+    /// Validates `state` and returns it. Its commit index is raised to the log's current one if that is higher, as it
+    /// can be after a snapshot.
     fn advanced(&self, mut state: HardState) -> Result<HardState, WalError> {
         state.commit = state.commit.max(self.hard_state.commit);
         if replay::follows(&self.hard_state, &state) {

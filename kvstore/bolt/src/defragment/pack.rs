@@ -23,7 +23,7 @@ const STRETCH_PAGES: u64 = 512;
 const SURVEY_PAGES: u64 = 4096;
 /// Maximum number of pages per read when reading adjacent leaves.
 const AHEAD_PAGES: u64 = 64;
-/// Leaves are repacked only if that frees at least one in this many pages.
+/// Leaves are repacked only if that frees at least `1 / GAIN_SHARE` of their pages.
 const GAIN_SHARE: u64 = 64;
 
 /// The leaves that are worth packing, and the progress of the search for them.
@@ -33,7 +33,7 @@ pub(super) struct Waste {
     bucket: usize,
     from: Bytes,
     stretches: VecDeque<Stretch>,
-    /// Number of pages that repacking all stretches would free.
+    /// Number of pages that would be freed by repacking all leaves found so far.
     pub gain: u64,
 }
 
@@ -45,11 +45,11 @@ struct Stretch {
     last: Bytes,
 }
 
-/// The leaves of a stretch that are repacked in one commit, identified by their first keys.
+/// The part of a `Stretch` that is repacked in one commit. Its leaves are identified by their first keys.
 pub(super) struct Part {
     bucket: Bytes,
     pub keys: Vec<Bytes>,
-    /// The first key of the leaf after them.
+    /// The first key of the leaf that follows this part.
     next: Option<Bytes>,
 }
 
@@ -94,7 +94,7 @@ impl Waste {
         Ok(false)
     }
 
-    /// Returns the next leaves to repack, at most `leaves_max`. They may have been modified since the survey.
+    /// Returns up to `leaves_max` leaves to repack next. The leaves may have been modified since they were surveyed.
     pub(super) fn next_part(
         &self,
         file: &PageFile,
@@ -145,8 +145,8 @@ impl Part {
     }
 }
 
-/// Reads a stretch of a branch's leaves, starting at index `first`. Returns the number of leaves, the pages they
-/// occupy, and the pages they would occupy after repacking.
+/// Reads consecutive leaves of a branch, starting at child index `first`. Returns the number of leaves read, the pages
+/// they occupy, and the pages they would occupy after repacking.
 fn measure(
     file: &PageFile,
     state: &State,

@@ -19,10 +19,10 @@ const MOVES_MAX: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Blocked {
     Skip,
-    /// Leave it for the next commit.
+    /// Stop, and leave the leaf for the next commit.
     Stop,
-    /// Move it to a later location if the file stays within this many pages. The first leaf of a commit is always
-    /// moved.
+    /// Move the leaf to a later location, provided that the file does not grow beyond this many pages. The first leaf
+    /// of a commit is moved regardless of that limit.
     Evacuate(u64),
 }
 
@@ -35,8 +35,8 @@ struct Moves {
     keys: Vec<Bytes>,
 }
 
-/// Moves pages from the start of `pages` to the first free locations, and commits. Leaves the remaining range in
-/// `pages`.
+/// Moves a batch of pages from the start of the range `pages` to the lowest free locations in the file, and commits. On
+/// return, `pages` is the part of the range that is still to be processed.
 pub(super) fn relocate(
     txn: &mut Transaction<'_>,
     before: &State,
@@ -90,8 +90,9 @@ pub(super) fn relocate(
     commit_buckets(txn, buckets).map(Some)
 }
 
-/// Copies the branches under page `number` that lead to moved pages, and removes those pages from `targets`. Returns
-/// the page's new number. `keys` may include keys from other buckets.
+/// Updates the child pointers in the subtree at page `number` by copying every branch that leads to a moved page.
+/// Removes the moved pages that it finds from `targets`, and returns the subtree's new root page. `keys` may include
+/// keys from other buckets.
 fn relink(
     txn: &mut Transaction<'_>,
     number: u64,

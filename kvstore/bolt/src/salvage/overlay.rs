@@ -36,8 +36,8 @@ impl Overlay {
         }
     }
 
-    /// Creates an overlay over the state of `file` whose bucket list is at page `list`. That state uses all pages
-    /// except those in `free`.
+    /// Creates an overlay that presents `file` as a database whose bucket list is at page `list`. `free` holds the
+    /// pages that this database does not use, which read as zeros.
     pub(super) fn over(
         file: Arc<PageFile>,
         mut free: Space,
@@ -136,8 +136,8 @@ impl Disk for Overlay {
     }
 }
 
-/// Erases the error kind. Otherwise the store would wait for space on a full disk, whereas a command-line tool must
-/// exit.
+/// Wraps an error so that its kind is hidden. If the store recognized a full disk, it would wait for space, whereas a
+/// command-line tool must exit.
 fn final_error(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot write the scratch file: {error}"))
 }

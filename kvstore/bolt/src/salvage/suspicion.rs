@@ -1,8 +1,8 @@
 //! Heuristics for detecting corruption in pages that have no checksum.
 //!
 //! Only the first page of a multi-page leaf has a header. If a later page is lost, the leaf still parses, but a value
-//! contains the wrong bytes. This affects leaves written by bbolt. It also affects leaves written by earlier versions
-//! of this crate, which appear to have no checksum if their last page is lost.
+//! contains the wrong bytes. Leaves written by bbolt have no checksum that would reveal this. Leaves written by earlier
+//! versions of this crate do have one, but if their last page is lost, nothing shows that it ever existed.
 
 use crate::{
     BRANCH, FREELIST, LEAF, META_PAGE,

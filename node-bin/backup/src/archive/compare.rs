@@ -1,17 +1,19 @@
 //! Compares the histories of a cluster with each other.
 //!
-//! Verifying one history only shows that it is consistent with its own first base. If the member's data was corrupted
-//! before that base was taken, only another history can reveal it.
+//! Verifying a backup history only shows that it is consistent with its own first base snapshot. If the member's data
+//! was corrupted before that snapshot was taken, only a comparison with another history can reveal the corruption.
 //!
-//! The histories of a cluster are ordered by their first base, and each is compared with the earlier one that reaches
-//! furthest. That connects all histories that cover a given entry, with one comparison per history.
+//! The histories of a cluster are sorted by the index of their first base. Each history is compared with one earlier
+//! history, namely the one that ends at the highest index. This needs only one comparison per history, yet all
+//! histories that cover the same entry are compared directly or indirectly.
 //!
 //! - Overlapping histories are compared at the first and the last entry that they share.
-//! - Otherwise, the earlier one is replayed up to the later one's first base, with the segments of any history.
-//! - If some of those entries are missing, the keys are compared at the earlier history's last revision. That is only
-//!   possible if there was no compaction in between.
+//! - If they do not overlap, the earlier history is replayed up to the later one's first base. The entries in between
+//!   may come from any history.
+//! - If no history has all of the entries in between, only the keys are compared, at the earlier history's last
+//!   revision. That is only possible if there was no compaction in between.
 //!
-//! Invariant: two histories are reported as matching only after their states were compared.
+//! Invariant: two histories are reported as matching only after their data has actually been compared.
 
 use std::cmp::Reverse;
 
@@ -37,9 +39,9 @@ pub struct Comparison {
 /// Whether two histories hold the same data.
 #[derive(Debug)]
 pub enum Agreement {
-    /// They have the same state after each of these entries. The list is not empty.
+    /// The two histories produce the same database contents at each of these Raft indexes. The list is not empty.
     SameState(Vec<u64>),
-    /// Entries are missing between them, but they have the same keys at this revision.
+    /// Entries are missing between the two histories, but both have the same keys at this revision.
     SameKeys(i64),
     /// They contradict each other. The error is a [`BackupError::Mismatch`].
     Mismatch(BackupError),
@@ -80,10 +82,11 @@ impl Pair<'_> {
         })
     }
 
-    /// Converts a replay error into a comparison result. Returns the error if the histories are not its cause.
+    /// Converts a replay error into a comparison result. An error that the histories did not cause is returned as an
+    /// error instead.
     fn failed(self, error: BackupError) -> Result<Agreement, BackupError> {
         match error {
-            // Unwrap this error, because its advice applies only to exports.
+            // Use the underlying error, because the advice in the `Stopped` message applies only to exports.
             BackupError::Stopped { source, .. } => self.failed(*source),
             BackupError::Diverged { index, difference } => {
                 Ok(self.mismatch(index, format!("the replay gives {difference}")))
@@ -95,8 +98,8 @@ impl Pair<'_> {
 }
 
 impl Archive {
-    /// Compares the histories of each cluster, or just the history in `only` with its neighbours. Skips histories
-    /// without a readable `info`, which fail their own verification.
+    /// Compares the histories of each cluster. If `only` is set, runs only the comparisons that involve that history.
+    /// Histories without a readable `info` object are skipped, because verifying them already reports an error.
     pub fn compare_histories(
         &self,
         only: Option<HistoryId>,
@@ -137,7 +140,7 @@ impl Archive {
                 let Some(start) = later.history.first_base() else {
                     continue;
                 };
-                // If the best partner is unreadable, fall back to another overlapping history.
+                // If the earlier history that ends last is unreadable, fall back to another overlapping history.
                 let overlapping = partners.partition_point(|(_, end)| *end >= start);
                 for &(earlier, _) in partners.iter().take(overlapping.max(1)) {
                     let ids = [earlier.history.id, later.history.id];
@@ -194,14 +197,15 @@ impl Archive {
         })
     }
 
-    /// Compares the states after entry `index`. `chain` leads there from a base of the earlier history.
+    /// Compares the database contents of both histories after entry `index`. `chain` holds the histories to replay to
+    /// get from a base of the earlier history to that entry.
     fn compare_states(
         &self,
         pair: Pair<'_>,
         chain: &Chain<'_>,
         index: u64,
     ) -> Result<Agreement, BackupError> {
-        // Only one state is open at a time, because its key index is in memory.
+        // Open only one database at a time, because each keeps its key index in memory.
         let fingerprint = |chain: &Chain<'_>| {
             let fingerprint = self
                 .replay_chain(chain, index, i64::MAX)?
@@ -223,8 +227,8 @@ impl Archive {
         })
     }
 
-    /// Compares the keys across a gap that starts with entry `missing`, as etcd's corruption check does: with HashKV at
-    /// the same revision and the same compaction.
+    /// Compares the keys of two histories that have a gap between them, starting at entry `missing`. Like etcd's
+    /// corruption check, this compares HashKV results at the same revision and the same compaction revision.
     fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<Agreement, BackupError> {
         let end = pair.earlier.history.end();
         let hash_at = |own: Described<'_>, index| {

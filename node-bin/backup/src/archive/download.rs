@@ -52,7 +52,7 @@ impl Archive {
         }
     }
 
-    /// The records of each segment. The caller must stop at an error.
+    /// Downloads the segments and yields the records of each one. The caller must stop at the first error.
     pub(super) fn segments<'a>(
         &'a self,
         history: HistoryId,
@@ -129,7 +129,7 @@ struct Object<'a, 'b> {
     downloads: &'a mut Downloads<'b>,
     left: u64,
     piece: Bytes,
-    /// Stored separately, so that a bucket failure is not reported as a corrupt object.
+    /// The download error, if any. It is kept separately so that a bucket failure is not reported as a corrupt object.
     failure: Option<BackupError>,
 }
 

@@ -1,4 +1,4 @@
-//! Point-in-time recovery: exports the state at a point in a history as a snapshot file.
+//! Point-in-time recovery: exports the database as it was at a given point in a backup history, as a snapshot file.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ pub struct Exported {
 }
 
 impl Archive {
-    /// Writes the state at `target` to a snapshot file. `path` must not exist.
+    /// Writes the database as it was at `target` to a snapshot file. `path` must not exist.
     pub fn export(
         &self,
         history: &History,
@@ -68,7 +68,7 @@ impl Archive {
         Ok(state)
     }
 
-    /// Returns the index of the last entry that the sender applied before `time_ms`.
+    /// Returns the index of the last entry that the sending member applied before `time_ms`.
     fn index_at(&self, history: &History, time_ms: u64) -> Result<u64, BackupError> {
         let mut known = history.known_before(time_ms);
         let mut segments = history.segments.iter().copied();
@@ -94,8 +94,9 @@ impl Archive {
         }
     }
 
-    /// Fails if the history ended before `time_ms`. An idle cluster produces no entries, so only another history can
-    /// show that.
+    /// Fails if the history ended before `time_ms`. A lack of later entries does not prove that, because the cluster
+    /// may have been idle. The check therefore looks for another history of the same cluster that had already reached
+    /// this one's last entry by then and continues past it.
     fn check_not_superseded(&self, history: &History, time_ms: u64) -> Result<(), BackupError> {
         let (cluster_id, end) = (self.info(history)?.cluster_id, history.end().index);
         for other in self.histories()?.iter().rev() {

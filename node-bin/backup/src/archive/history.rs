@@ -19,13 +19,13 @@ pub struct History {
 /// A point in a history.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
-    /// The state before the entry with this index.
+    /// The database just before the entry with this index was applied.
     Before(u64),
-    /// The last state with this revision.
+    /// The database at the last entry that left the store at this revision.
     Revision(i64),
-    /// The state at this Unix time in milliseconds, according to the sender's clock.
+    /// The database at this Unix time in milliseconds, according to the sending member's clock.
     At(u64),
-    /// The latest state.
+    /// The database at the end of the history.
     End,
 }
 
@@ -87,7 +87,7 @@ impl History {
         base.into_iter().chain(segment).min().unwrap_or(u64::MAX)
     }
 
-    /// The index of its first base.
+    /// Returns the index of the history's first base, if it has one.
     pub(super) fn first_base(&self) -> Option<u64> {
         self.bases.first().map(|(base, _)| base.index)
     }
@@ -104,7 +104,8 @@ impl History {
         reached
     }
 
-    /// Returns the lower of the first base's index and the index preceding the first logged entry.
+    /// Returns the index at which the history starts. That is the index of its first base or the index just before its
+    /// first segment, whichever is lower.
     pub(super) fn begin(&self) -> Option<u64> {
         let segment = self.segments.first().map(|(own, _)| own.first - 1);
         self.first_base().into_iter().chain(segment).min()

@@ -1,7 +1,9 @@
-//! Reconstructs a state that precedes a history's first base, by joining it with the same member's other histories.
+//! Reconstructs the database at a point before a history's first base snapshot, by joining that history with other
+//! histories of the same member.
 //!
-//! This is needed because a member may stop before its first base is stored, and because the first release took that
-//! base only after catching up.
+//! A history can have entries that no base of its own precedes, for two reasons. A member may stop before its first
+//! base is stored. Also, the first release of `node-bin` took the first base only after the member had caught up with
+//! the cluster.
 //!
 //! Invariant: histories are joined only if their indexes are contiguous and replaying through all of them reproduces
 //! the next base. Timestamps only determine which histories are tried.
@@ -22,8 +24,8 @@ pub(super) struct Link<'a> {
 pub(super) type Chain<'a> = Vec<(Link<'a>, u64)>;
 
 impl Archive {
-    /// Reconstructs the state after entry `until`, or the last state up to `revision_max`. Returns `None` if there is
-    /// no contiguous chain.
+    /// Reconstructs the database after entry `until`, stopping earlier if an entry would exceed `revision_max`. Returns
+    /// `None` if the member's histories do not form a contiguous chain.
     pub(super) fn join(
         &self,
         history: &History,
@@ -45,7 +47,8 @@ impl Archive {
                 _ => {}
             }
         }
-        // Sort so that the preceding history comes first and the following one last.
+        // Sort so that the history that started just before this one comes first, and the one that started just after
+        // it comes last.
         others.sort_by_key(|(earlier_ms, _)| *earlier_ms);
         let others = others.into_iter().map(|(_, link)| link).collect();
         let rules = info.rules;
@@ -54,7 +57,8 @@ impl Archive {
         };
         self.prove(&chain).map_err(|error| {
             let source = match error {
-                // Unwrap this error, because its advice may refer to an entry in any of the histories.
+                // Use the underlying error. The `Stopped` message suggests an entry to export, which could be in any of
+                // the joined histories.
                 BackupError::Stopped { source, .. } => source,
                 error if error.is_damage() => Box::new(error),
                 error => return error,
@@ -95,8 +99,9 @@ impl Archive {
     }
 }
 
-/// Extends `own` into a chain with a base on each side of entry `until`. Among suitable `others`, it prefers the first
-/// as a predecessor and the last as a successor. The chain's last history ends at its first base.
+/// Extends `own` with histories from `others` until the chain has a base both before and after entry `until`. If
+/// several histories fit, the first one in `others` is chosen as a predecessor, and the last one as a successor. The
+/// last history in the chain is replayed only up to its first base.
 fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Chain<'a>> {
     let last_of = |link: Link<'_>| {
         link.history
@@ -105,8 +110,8 @@ fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Cha
     };
     let mut chain = vec![(own, last_of(own))];
     let own_begin = own.history.begin()?;
-    // A killed member can restart at an index below the entries it has already sent, so its base may fall within an
-    // earlier history.
+    // A killed member can restart at an index below the entries it has already uploaded. The base that it takes at
+    // startup may then fall within the index range of an earlier history.
     let has_base = |other: &History| other.first_base().is_some_and(|base| base <= own_begin);
     loop {
         let begin = chain[0].0.history.begin()?;

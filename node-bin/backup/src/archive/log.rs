@@ -8,7 +8,8 @@ use crate::{error::BackupError, segment::Record};
 type Visitor<'a> = &'a mut dyn FnMut(&Record) -> ControlFlow<()>;
 
 impl Archive {
-    /// Visits the entries that were applied at `since_ms` or later. Fails at a gap after the first base.
+    /// Visits the entries that were applied at `since_ms` or later. Fails if entries are missing anywhere after the
+    /// history's first base.
     pub fn log(
         &self,
         history: &History,
@@ -32,8 +33,9 @@ impl Archive {
         })
     }
 
-    /// Warns about entries that are missing from `all` histories, if they precede a history that starts at or after
-    /// `since_ms`. Such gaps occur when a member is killed or receives a snapshot from the leader.
+    /// Warns about ranges of entries that none of the histories in `all` contains. A gap is reported only if the
+    /// history that follows it starts at or after `since_ms`. Such gaps occur when a member is killed or receives a
+    /// snapshot from the leader.
     pub fn warn_of_gaps(&self, all: &[History], since_ms: u64) -> Result<(), BackupError> {
         let mut spans = Vec::new();
         for history in all {
@@ -65,7 +67,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Skips the entries up to `visited`, and advances it.
+    /// Visits the entries after index `visited`, and updates `visited` as it goes.
     fn log_after(
         &self,
         history: &History,
@@ -79,7 +81,8 @@ impl Archive {
         if new.is_empty() {
             return Ok(());
         }
-        // Segments that a sender stored after the bucket was emptied have no `info` object.
+        // If the bucket was emptied while the sender was running, the history may consist of segments only, with no
+        // `info` object.
         if history.info_bytes.is_some() || !history.bases.is_empty() {
             self.info(history)?;
         }

@@ -1,4 +1,4 @@
-//! Backup retention: deletes objects that are not needed to restore any state after a cutoff time.
+//! Backup retention: deletes the objects that are not needed to restore the cluster to any point after a cutoff time.
 //!
 //! Invariants:
 //!
@@ -6,8 +6,9 @@
 //!   deletion.
 //! - Nothing is deleted from a cluster whose histories contradict each other, because the older one may be the only
 //!   good copy.
-//! - An entire history is deleted only if its sender has provably stopped using it. A sender never reads the bucket, so
-//!   it would keep reporting coverage. Timestamps are not proof, because clocks can be wrong.
+//! - An entire history is deleted only if its sender has provably stopped writing to it. A sender never reads the
+//!   bucket, so it would not notice the deletion and would keep reporting its data as backed up. Timestamps are not
+//!   proof, because clocks can be wrong.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -38,28 +39,29 @@ struct Candidate {
     history: History,
     info: Info,
     end: BaseName,
-    /// Position of the newest base before the cutoff.
+    /// Position in `history.bases` of the newest base before the cutoff time.
     anchor: Option<usize>,
     verified: Option<Verified>,
 }
 
 impl Candidate {
-    /// Whether this history supersedes `old`, as far as object names can show. It needs a base from before the cutoff,
-    /// because otherwise the last state of `old` may still have been current after the cutoff.
+    /// Whether this history supersedes `old`, judging by object names alone. This history must have a base from before
+    /// the cutoff time. Otherwise, `old` may still be needed to restore a point after the cutoff.
     fn reaches(&self, old: &Candidate) -> bool {
         self.info.cluster_id == old.info.cluster_id
             && self.anchor.is_some()
             && self.end.revision >= old.end.revision
     }
 
-    /// Whether the sender of `old` started this history later. A sender writes only one history at a time.
+    /// Whether the member that wrote `old` started this history afterwards. If so, `old` is finished, because a member
+    /// writes only one history at a time.
     fn succeeds(&self, old: &Candidate) -> bool {
         self.info.member_id == old.info.member_id
             && self.info.began_ms > old.info.began_ms
             && (self.end.revision, self.end.index) > (old.end.revision, old.end.index)
     }
 
-    /// Returns the objects before the anchor, or all objects if `is_whole` is set.
+    /// Returns the objects that precede the newest base before the cutoff time, or all objects if `is_whole` is set.
     fn removal(&self, is_whole: bool) -> Removal {
         let History {
             id,
@@ -89,8 +91,8 @@ impl Candidate {
 }
 
 impl Archive {
-    /// Determines which objects can be deleted while retaining every state since `cutoff_ms`. Verifies the affected
-    /// histories and their replacements, and compares the histories of each affected cluster. Deletes nothing.
+    /// Determines which objects are not needed to restore any point since `cutoff_ms`. Verifies the affected histories
+    /// and their replacements, and compares the histories of each affected cluster. Deletes nothing.
     pub fn plan_removals(&self, cutoff_ms: u64) -> Result<Vec<Removal>, BackupError> {
         self.retry_if_pruned(|_| self.plan_for(self.histories()?, cutoff_ms))
     }
@@ -102,7 +104,8 @@ impl Archive {
     ) -> Result<Vec<Removal>, BackupError> {
         let mut candidates = Vec::new();
         for history in histories {
-            // Segments that a sender stored after the bucket was emptied. Their origin is unknown, so they are kept.
+            // This history has only segments, which a sender stored after the bucket was emptied. Their origin is
+            // unknown, so they are kept.
             if history.info_bytes.is_none() && history.bases.is_empty() {
                 continue;
             }
@@ -123,7 +126,8 @@ impl Archive {
         for mut candidate in candidates {
             let is_old = candidate.end.time_ms.max(candidate.info.began_ms) < cutoff_ms;
             if is_old && self.is_replaced(&candidate, &mut staying)? {
-                // Its successor may have inherited a corruption that only its own older bases reveal.
+                // Verify the history before deleting it. The newer history may have inherited corrupt data, which only
+                // a replay from the older bases in this one can reveal.
                 if !candidate.history.bases.is_empty() {
                     self.verified(&mut candidate)?;
                 }
@@ -143,7 +147,8 @@ impl Archive {
         Ok(removals)
     }
 
-    /// Fails if two histories disagree in a cluster that has removals. Warns about those that cannot be compared.
+    /// Fails if two histories disagree in any cluster from which objects are about to be deleted. Warns about histories
+    /// that cannot be compared.
     fn check_agreement(&self, all: &[Candidate], removals: &[Removal]) -> Result<(), BackupError> {
         let is_pruned = |own: &&Candidate| {
             removals
@@ -179,7 +184,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Whether a verified, retained history supersedes `old` and shows that its sender has moved on or was removed.
+    /// Whether a verified, retained history supersedes `old`. That history must also show that the member that wrote
+    /// `old` has since started a new history or been removed from the cluster.
     fn is_replaced(&self, old: &Candidate, staying: &mut [Candidate]) -> Result<bool, BackupError> {
         if let Some(newer) = (staying.iter_mut()).find(|own| own.reaches(old) && own.succeeds(old))
         {
@@ -192,8 +198,8 @@ impl Archive {
         Ok(members.is_removed(MemberId(old.info.member_id)))
     }
 
-    /// Verifies a history and caches the result. Only a replay from the bases that are about to be deleted can show
-    /// whether the sender's data was corrupted since.
+    /// Verifies a history and caches the result. This must happen before its old bases are deleted, because only a
+    /// replay from them can show whether the member's data was corrupted after they were taken.
     fn verified<'a>(&self, candidate: &'a mut Candidate) -> Result<&'a Verified, BackupError> {
         let verified = match candidate.verified.take() {
             Some(verified) => verified,

@@ -17,7 +17,7 @@ use crate::{
     scratch::{Checksum, Scratch},
 };
 
-/// A store on a local copy of a base.
+/// A key-value store that runs on a local copy of a base snapshot, so that entries can be replayed onto it.
 pub(super) struct Replay {
     pub store: Rebuilt,
     base: Name,
@@ -53,7 +53,8 @@ impl Replay {
 }
 
 impl Archive {
-    /// Opens the newest intact base in `bases`. Replaying more segments onto an older base produces the same state.
+    /// Opens the newest intact base in `bases`. Falling back to an older base is safe, because replaying the additional
+    /// segments produces the same result.
     pub(super) fn open_newest(
         &self,
         history: &History,
@@ -157,7 +158,7 @@ impl Archive {
             }
         };
         let applied = apply_all();
-        // Suggest an older state only if the backup is corrupt.
+        // Suggest exporting an earlier point only if the backup is corrupt.
         applied.map_err(|error| match error.is_damage() {
             true => BackupError::Stopped {
                 history: history.id.to_string(),

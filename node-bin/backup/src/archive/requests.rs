@@ -20,11 +20,12 @@ use crate::{
 
 /// The default of [`Archive::retry_deadline`].
 pub(super) const RETRY_DEADLINE: Duration = Duration::from_secs(600);
-/// Divisors of the deadline that give the initial and maximum backoff: 1 s and 15 s by default.
+/// The retry deadline is divided by these numbers to get the initial and the maximum backoff, which are 1 s and 15 s by
+/// default.
 const PAUSE_DIVISORS: [u32; 2] = [600, 40];
 /// Interval between warnings about an unanswered request.
 const STALLED: Duration = Duration::from_secs(30);
-/// Timeout for one attempt. The largest listing has 10 000 pages.
+/// Timeout for one attempt. It is long because a listing can consist of up to 10 000 paginated responses.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3600);
 /// Maximum number of concurrent requests. At 50 ms per request, a day's segments take about a minute to fetch.
 pub(super) const IN_FLIGHT_MAX: usize = 16;

@@ -1,4 +1,5 @@
-//! Checks a history: reads every object, replays each base up to the next one, and compares the two.
+//! Verifies a backup history. This reads every object, replays the entries from each base snapshot up to the next base,
+//! and checks that the result matches that next base.
 
 use std::sync::Arc;
 
@@ -10,18 +11,19 @@ use crate::{
     name::{BaseName, Name},
 };
 
-/// A history whose segments span this long is expected to have its first base.
+/// If a history's segments span more than this many milliseconds, its first base should have been uploaded by now.
 const FIRST_BASE_MS: u64 = 3_600_000;
 
 /// The result of a successful verification.
 pub struct Verified {
-    /// The last state.
+    /// The index, revision and time at the end of the history.
     pub end: BaseName,
     /// Number of bases.
     pub bases: usize,
     /// Number of segments.
     pub segments: usize,
-    /// Bases that no replay reaches, and that therefore could not be compared.
+    /// Bases that could not be compared with a replay, because no contiguous segments lead to them from an earlier
+    /// base.
     pub uncompared: Vec<Name>,
     /// The members at the end of the history.
     pub(super) membership: Arc<Membership>,
@@ -29,7 +31,7 @@ pub struct Verified {
 
 /// The result for a history in which no problem was found.
 pub enum Verdict {
-    /// Every state from the first base onwards can be exported.
+    /// The database can be exported at every point from the first base onwards.
     Whole(Verified),
     /// There is no base: the first one is still uploading, the sender stopped before storing it, or `prune` is deleting
     /// the history.
@@ -47,7 +49,7 @@ impl Archive {
                 .map_or(u64::MAX, |(base, _)| base.index);
             for records in self.segments(history.id, history.between(0, first)) {
                 match records {
-                    // `prune` is deleting these, which can take a long time.
+                    // `prune` is deleting these segments, which can take a long time, so skip the rest of them.
                     Err(error) if error.is_gone() => break,
                     records => records?.try_for_each(|record| record.map(drop))?,
                 }
@@ -56,7 +58,8 @@ impl Archive {
         })
     }
 
-    /// Verifies one history out of `all`. It is allowed to have no base if it is recent, or if a later base exists.
+    /// Verifies one history out of `all`. A history without a base is accepted if it spans at most an hour, or if
+    /// another history has a later base.
     pub fn verify_among(&self, history: &History, all: &[History]) -> Result<Verdict, BackupError> {
         let end_ms = history.end().time_ms;
         let mut bases = all.iter().flat_map(|other| &other.bases);
@@ -86,7 +89,7 @@ impl Archive {
             uncompared: Vec::new(),
             membership: Arc::default(),
         };
-        // Only one state is open at a time, because its key index is in memory.
+        // Open only one database at a time, because each keeps its key index in memory.
         let mut replayed = None;
         for (at, base) in history.bases.iter().enumerate() {
             let name = Name::Base(history.id, base.0);

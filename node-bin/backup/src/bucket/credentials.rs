@@ -1,7 +1,8 @@
 //! S3 credentials, from environment variables, a credentials file or an IAM role.
 //!
-//! Invariant: no metadata service is contacted unless an environment variable requests it. `object_store` falls back to
-//! one whenever it has no other source, so it is always given this provider, and role settings are validated here.
+//! Invariant: no metadata service is contacted unless an environment variable requests it. Left to itself,
+//! `object_store` falls back to a metadata service whenever it has no other source of credentials. To prevent that, it
+//! is always given this module's credential provider, and the role settings are validated here.
 
 use std::{
     io::{self, ErrorKind},
@@ -30,17 +31,18 @@ const RETRIES_MAX: usize = 1;
 #[derive(Debug)]
 pub(super) enum Credentials {
     Fixed(Arc<AwsCredential>),
-    /// Read for each request, so that keys can be rotated without a restart.
+    /// A credentials file. It is read for each request, so that keys can be rotated without a restart.
     File {
         path: PathBuf,
         profile: String,
     },
-    /// Refreshes the role's credentials before they expire.
+    /// An IAM role. The provider refreshes the role's credentials before they expire.
     Role(AwsCredentialProvider),
 }
 
 impl Credentials {
-    /// Takes the first source whose variables are set. `sts` is the default endpoint for a web identity.
+    /// Selects the first source of credentials whose environment variables are set. `sts` is the default STS endpoint
+    /// for exchanging a web identity token.
     pub(super) fn find(
         environment: Environment<'_>,
         sts: Option<String>,
@@ -86,7 +88,7 @@ fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Bui
     }
     const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
     if let Some(path) = environment(RELATIVE) {
-        // The value is appended to a host address.
+        // The value is appended to a host address, so it must start with `/` or it could change the host.
         return match path.starts_with('/') {
             true => Ok(builder.with_config(Key::ContainerCredentialsRelativeUri, path)),
             false => Err(BackupError::Variable(RELATIVE, "must begin with a slash")),

@@ -23,8 +23,8 @@ const DIRECTORIES: [&str; 3] = ["", "base/", "log/"];
 
 pub(super) struct Folder {
     root: PathBuf,
-    /// Whether the root has ever been seen as a mount point. Once unmounted, it would appear as an empty directory on
-    /// the local disk.
+    /// Whether the root directory has ever been seen as a mount point. This is needed to detect an unmounted volume,
+    /// which otherwise looks like an empty directory on the local disk.
     was_mounted: AtomicBool,
 }
 
@@ -73,7 +73,8 @@ impl Folder {
             _ => None,
         };
         // If two segments are created while the directory is being read, only the later one may appear, which would
-        // look like a gap. A first pass therefore fixes the end of the listing.
+        // look like a gap. To avoid that, find the newest segment in a first pass, and ignore any newer ones in the
+        // second.
         let newest = self
             .names(history, "log/")?
             .into_iter()
@@ -111,8 +112,8 @@ impl Sink for Folder {
             }
         }
         let path = self.path(name);
-        // Many network file systems have no exclusive rename. It is not needed, because each history has a single
-        // writer.
+        // Many network file systems cannot make a rename fail if the target exists. Checking first is enough, because
+        // each history has a single writer.
         if !exists(&path)? {
             let mut unfinished = tempfile::Builder::new();
             let file = unfinished.suffix(".part").tempfile_in(self.path(history))?;

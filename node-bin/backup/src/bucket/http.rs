@@ -1,4 +1,5 @@
-//! An HTTP client for `object_store` built on the transport's connector, so that the binary has only one TLS stack.
+//! An HTTP client for `object_store`. It opens connections through `transport_http`, so that the binary has only one
+//! TLS stack.
 //!
 //! Invariant: a request goes only to the host in its URL. No proxy is used, and no redirect is followed.
 
@@ -29,13 +30,14 @@ use super::listing::{is_listing, without_invalid_names};
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// A request fails if the other side sends or acknowledges nothing for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Minimum supported upload speed, in bytes per second. The server sends nothing until it has received the whole body.
+/// Minimum supported upload speed, in bytes per second. It determines how long to wait for a response, because the
+/// server sends nothing until it has received the whole body.
 const UPLOAD_RATE_MIN: u64 = 70_000;
 /// Additional time allowed for the server to complete a multipart upload.
 const COMPLETION_MAX: Duration = Duration::from_secs(90);
 /// Timeout for a request and its response, which may share a slow link with other requests.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(600);
-/// How long an idle connection is reused. Servers wait longer before they close theirs.
+/// How long an idle connection remains eligible for reuse. This is shorter than the idle timeout of servers.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -87,7 +89,7 @@ impl Dialer {
                 .get_ref()
                 .and_then(|own| own.downcast_ref::<HandshakeError>());
             match failure.map(|failure| failure.cause) {
-                // These are transient: a load balancer causes them while its backends restart.
+                // These handshake failures are transient. A load balancer causes them while its backends restart.
                 None | Some(HandshakeCause::Closed | HandshakeCause::Timeout) => away(&error),
                 Some(_) => refused(&error),
             }

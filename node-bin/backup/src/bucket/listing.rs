@@ -1,7 +1,8 @@
 //! Removes objects with unusual names from an S3 listing before `object_store` parses it.
 //!
-//! S3 allows any name, but `object_store` rejects a whole page, including its continuation token, if one name has an empty
-//! segment, a segment `.` or `..`, or a control character. No object of a backup has such a name.
+//! S3 allows any object name, but `object_store` rejects names that contain a control character or a path segment that
+//! is empty, `.` or `..`. One such name makes it reject a whole page of the listing, including the continuation token.
+//! No backup object has such a name.
 
 use object_store::path::Path;
 
@@ -15,7 +16,8 @@ pub(super) fn is_listing(query: &str) -> bool {
     query.split('&').any(|pair| pair == "list-type=2")
 }
 
-/// The page without the objects whose names are not valid paths. A `<` in a name is escaped, so no name looks like a tag.
+/// Returns a page of a listing without the objects whose names are not valid paths. Searching for tags as plain text is
+/// safe, because a `<` in a name is always escaped.
 pub(super) fn without_invalid_names(page: &str) -> String {
     let (mut kept, mut rest) = (String::with_capacity(page.len()), page);
     while let Some((before, after)) = rest.split_once(START)
@@ -30,7 +32,7 @@ pub(super) fn without_invalid_names(page: &str) -> String {
     kept + rest
 }
 
-/// `name` is still escaped for XML.
+/// Returns whether `name`, which is still XML-escaped, is a valid `object_store` path.
 fn is_valid(name: &str) -> bool {
     let has_escaped_control = name.split("&#").skip(1).any(|reference| {
         let number = reference.split(';').next().unwrap_or_default();

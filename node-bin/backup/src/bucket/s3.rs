@@ -1,7 +1,7 @@
 //! A bucket on S3 or an S3-compatible service.
 //!
-//! Invariant: uploads omit a header only after the service has rejected it and then accepted the same object without
-//! it.
+//! Invariant: uploads omit an optional header only after the service has rejected that header, and has then accepted
+//! the same object without it.
 
 use std::{
     io::{self, ErrorKind},
@@ -35,16 +35,18 @@ use crate::{
 
 /// Number of retries per request. The sender and the commands retry persistent failures themselves.
 const RETRIES_MAX: usize = 3;
-/// GCS and R2 allow only one write per second to the same object name.
+/// Pause before an object is written again. Google Cloud Storage and Cloudflare R2 allow only one write per second to
+/// the same object name.
 const REWRITE_PAUSE: Duration = Duration::from_millis(1100);
 
 /// The optional headers of an upload.
 #[derive(Clone, Copy)]
 struct Headers {
-    /// Whether to send `If-None-Match`, which is used to detect a lost history. B2 rejects it.
+    /// Whether to send `If-None-Match`, which lets the sender detect that its objects were deleted. Backblaze B2
+    /// rejects this header.
     is_conditional: bool,
-    /// Whether to send a checksum. Buckets with object lock require one, but R2 rejects it for multipart uploads. The
-    /// signature covers the content either way.
+    /// Whether to send a checksum. Buckets with object lock require one, but Cloudflare R2 rejects it for multipart
+    /// uploads. The request signature covers the content either way.
     has_checksum: bool,
 }
 
@@ -59,12 +61,13 @@ const HEADERS: [Headers; 4] = [
 
 pub(super) struct S3 {
     stores: Stores,
-    /// Used for `info`. After a lost response, a retry would find the object created by the first attempt.
+    /// Clients that never retry, used to upload `info`. After a lost response, a retry would find the object created by
+    /// the first attempt and wrongly report that it already existed.
     without_retries: Stores,
     /// Index into [`HEADERS`] of the combination that the service accepts.
     taken: AtomicUsize,
     root: Path,
-    /// Lists the objects if they are below [`Settings::shifted_root`].
+    /// A fallback client and prefix for listings, in case the objects are stored under [`Settings::shifted_root`].
     shifted: Option<(AmazonS3, Path)>,
     runtime: Runtime,
 }
@@ -203,8 +206,9 @@ impl Sink for S3 {
 impl Bucket for S3 {
     fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()> {
         let listed = self.list_in((&self.stores.plain, &self.root), history, visit);
-        // A virtual-hosted endpoint interprets a path-style listing as an object read. Other requests reach the same
-        // objects in either addressing style.
+        // A virtual-hosted endpoint interprets a path-style listing as an object read, so retry a rejected listing in
+        // virtual-hosted style. Other requests need no fallback, because they reach the same objects in either
+        // addressing style.
         if let Some((store, root)) = &self.shifted
             && listed.as_ref().is_err_and(is_refusal)
         {

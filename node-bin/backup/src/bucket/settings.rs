@@ -20,17 +20,17 @@ const KMS_KEY: &str = "AWS_SSE_KMS_KEY_ID";
 const BUCKET_KEY: &str = "AWS_SSE_BUCKET_KEY_ENABLED";
 
 pub(super) struct Settings {
-    /// Complete except for the HTTP client, retry and checksum settings.
+    /// The S3 client builder, with everything configured except the HTTP client, retries and checksums.
     pub builder: AmazonS3Builder,
     pub dialer: Arc<Dialer>,
     pub root: Path,
-    /// The objects' actual prefix if the endpoint is virtual-hosted, while requests also include the bucket in their
-    /// path. Set only if the addressing style is ambiguous.
+    /// The prefix `bucket/path`. If path-style requests are sent to a virtual-hosted endpoint, it treats the bucket
+    /// name as part of the key, so the objects end up under this prefix. Set only if the addressing style is ambiguous.
     pub shifted_root: Option<Path>,
 }
 
 impl Settings {
-    /// `place` is `bucket/path`.
+    /// Reads the settings for `place`, which has the form `bucket/path`.
     pub(super) fn read(
         place: &str,
         environment: Environment<'_>,
@@ -70,8 +70,8 @@ impl Settings {
             Some(true) if !names_bucket => endpoint.replacen("://", &host, 1),
             _ => endpoint,
         };
-        // `backups.example.com` could also be a server that hosts many buckets, and the write-only sender cannot find
-        // out.
+        // A host name that starts with the bucket name, such as `backups.example.com`, may be a virtual-hosted endpoint
+        // or a server that hosts many buckets. The sender cannot find out which, because it only writes.
         let shifted_root = (names_bucket && is_virtual.is_none())
             .then(|| Path::from(bucket).parts().chain(root.parts()).collect());
         let builder = AmazonS3Builder::new()

@@ -45,7 +45,8 @@ struct Upload<'a> {
     path: &'a Path,
     buffer: Vec<u8>,
     parts: Option<Box<dyn MultipartUpload>>,
-    /// Guards against encoders that write again when dropped after an error.
+    /// Whether a write has failed. Later writes are then rejected, because some encoders write again when they are
+    /// dropped.
     has_failed: bool,
 }
 

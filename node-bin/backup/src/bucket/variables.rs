@@ -28,7 +28,7 @@ pub(super) fn switch(
     )))
 }
 
-/// `object_store` panics on a value that is not valid in a header.
+/// Checks that a value is valid in an HTTP header, because `object_store` panics if it is not.
 pub(super) fn printable(name: &'static str, value: String) -> Result<String, BackupError> {
     match value.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(value),

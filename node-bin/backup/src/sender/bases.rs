@@ -31,7 +31,8 @@ const POLL: Duration = Duration::from_secs(1);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
 const COPY_BYTES: usize = 1 << 20;
-/// Syncing incrementally limits the number of dirty pages. A large writeback would delay WAL fsyncs on the same disk.
+/// The local copy is synced each time this many bytes have been written. That limits the number of dirty pages, because
+/// a large writeback would delay WAL fsyncs on the same disk.
 const SYNC_BYTES: u64 = 16 << 20;
 
 /// A verified copy of the database.
@@ -42,7 +43,7 @@ struct LocalBase {
     checksum: Checksum,
 }
 
-/// When a copy was made, and the total size of its history's segments at that time.
+/// Records when the database was last copied, and the total size of the history's segments at that time.
 #[derive(Clone, Copy)]
 struct Copied {
     time: Instant,
@@ -51,15 +52,15 @@ struct Copied {
     pause: Duration,
 }
 
-/// Returns the state before the first entry that `store` will apply, if it is usable as a base. A new member has no
-/// such state.
+/// Returns an image of the database before `store` applies any further entries, if that image is usable as a base. A
+/// new member has no such image.
 pub(super) fn image_at_start(store: &Store) -> Option<Image> {
     let image = store.image().ok()?;
     (image.index() == store.applied().0 && !is_corrupt(&store.reader())).then_some(image)
 }
 
 impl Sender {
-    /// Uploads bases until the member stops. `first` is the state at startup.
+    /// Uploads bases until the member stops. `first` is the image of the database at startup.
     pub(super) async fn send_bases(&self, first: Option<Image>) {
         let last = match first {
             Some(image) => self.send_first_base(image).await,
@@ -69,8 +70,8 @@ impl Sender {
         self.draining.run_until_cancelled(later).await;
     }
 
-    /// Copies the startup state without waiting for a quorum or for the bucket, and uploads it. This ensures that a
-    /// base precedes the entries that the member missed while it was down.
+    /// Copies the image taken at startup without waiting for a quorum or for the bucket, and uploads it. This ensures
+    /// that a base precedes the entries that the member missed while it was down.
     async fn send_first_base(&self, image: Image) -> Option<Copied> {
         // The next attempt will report the error.
         self.check_room().await.ok()?;
@@ -87,7 +88,8 @@ impl Sender {
 
     /// Uploads a new base whenever one is due. Never returns.
     async fn send_later_bases(&self, mut last: Option<Copied>) {
-        // The number of failed confirmations before the last stored base. Any loss that they masked no longer matters.
+        // The number of confirmations that had failed when the last stored base was taken. Those failures may have
+        // hidden a loss of objects, but that base makes up for any such loss.
         let mut settled = 0;
         loop {
             sleep(self.scaled(POLL)).await;

@@ -2,10 +2,10 @@
 //!
 //! Invariants:
 //!
-//! - A time is covered only if its read index is contained in a stored base, or in stored segments that continue a base
-//!   in the same history.
-//! - A time is covered only if it closely follows a successful confirmation, with no failure since. This also applies
-//!   to an idle member.
+//! - The recovery point advances to a time only if the bucket holds the read index obtained at that time. The index
+//!   must be contained in a stored base, or in stored segments that continue a base in the same history.
+//! - The recovery point advances to a time only if the sender confirmed shortly before that the bucket still holds the
+//!   history, and no request has failed since. This also applies to an idle member.
 
 use std::collections::VecDeque;
 
@@ -14,10 +14,10 @@ use transport_core::metrics::Gauge;
 use super::{CONFIRM_INTERVAL, queue::Run};
 use crate::name::HistoryId;
 
-/// Maximum number of read indexes waiting for their entries to be stored. The oldest are discarded, which only delays
-/// coverage.
+/// Maximum number of read indexes waiting for their entries to be stored. Beyond that, the oldest are discarded, which
+/// only delays the recovery point.
 const ASKED_MAX: usize = 4096;
-/// How long a confirmation remains valid.
+/// How long a confirmation that the bucket still holds the history remains valid, in milliseconds.
 const CONFIRMED_MS: u64 = 2 * CONFIRM_INTERVAL.as_millis() as u64;
 
 /// The part of the current history that has been stored in the bucket.
@@ -27,11 +27,11 @@ pub(super) struct Sent {
     pub began_ms: u64,
     pub run: Run,
     pub has_base: bool,
-    /// Bytes of its segments, before compression.
+    /// Total size of the stored segments in bytes, before compression.
     pub bytes: u64,
-    /// The sender's count of failed confirmations, as of the last successful one.
+    /// The number of confirmations that had failed by the time of the last successful confirmation.
     pub doubts: u64,
-    /// Index of the last entry in its segments.
+    /// Index of the last entry in the stored segments.
     last: u64,
 }
 
@@ -44,7 +44,8 @@ pub(super) struct Coverage {
     has_caught_up: bool,
     /// When the last confirmation expires.
     valid_until_ms: u64,
-    /// The most recent history whose earlier objects were lost. One of its bases may still be uploading.
+    /// The most recent history whose objects disappeared from the bucket. It is remembered because one of its bases may
+    /// still be uploading, and that base must not advance the recovery point.
     lost: Option<HistoryId>,
     covered: Gauge,
 }
@@ -63,9 +64,9 @@ impl Coverage {
         }
     }
 
-    /// Returns the history that can take another base. Returns `None` before the first read index, because a starting
-    /// member may be about to receive a snapshot. That would end the history, and the next base would have to wait for
-    /// the minimum interval.
+    /// Returns the history to which the next base should be added. Returns `None` until the first read index has been
+    /// obtained, because a starting member may be about to receive a snapshot from the leader. The snapshot would start
+    /// a new history, whose first base would then be delayed by the minimum interval between bases.
     pub(super) fn current(&self) -> Option<Sent> {
         self.current.filter(|_| self.has_caught_up)
     }

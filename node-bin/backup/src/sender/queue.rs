@@ -1,6 +1,6 @@
 //! The queue between the apply thread and the uploader. It holds entries already encoded as segments.
 //!
-//! Invariant: `push` never blocks. On overflow, the queue is cleared and a new run of entries starts.
+//! Invariant: `push` never blocks. On overflow, the queue is cleared, and the following entries go into a new history.
 
 use std::{collections::VecDeque, sync::Arc, time::SystemTime};
 
@@ -31,7 +31,7 @@ pub(super) struct Run {
 
 pub(super) enum Next {
     Segment(SegmentName, Vec<u8>),
-    /// The run has ended.
+    /// The requested run of contiguous entries has ended, so later entries belong to a new history.
     Gap,
     /// The member is stopping, and the queue is empty.
     Closed,
@@ -116,7 +116,7 @@ impl Queue {
         self.begin_run(&mut self.state.lock(), index);
     }
 
-    /// Ends `run`, unless it has ended already.
+    /// Ends `run` unless it has ended already, so that later entries go into a new history.
     pub(super) fn end(&self, run: Run) {
         let state = &mut *self.state.lock();
         if state.run == run {

@@ -35,8 +35,9 @@ pub struct Plan {
 /// An in-memory file system with fault injection. Clones share the same contents.
 ///
 /// Writes are visible immediately and durable after a sync. The seed determines which unsynced changes survive a
-/// [`crash`](FaultDisk::crash): each 512-byte sector keeps one of its versions, each file keeps one of its lengths, and
-/// each directory keeps a prefix of its changes. A rename across directories syncs both of them, so that it is atomic.
+/// [`crash`](FaultDisk::crash). Each 512-byte sector is left with one of the contents that it has had since the last
+/// sync, and each file with one of the lengths. Each directory keeps its changes up to a random point. A rename across
+/// directories syncs both directories, so that it is atomic.
 ///
 /// Use a [`Plan`] to inject faults. As on Linux, a failed sync marks the data as clean even though it is not durable.
 #[derive(Clone)]
@@ -102,7 +103,7 @@ impl FaultDisk {
         self.state.lock().operations
     }
 
-    /// Returns whether the disk has been stopped, for example by the plan.
+    /// Returns whether the disk has stopped accepting operations, for example because it reached `Plan::stop_at`.
     pub fn is_stopped(&self) -> bool {
         self.state.lock().stopped
     }
@@ -170,8 +171,8 @@ impl std::fmt::Debug for FaultDisk {
 }
 
 impl State {
-    /// Counts an operation and returns its planned result. If that is an error, the caller applies the operation only
-    /// partially.
+    /// Counts an operation and returns the result that the fault plan assigns to it. If the inner result is an error,
+    /// the caller applies the operation only partially.
     fn begin(&mut self) -> io::Result<io::Result<()>> {
         self.running()?;
         self.operations += 1;

@@ -170,8 +170,8 @@ impl DiskFile for RealFile {
 }
 
 /// Takes or releases the same lock as etcd: an open file description lock, or `flock` where that is unsupported (etcd:
-/// client/pkg/fileutil/lock_linux.go). Only one of them is taken, because on NFS the two would conflict with each
-/// other.
+/// client/pkg/fileutil/lock_linux.go). The two kinds of lock are never combined, because on NFS they would conflict
+/// with each other.
 fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
     use FlockOperation::{NonBlockingLockExclusive, Unlock};
     retry_on_intr(|| match lock_records(file, is_held) {

@@ -23,22 +23,23 @@ use crate::{
 pub(super) const FILL_BYTES_MAX: u64 = 256 << 10;
 /// Writes of this size or more skip zero-filling, because it would cost more than it saves.
 const SMALL_WRITE_BYTES: u64 = 64 << 10;
-/// Bytes to zero-fill in the next segment per byte written to the second half of the current one. This ratio ensures
-/// that the next segment is ready before it is needed.
+/// Number of bytes to zero-fill in the next segment for each byte written to the second half of the current segment.
+/// This ratio ensures that the next segment is ready before it is needed.
 const SPARE_PER_BYTE: u64 = 3;
 
-/// How long the log avoids holding spare space after a disk space shortage.
+/// After the disk was found to be nearly full, the log keeps its preallocated space to a minimum for this long.
 const SHORTAGE: Duration = Duration::from_secs(30);
-/// During a shortage, the size of new segments and the unused space that the last segment keeps.
+/// While the disk is nearly full, new segments have this size, and the last segment keeps at most this much unused
+/// space.
 const SHORTAGE_BYTES: u64 = 4 << 20;
 /// Amount by which the last segment grows if there is no space for a new one.
 const GROWTH_BYTES: u64 = 64 << 10;
 
 impl Wal {
-    /// Releases the segments that are not needed to recover from a snapshot at or after `index`, and removes the
-    /// segments that were released earlier. Recovery from the previous snapshot therefore remains possible, unless that
-    /// would take more than [`WalOptions::segments_max`](crate::WalOptions::segments_max) segments or the disk is
-    /// nearly full.
+    /// Releases the segments that are not needed to recover from a snapshot at or after `index`. Released segments stay
+    /// on disk until the next call, so that recovery from the previous snapshot remains possible. They are removed
+    /// sooner if the log has more than [`WalOptions::segments_max`](crate::WalOptions::segments_max) segments, or if
+    /// the disk is nearly full.
     ///
     /// The snapshot's file and WAL record must both be durable.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
@@ -111,8 +112,8 @@ impl Wal {
         removes
     }
 
-    /// Zero-fills ahead of the records after a write of `bytes`: in the current segment if its zeros are used up, and
-    /// in the next segment.
+    /// Writes zeros ahead of the records after a write of `bytes`. If the records have reached the end of the current
+    /// segment's zero-filled part, that part is extended. Also requests more zero-filling of the next segment.
     pub(crate) fn fill_ahead(&mut self, bytes: u64) -> Result<(), WalError> {
         let is_small = bytes < SMALL_WRITE_BYTES.min(self.step.bytes());
         if self.offset >= self.filled && is_small {
@@ -138,7 +139,8 @@ impl Wal {
     pub(super) fn ensure_space(&mut self, bytes: usize) -> Result<(), WalError> {
         self.repair()?;
         if mem::take(&mut self.is_cut_due) {
-            // If the disk is full, keep using the old segment and its mark format.
+            // If the disk is full, keep appending to the old segment, and write sync marks in the format that it
+            // already uses.
             let cut = self.cut();
             self.failed |= cut.is_err();
             cut?;
@@ -157,7 +159,8 @@ impl Wal {
         self.put_head(&mut head, self.marks);
         let is_used = self.offset > head.len() as u64;
         if is_used && !self.cut()? && !(self.begin_shortage() && self.cut()?) {
-            // Small entries must still be accepted, because they may be the ones that free space.
+            // There is no space for a new segment, so grow the current one. Small entries must still be accepted,
+            // because applying them may free space.
             let end = self.offset.saturating_add(bytes + GROWTH_BYTES);
             if self.grow(end)? {
                 self.capacity = end;
@@ -176,8 +179,8 @@ impl Wal {
     /// Grows the last segment to `size` bytes. Returns false if the disk is full.
     fn grow(&self, size: u64) -> Result<bool, WalError> {
         let tail = self.tail()?;
-        // Round up, because etcd rejects a non-final segment that ends in the middle of a length field, even a zero
-        // one.
+        // Round up to a whole length field. etcd rejects any segment but the last if it ends in the middle of a length
+        // field, even if that field is all zeros.
         match tail
             .file
             .allocate(size.next_multiple_of(frame::LENGTH_BYTES as u64))

@@ -66,7 +66,7 @@ impl DiskFile for FaultFile {
         state.check_space(self.number, offset + bytes.len() as u64)?;
         let written = match &result {
             Ok(()) => bytes.len(),
-            // Memory and devices never transfer less than a word.
+            // Round a partial write down to a multiple of 8 bytes, because hardware never transfers less than a word.
             Err(_) => state.random.below(bytes.len() as u64 + 1) as usize & !7,
         };
         state
