@@ -19,7 +19,8 @@ use crate::{
 
 type Check = fn(&Cluster, &mut Notes);
 
-/// All checks with their IDs. Causes are listed before their effects, and reports keep this order within each level.
+/// All checks with their IDs. Checks for root causes come before checks for their symptoms, and a report keeps this
+/// order among findings of the same severity.
 const CHECKS: [(&str, Check); 33] = [
     ("reach", members::reach),
     ("split", members::split),

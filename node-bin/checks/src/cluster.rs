@@ -14,7 +14,7 @@ pub(crate) const SILENCE: f64 = 4.0;
 pub struct Cluster {
     /// All members in the member list.
     pub members: Vec<Member>,
-    /// Endpoints given to the observer that are served by a member outside this list.
+    /// Endpoints given to the observer at which a member responded that is not in `members`.
     pub strangers: Vec<String>,
     /// Why the member list could not be fetched. If set, `members` only contains the members at the observer's
     /// endpoints.
@@ -34,9 +34,9 @@ pub struct Member {
     pub is_unstarted: bool,
     /// Why the member did not respond.
     pub silent: Option<String>,
-    /// Why its metrics could not be read.
+    /// Why the member's metrics could not be read.
     pub unread: Option<String>,
-    /// Why only its metrics are available, and not its status.
+    /// Why only the member's metrics are available, and not its status.
     pub no_status: Option<String>,
     /// A reading taken a few seconds earlier.
     pub before: Option<Reading>,
@@ -44,13 +44,14 @@ pub struct Member {
     pub now: Option<Reading>,
     /// The IDs in this member's own member list.
     pub listed: Option<Vec<String>>,
-    /// A lower bound on its clock skew relative to the observer, in seconds. Negative if its clock is behind.
+    /// A lower bound on the member's clock skew relative to the observer, in seconds. Negative if the member's clock is
+    /// behind.
     pub clock_ahead: Option<f64>,
-    /// Seconds until its client-facing certificate expires; infinite without TLS.
+    /// Seconds until the member's client-facing certificate expires; infinite without TLS.
     pub certificate_left: Option<f64>,
-    /// Whether other machines can access it without a certificate or credentials.
+    /// Whether other machines can access the member without a certificate or credentials.
     pub is_open: Option<bool>,
-    /// The hash of its data, if hashes were requested, or the reason why it is unavailable.
+    /// The hash of the member's data, or the reason why it is unavailable. `None` if hashes were not requested.
     pub hash: Option<Result<Hash, String>>,
 }
 
@@ -114,8 +115,8 @@ impl Cluster {
     /// Returns the bytes the leader has left to send, if it is sending a snapshot to `member`. Only node-bin reports
     /// this.
     ///
-    /// A reading only has the total number of snapshots in flight, so they are attributed to the links with the most
-    /// queued bytes.
+    /// The leader reports only the total number of snapshots in flight, not their recipients. This method assumes that
+    /// they are being sent over the links with the most queued bytes.
     pub(crate) fn snapshot_left(&self, member: &Member) -> Option<f64> {
         let leader = self.leader()?.now.as_ref()?;
         let link = leader.links.get(&member.id)?;
@@ -141,7 +142,7 @@ impl Cluster {
     }
 
     pub(crate) fn is_corrupt(&self, member: &Member) -> bool {
-        // The alarm has member ID 0 if no majority agreed on a hash.
+        // If no majority agreed on a hash, the alarm has member ID 0 and applies to every member.
         let is_about = |alarm: &Alarm| [&*member.id, "0"].contains(&&*alarm.member);
         self.alarms()
             .any(|alarm| alarm.kind == "CORRUPT" && is_about(alarm))
@@ -177,7 +178,7 @@ impl Cluster {
         let now = member.now.as_ref().filter(|now| now.kind.is_some())?;
         let is_active =
             |other: &Member| now.links.get(&other.id).is_some_and(|link| link.is_active);
-        // etcd takes minutes to detect a dead link.
+        // etcd takes minutes to detect a dead link, so also check whether the member received any bytes.
         let window = member.window().filter(|window| window.seconds() >= SILENCE);
         let hears_nothing =
             window.and_then(|window| window.growth(|at| at.received_bytes)) == Some(0.0);
@@ -186,8 +187,8 @@ impl Cluster {
         Some(has_others && (hears_nothing || !self.others(member).any(is_active)))
     }
 
-    /// Whether the member is connected to the cluster. If not, one finding covers all its links and they are not
-    /// checked individually.
+    /// Whether the member is connected to the cluster. A disconnected member gets a single finding, and its links are
+    /// not checked individually.
     pub(crate) fn is_connected(&self, member: &Member) -> bool {
         member.answers() && self.is_cut_off(member) != Some(true) && !member.is_alone(self)
     }

@@ -1,5 +1,5 @@
-//! Additional observations that supplement a [`Cluster`], whose published types cannot gain fields without breaking the
-//! API.
+//! Additional observations that supplement a [`Cluster`]. They are kept in separate types, because adding fields to the
+//! existing public types would be a breaking change.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -17,7 +17,8 @@ const NAME_CHARS_MAX: usize = 100;
 
 /// Seconds between two link heartbeats on a stream.
 const LINK_HEARTBEAT: f64 = 5.0 / 3.0;
-/// A byte rate above which a stream carries more than one Raft heartbeat per link heartbeat interval.
+/// The rate, in bytes per second, above which a peer stream counts as busy. At this rate, the stream carries more than
+/// one Raft heartbeat in each link heartbeat interval.
 const BUSY_BYTES: f64 = 60.0;
 
 /// Additional observations about a cluster.
@@ -34,11 +35,11 @@ pub struct Context {
 /// Additional observations about one member.
 #[derive(Clone, Debug, Default)]
 pub struct Details {
-    /// From the metrics of [`Member::before`].
+    /// Additional metrics from the same scrape as [`Member::before`].
     pub before: Extras,
-    /// From the metrics of [`Member::now`].
+    /// Additional metrics from the same scrape as [`Member::now`].
     pub now: Extras,
-    /// The certificates it presented in TLS handshakes, keyed by the flag that configures them.
+    /// The certificates that the member presented in TLS handshakes, keyed by the flag that configures them.
     pub shown: BTreeMap<String, Lifetime>,
 }
 
@@ -54,9 +55,10 @@ pub struct Extras {
     pub(crate) can_heal: bool,
     pub(crate) heal_step: Option<String>,
     pub(crate) heals: f64,
-    /// `None` for etcd members and for node-bin versions that predate this metric.
+    /// Whether `--auto-defrag` is enabled. `None` for etcd members and for node-bin versions that predate this metric.
     pub(crate) auto_defrag: Option<bool>,
-    /// Only set with `--backup-url`; 0 until the first base snapshot is stored.
+    /// The Unix time up to which the continuous backup covers writes. It is set only with `--backup-url`, and is 0
+    /// until the first base snapshot is stored.
     pub(crate) backup_covered: Option<f64>,
     pub(crate) pending_events: Option<f64>,
     pub(crate) watch_requests: Option<f64>,
@@ -65,9 +67,9 @@ pub struct Extras {
 /// The validity period of a certificate, in Unix time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Lifetime {
-    /// Its `notBefore`.
+    /// The certificate's `notBefore` time.
     pub begin: f64,
-    /// Its `notAfter`.
+    /// The certificate's `notAfter` time.
     pub end: f64,
 }
 
@@ -176,7 +178,8 @@ impl Context {
             .window()
             .filter(|window| window.before.is_leader == Some(true))?;
         let hears = |any: &Member| Some(self.of(leader).received(&any.id)? > 0.0);
-        // If the leader hears from no one, the fault is the leader's, unless it is a quorum by itself.
+        // If the leader receives nothing from any member, suspect the leader and not the follower. The exception is a
+        // leader that forms a quorum by itself.
         let is_sound =
             cluster.majority() == 1 || cluster.others(leader).any(|any| hears(any) == Some(true));
         match leader.id == member.id {
@@ -194,13 +197,15 @@ impl Context {
 
     /// Whether an etcd follower received link heartbeats on all its active links.
     ///
-    /// etcd counts link heartbeats without recording the sender. A follower sends nothing else to other followers, so
-    /// its lowest send rate to any peer gives the expected rate for one link.
+    /// etcd counts the link heartbeats that it receives without recording the sender, so this compares the total with
+    /// the expected number. A follower sends only link heartbeats to other followers, so its lowest send rate to any
+    /// peer gives the expected rate for one link.
     pub(crate) fn hears_all(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
         let window = member
             .window()
             .filter(|window| window.seconds() >= SILENCE)?;
-        // A member that was the leader during the window has sent more than link heartbeats.
+        // Give up if the leader changed during the window. This member may have been the leader, and would then have
+        // sent more than just link heartbeats.
         window
             .growth(|at| at.leader_changes)
             .filter(|changes| *changes == 0.0)?;
@@ -214,8 +219,8 @@ impl Context {
             .filter(|rate| *rate > 0.0)
             .reduce(f64::min)?;
         let links = sent.len() as f64;
-        // node-bin only sends link heartbeats on idle streams. A node-bin leader that keeps one of its two streams busy
-        // therefore sends between none and half of the usual number.
+        // node-bin sends link heartbeats only on idle streams, and each link has two streams. If a node-bin leader
+        // keeps one of them busy, it sends at most half the usual number of link heartbeats.
         let (least, most_without_one) = match leader.is_ours() {
             false => (links, links - 1.0),
             true if details.received(&leader.id)? >= BUSY_BYTES * window.seconds() => {
@@ -224,8 +229,8 @@ impl Context {
             true => (links - 1.0, links - 1.0),
         };
         let heard = details.received("0")? / (one * window.seconds());
-        // Each stream may fit one extra heartbeat into the sample. This bound can be hit exactly, so allow for rounding
-        // errors.
+        // Depending on timing, the sample may contain one extra heartbeat per stream. The measured value can equal this
+        // bound exactly, so the comparison below allows for rounding errors.
         let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT).floor();
         match heard {
             _ if heard < (least + most_without_one) / 2.0 => Some(false),

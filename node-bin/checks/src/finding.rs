@@ -88,8 +88,8 @@ impl Report {
         self.not_possible.len() == self.checks
     }
 
-    /// Whether an absence of findings means that the cluster is healthy. This requires that the main checks that ran
-    /// evaluated every member.
+    /// Whether an absence of findings means that the cluster is healthy. This is the case only if each of the main
+    /// checks that ran, such as `quorum` and `leader`, was able to evaluate every member.
     #[doc(hidden)]
     pub fn is_conclusive(&self) -> bool {
         let mut open = self.not_possible.iter();
@@ -173,8 +173,8 @@ impl<'a> Notes<'a> {
         finding
     }
 
-    /// Adds a hint if the tail latency since startup reached `limit`. Cumulative histograms do not show whether the
-    /// slowness is ongoing.
+    /// Adds a hint if the tail latency since startup reached `limit`. It is only a hint, because a cumulative histogram
+    /// does not show whether the member is still slow.
     pub(crate) fn recall(
         &mut self,
         member: &Member,

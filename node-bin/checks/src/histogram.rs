@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 const BUCKETS_MAX: usize = 32;
 /// Minimum number of observations for evaluating the 99th percentile.
 const MANY: f64 = 100.0;
-/// Minimum number of observations for any evaluation, and of slow observations for ruling out chance.
+/// Minimum number of observations needed to evaluate a histogram. It is also the minimum number of slow observations
+/// needed to rule out chance.
 const FEW: f64 = 2.0;
 
 /// A histogram of durations in seconds, summed over all series of a metric.
@@ -27,7 +28,8 @@ pub(crate) struct Tail {
     /// The number of observations that took longer than `above`.
     pub slow: f64,
     pub count: f64,
-    /// A bucket bound, or 0. Unlike an interpolated percentile, this is exact.
+    /// The latency that the slow observations exceeded. It is a bucket bound or 0, so it is exact, unlike an
+    /// interpolated percentile.
     pub above: f64,
 }
 

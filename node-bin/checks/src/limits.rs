@@ -11,7 +11,8 @@ pub const ROUND_TRIP: f64 = 0.05;
 pub const ROUND_TRIP_AGE: f64 = 120.0;
 /// The heartbeat interval. An fsync or round trip that takes this long is a problem, not just a warning.
 pub const HEARTBEAT: f64 = 0.1;
-/// Maximum fraction of time that apply may be blocked on node-bin's database, which commits in the background.
+/// Maximum fraction of time that a node-bin member may spend waiting for its database while applying entries. The
+/// database commits in the background.
 pub const STORE_WAIT_SHARE: f64 = 0.1;
 /// A member is an outlier if it is this many times slower than the others.
 pub const OUTLIER: f64 = 3.0;
@@ -43,10 +44,11 @@ pub const FREE_BYTES: f64 = 100e6;
 pub const HISTORY_REVISIONS: f64 = 1e6;
 /// Maximum time without a compaction. Kubernetes compacts every 5 minutes.
 pub const HISTORY_TIME: f64 = 3600.0;
-/// A certificate gets a warning when less than this share of its lifetime, and less than a year, is left: a month for a
-/// one-year certificate. Automatic renewals come earlier.
+/// A certificate gets a warning when its remaining validity is less than this fraction of its lifetime, and also less
+/// than a year. For a one-year certificate, that is about a month. Automatic renewal normally happens before then.
 pub(crate) const LIFE_SHARE: f64 = 0.08;
-/// The warning becomes a problem when less than this share of the lifetime is left: a week for a one-year certificate.
+/// The certificate warning becomes a problem when less than this fraction of the lifetime is left. For a one-year
+/// certificate, that is about a week.
 pub(crate) const LIFE_SHARE_PROBLEM: f64 = 0.02;
 /// A certificate with more than this much time left is never a problem, regardless of its lifetime.
 pub const CERTIFICATE: f64 = 30.0 * 86_400.0;

@@ -57,12 +57,12 @@ pub struct Reading {
     pub trouble: Option<String>,
     pub is_behind: bool,
     pub alarms: Vec<Alarm>,
-    /// Not available from metrics.
+    /// Whether a cluster downgrade is in progress. This cannot be read from metrics.
     pub is_downgrading: bool,
 
     pub fsync: Histogram,
     pub commit: Histogram,
-    /// Total time that apply has been blocked on node-bin's database.
+    /// Total time that a node-bin member has spent waiting for its database while applying entries.
     pub store_wait: Option<f64>,
     /// Apply and range durations, combined.
     pub work: Histogram,
@@ -79,7 +79,7 @@ pub struct Reading {
     pub compact_revision: Option<f64>,
     /// Unix time of the last compaction; 0 for none.
     pub compacted: Option<f64>,
-    /// Not available from metrics.
+    /// The number of leases. This cannot be read from metrics.
     pub leases: Option<f64>,
     pub watchers: Option<f64>,
     pub slow_watchers: Option<f64>,
@@ -103,7 +103,7 @@ pub struct Reading {
 pub struct Link {
     /// Whether the peer is reachable by any channel.
     pub is_active: bool,
-    /// Whether the peer is attached to both of this member's outgoing streams. Only reported by node-bin.
+    /// Whether the peer has opened both of the streams on which this member sends to it. Only reported by node-bin.
     pub is_attached: Option<bool>,
     /// Probe round-trip times.
     pub round_trip: Histogram,

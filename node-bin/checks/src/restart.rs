@@ -80,7 +80,8 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     }
     let majority = cluster.majority();
     if ready.len() >= majority {
-        // If the leader keeps running, no election is needed, and the leader has heard from each of these voters.
+        // If the leader keeps running, no election is needed. The leader is already known to receive messages from each
+        // voter in `ready`.
         let leader_stays = cluster
             .leader()
             .is_some_and(|leader| leader.id != member.id);
@@ -170,7 +171,8 @@ fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Op
     if !is_active(a, b) || !is_active(b, a) {
         return Some(false);
     }
-    // node-bin closes a dead link within seconds.
+    // node-bin closes a dead link within seconds, so its link status can be trusted. Between two etcd members, the link
+    // heartbeats must confirm it.
     let is_proved = a.is_ours()
         || b.is_ours()
         || (context.hears_all(cluster, a) == Some(true)
@@ -178,7 +180,8 @@ fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Op
     is_proved.then_some(true)
 }
 
-/// Returns why `voter` cannot be counted toward the remaining quorum: `Some(None)` if it can, and `None` if unknown.
+/// Checks whether `voter` can be counted toward the remaining quorum. Returns `Some(None)` if it can,
+/// `Some(Some(reason))` if it cannot, and `None` if there is not enough data.
 fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Option<String>> {
     if !voter.answers() {
         return Some(Some("does not respond".into()));
@@ -188,17 +191,19 @@ fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Opti
     }
     let now = voter.now.as_ref().filter(|now| now.kind.is_some())?;
     let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
-    // On a slow link, even a few entries can take minutes.
+    // On a slow link, even a few entries can take minutes. Check that the voter has applied everything that any member
+    // had applied at the earlier reading.
     let is_late = cluster.highest(|any| any.before.as_ref()) > now.applied;
     let is_heard = || {
-        // Without a known leader, the voters must be able to elect one.
+        // If there is no known leader, skip this test. The caller then checks that the voters can elect one.
         let Some(leader) = cluster.leader() else {
             return Some(true);
         };
         let own = leader.now.as_ref().filter(|now| now.kind.is_some())?;
         let is_active =
             leader.id == voter.id || own.links.get(&voter.id).is_some_and(|link| link.is_active);
-        // node-bin closes a dead link within seconds.
+        // node-bin closes a dead link within seconds, so its link status can be trusted. An etcd leader's status is
+        // trusted only if it shows the link as inactive.
         let by_link = (leader.is_ours() || !is_active).then_some(is_active);
         context
             .is_heard(cluster, voter)

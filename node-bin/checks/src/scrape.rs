@@ -67,7 +67,7 @@ impl Reading {
             ..Reading::default()
         };
         for sample in samples(text) {
-            // Each of these ignores the samples that it does not recognize.
+            // Each of the following methods ignores the samples that it does not recognize.
             reading.add_sum(&sample);
             reading.add_state(&sample);
             reading.add_duration(&sample);

@@ -28,7 +28,7 @@ const REMOVED: [(&str, &str); 9] = [
 /// Minimum similarity for a flag name to be suggested.
 const ALIKE_MIN: f64 = 0.85;
 
-/// Extends the reason for rejecting a value with a hint about valid values.
+/// Formats `reason`, which explains why a value was rejected, and appends a hint about valid values.
 pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String {
     match correction(flag, text) {
         Some(right) => format!("{reason}; did you mean {right:?}?"),
@@ -39,7 +39,7 @@ pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String 
     }
 }
 
-/// Describes the values that a setting accepts. Empty if the parse error already does.
+/// Describes the values that a setting accepts. Returns an empty string if the parse error already describes them.
 pub(crate) fn expected(flag: &Flag) -> &'static str {
     match flag.kind {
         Kind::Uint if flag.takes_human_forms() => human::SIZE,
@@ -157,7 +157,8 @@ pub(crate) fn instead_of(name: &str) -> String {
     }
 }
 
-/// Suggests why the non-flag argument `word` follows `before` on the command line. Empty if there is no suggestion.
+/// Returns a hint about `word`, an unexpected non-flag argument. `before` is the argument that precedes it. Returns an
+/// empty string if there is no hint.
 pub(crate) fn about_stray(word: &str, before: Option<&str>) -> String {
     let before = before.unwrap_or_default();
     let flag = find(before.trim_start_matches('-'));

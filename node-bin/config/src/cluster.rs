@@ -71,7 +71,7 @@ pub enum ClusterError {
         id: MemberId,
         /// The missing member's peer URLs.
         urls: String,
-        /// Why the last entry of the list did not match.
+        /// Why the last entry of `--initial-cluster` did not match that member.
         reason: String,
     },
 }

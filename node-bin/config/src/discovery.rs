@@ -17,8 +17,8 @@ pub enum Discovery {
     Service(Box<DiscoveryService>),
     /// Through the SRV records of a domain.
     Dns(DnsDiscovery),
-    /// A flag that cannot be used for discovery, and the reason. It is not rejected during parsing, because an
-    /// initialized member ignores it.
+    /// A discovery flag that cannot be used, and the reason. The flag is not rejected during parsing, because a member
+    /// that already has a data directory ignores it.
     Unusable(&'static str, &'static str),
 }
 

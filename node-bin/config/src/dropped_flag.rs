@@ -5,7 +5,8 @@
 //! takes effect, the same command line would start the member without that data. Only the operator knows which copy is
 //! the right one, so the member exits instead.
 //!
-//! Invariant: the check only reads, and fails only if the earlier location differs from the current one and holds data.
+//! Invariant: the check never modifies any files. It fails only if the directory that an earlier release used differs
+//! from the configured one and holds data.
 
 use std::{
     fs,
@@ -34,8 +35,8 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
     if setting.name != "config-file" && names_file(rest, variables) {
         return Ok(());
     }
-    // The flag's own variable is a conflict now. Reporting that first would lead the operator to unset the variable, and
-    // with it the only trace of where the data is.
+    // Ignore the environment variable for this flag. Setting both is now an error, but reporting that first would lead
+    // the operator to unset the variable, which may be the only record of where the data is.
     let mut other_variables = variables.to_vec();
     other_variables.retain(|(name, _)| *name != setting.variable());
     let (Some(earlier), Some(current)) = (config(rest, variables), config(args, &other_variables))
@@ -43,7 +44,8 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         return Ok(());
     };
 
-    // Either form keeps the flag from being dropped, but a flag and its variable must not both be given.
+    // Earlier releases honor both the environment variable and the two-argument form of the flag. Suggest the variable
+    // if it is already set, because a flag and its variable must not both be given.
     let mut switch = if other_variables.len() < variables.len() {
         format!("remove the argument and set {}={value}", setting.variable())
     } else {
@@ -51,13 +53,13 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
     };
     let (what, stray, configured) = if has_moved(&earlier.member_dir(), &current.member_dir()) {
         if earlier.wal_dir() == current.wal_dir() {
-            // The shared log matches only the stray database.
+            // Both configurations use the same WAL, which matches only the database in the earlier location.
             switch =
                 "first move the stray `member` directory there, replacing any older one".into();
         }
         ("data", earlier.data_dir, current.data_dir)
     } else if has_moved(&earlier.wal_dir(), &current.wal_dir()) {
-        // The database has moved on with the stray log, so no other log matches it.
+        // The database has advanced together with the WAL in the earlier location, so no other WAL matches it.
         switch = format!("first move the log's files there, and then {switch}");
         ("write-ahead log", earlier.wal_dir(), current.wal_dir())
     } else {

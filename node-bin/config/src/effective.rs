@@ -74,7 +74,7 @@ impl Config {
             "v2-deprecation": stage,
         });
         if is_initialized {
-            // The membership comes from the WAL, so these flags are unused.
+            // An initialized member reads its membership from the WAL, so it does not use these flags.
             for name in ["initial-cluster", "initial-cluster-token"] {
                 fields[name] = "".into();
             }

@@ -44,7 +44,8 @@ pub const GATES: [Gate; 9] = [
     gate("TxnModeWriteWithSharedBuffer", BETA, true, false),
 ];
 
-/// Gates added in etcd 3.7, which have no effect in node-bin. As in 3.6, `AllAlpha` and `AllBeta` do not affect them.
+/// Gates added in etcd 3.7, which have no effect in node-bin. etcd 3.6 does not have them, so `AllAlpha` and `AllBeta`
+/// do not affect them.
 const LATER: [&str; 2] = ["FastLeaseKeepAlive", "PriorityRequest"];
 
 /// The explicitly configured feature gates, by name.

@@ -1,9 +1,9 @@
 //! Parses the YAML or JSON configuration file (etcd: server/embed/config.go, `configFromFile`). Keys are flag names,
 //! except that the TLS and v3 discovery settings are nested in their own sections.
 //!
-//! Invariant: a value of the wrong type is rejected, never coerced. As an exception, durations, lists and sizes may be
-//! strings in flag syntax, where etcd accepts only nanoseconds and lists. String values of settings specific to
-//! node-bin need no quotes.
+//! Invariant: a value of the wrong type is rejected, never coerced. There are two exceptions. Durations, lists and
+//! sizes may be written as strings in command-line syntax, although etcd accepts only numbers and YAML lists for them.
+//! Also, string values of settings specific to node-bin need no quotes.
 
 mod placement;
 
@@ -28,7 +28,7 @@ use super::{
 /// Maximum size of a configuration file, in bytes.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Prefix of the v3 discovery flags. Their section contains nested sections.
+/// Prefix of the v3 discovery flags. In a file, these settings have their own section, with further sections inside it.
 const DISCOVERY: &str = "discovery-";
 
 /// Flags that have no effect in a file. The v3 discovery flags take effect only inside their section.
@@ -211,7 +211,7 @@ impl<'a> Reader<'a> {
     }
 
     fn insert(&mut self, name: &str, key: &str, json: &'a Json) -> Result<(), LoadError> {
-        // Flags for client certificates have a `client-` prefix that the keys do not.
+        // These two flags have a `client-` prefix, but their keys in the file do not.
         let name = match name {
             "cert-allowed-cn" => "client-cert-allowed-cn",
             "cert-allowed-hostname" => "client-cert-allowed-hostname",
@@ -277,7 +277,7 @@ fn renamed(key: &str) -> &str {
 fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
     let is_right = match (flag.kind, json) {
         (Kind::Bool, json) => json.is_boolean(),
-        // Nanoseconds.
+        // A numeric duration is in nanoseconds.
         (Kind::Duration, Json::Number(number)) => number.is_u64(),
         (Kind::Uint, json) if !(json.is_string() && flag.takes_human_forms()) => json.is_u64(),
         (Kind::Uint32, json) => json.as_u64().is_some_and(|n| n <= u64::from(u32::MAX)),
@@ -289,7 +289,7 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
         {
             return convert(flag, &human::list(text).collect());
         }
-        // Validated later, to produce etcd's error message.
+        // Only the type is checked here. The value is validated later, so that the error message matches etcd's.
         (Kind::OneOf(_) | Kind::SomeOf(_), json) => json.is_string(),
         (_, Json::String(text)) => {
             return flag

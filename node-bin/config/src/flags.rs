@@ -16,8 +16,8 @@ use super::{
 pub enum Effect {
     /// The setting is supported.
     Used,
-    /// The setting is accepted but has no effect, for the given reason. Never use this for a flag that promises
-    /// security or consistency.
+    /// The setting is accepted but has no effect, for the given reason. Never use this for a flag that users rely on
+    /// for security or consistency.
     Ignored(&'static str),
     /// An initialized member ignores the setting. A new member rejects it with the given reason.
     Refused(&'static str),
@@ -61,7 +61,7 @@ impl Flag {
         HUMAN.contains(&self.name)
     }
 
-    /// Parses a value of this setting, as [`parse`] does.
+    /// Parses a value for this setting. Like [`parse`], but also accepts the lenient forms of the settings in `HUMAN`.
     pub(crate) fn parse(&self, text: &str) -> Result<Value, ValueError> {
         match (self.kind, self.takes_human_forms()) {
             (Kind::List, true) => Ok(human::list(text).collect()),

@@ -20,7 +20,7 @@ pub struct HealingConfig {
     pub interval: Duration,
     /// The only cluster that this member may join. If set, the member never bootstraps a cluster.
     pub cluster_id: Option<ClusterId>,
-    /// The member ID to join with on this startup.
+    /// The member ID that this member uses to join the cluster on this startup.
     #[doc(hidden)]
     pub joins_as: Option<u64>,
     /// What to do on this startup if there is no WAL.
@@ -40,7 +40,8 @@ pub enum FirstStart {
     ByFlags,
     /// Fail, because the other members have not been queried yet.
     Refused,
-    /// Join the given cluster without writing initial log entries. The listed members are those that responded.
+    /// Join the given cluster without writing initial log entries. The list holds the members that responded when they
+    /// were queried.
     Joins(ClusterId, Vec<Member>),
 }
 
@@ -101,8 +102,8 @@ pub(super) fn read(
     }))
 }
 
-/// Parses a cluster ID, which is hexadecimal in logs and decimal in JSON. The two are rarely ambiguous: only one ID in
-/// 1800 has 16 or fewer decimal digits.
+/// Parses a cluster ID in hexadecimal, as it appears in logs, or in decimal, as it appears in JSON. The length almost
+/// always tells the two apart, because only one ID in 1800 has 16 or fewer decimal digits.
 fn cluster_id(text: &str) -> Option<ClusterId> {
     let id = match text.strip_prefix("0x") {
         None if text.len() > 16 => text.parse(),

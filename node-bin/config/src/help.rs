@@ -128,8 +128,8 @@ pub fn argument(flag: &'static Flag) -> Arg {
     }
 }
 
-/// The output of `--version`. Scripts parse the first line and expect the other three. `announced` is the version that
-/// a server with the same flags would report, or empty for the default.
+/// The output of `--version`. Scripts parse the first line, and expect the other three lines that etcd prints.
+/// `announced` is the version that a server with the same flags would report, or empty for the default.
 pub(super) fn version(announced: &str) -> String {
     let announced = announced.parse().unwrap_or(version::ANNOUNCED);
     let (sha, rustc) = (version::build_with_commit(), version::COMPILER);

@@ -1,8 +1,9 @@
 //! Configuration for the `node-bin` server. Turns flags, environment variables or a configuration file into a validated
 //! [`Config`].
 //!
-//! [`load()`] is the entry point. A single table of settings (`table`) drives all three sources and the help text.
-//! `validate` implements etcd's validation rules, and `cluster` those for `--initial-cluster`.
+//! [`load()`] is the entry point. A single table of settings, in the `table` module, drives all three sources and the
+//! help text. The `validate` module implements etcd's validation rules, and the `cluster` module validates
+//! `--initial-cluster`.
 //!
 //! Invariant: a loaded `Config` has passed every check that requires neither disk nor network access.
 
@@ -209,7 +210,7 @@ pub struct Config {
     pub max_wals: usize,
     pub quota_backend_bytes: i64,
     pub backend_batch_interval: Option<Duration>,
-    /// `None` means no limit.
+    /// The value of `--backend-batch-limit`. `None` selects the default.
     pub backend_batch_limit: Option<usize>,
     pub bootstrap_defrag_threshold_megabytes: u64,
     pub compaction_batch_limit: usize,
@@ -218,9 +219,9 @@ pub struct Config {
     pub downgrade_check_time: Option<Duration>,
     pub compact_hash_check_time: Duration,
     pub max_request_bytes: u64,
-    /// `None` selects a default based on the memory limit.
+    /// The memory budget for in-flight requests and responses. `None` selects a default based on the memory limit.
     pub max_in_flight_bytes: Option<u64>,
-    /// 0 means no limit.
+    /// The rate limit for sending snapshots. 0 means no limit.
     pub snapshot_bytes_per_second: u64,
     pub snapshot_compression: bool,
     pub max_txn_ops: usize,
@@ -244,15 +245,15 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     pub auto_compaction: AutoCompaction,
     pub space: space::SpaceConfig,
-    /// `None` unless `--self-heal` is set.
+    /// Self-healing settings, or `None` unless `--self-heal` is set.
     pub healing: Option<healing::HealingConfig>,
-    /// `None` unless `--backup-url` is set.
+    /// Continuous backup settings, or `None` unless `--backup-url` is set.
     #[doc(hidden)]
     pub backup: Option<backup::BackupConfig>,
     /// Warnings about likely mistakes in `--config-file`.
     #[doc(hidden)]
     pub file_warnings: Vec<String>,
-    /// Speed-up factor for the timers of `space`, `healing` and `backup`. Always 1 outside tests.
+    /// Speed-up factor for the timers of space management, self-healing and continuous backup. Always 1 outside tests.
     pub upkeep_speed: u32,
     pub auth_token: AuthToken,
     pub auth_token_ttl: Duration,
@@ -263,7 +264,7 @@ pub struct Config {
     pub cors: BTreeSet<String>,
     pub host_whitelist: BTreeSet<String>,
     pub metrics: MetricsDetail,
-    /// `None` unless `--enable-distributed-tracing` is set.
+    /// Tracing settings, or `None` unless `--enable-distributed-tracing` is set.
     pub tracing: Option<TracingConfig>,
     pub features: FeatureGates,
     pub log: LogConfig,

@@ -110,7 +110,8 @@ fn places(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<Stri
             Err(error) => error.to_string(),
         };
         let (host, retry_interval) = (url.address(), node_go::duration::format(RESOLVE_RETRY));
-        // etcd's message has a capital H. Earlier releases logged the other spelling, which programs may match too.
+        // etcd's message spells "Host" with a capital H. Earlier releases of node-bin used lower case, and programs may
+        // search the log for either spelling.
         tracing::warn!(
             url = text,
             host,

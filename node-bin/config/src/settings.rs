@@ -17,7 +17,8 @@ use super::{
     value::Kind,
 };
 
-/// Flags that a later etcd release removes, with etcd's warning for each. `write-only-skip-check` still has an effect.
+/// Flags that are removed in a later etcd release, each with the warning that etcd logs for it. Despite the warning,
+/// the value `write-only-skip-check` still has an effect.
 const LEAVING: [(&str, &str); 2] = [
     (
         "max-snapshots",
@@ -136,7 +137,7 @@ impl Settings {
         self.places.insert(flag.name, place);
     }
 
-    /// Appends the source of each setting that an error message mentions.
+    /// Extends an error message with the source (environment variable or file line) of each setting that it mentions.
     pub(crate) fn locate(&self, message: String) -> String {
         let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
         let is_named = |name: &str| {

@@ -21,8 +21,8 @@ pub struct SpaceConfig {
 pub enum CompactionAtQuota {
     /// Do not compact.
     Off,
-    /// Compact the history that `--auto-compaction-retention` does not retain. If no retention is set, compact only in
-    /// a Kubernetes cluster.
+    /// Compact the revisions that are outside `--auto-compaction-retention`. If no retention is set, compact only if
+    /// the cluster stores Kubernetes data.
     Auto,
     /// Compact history older than this.
     After(Duration),

@@ -1,8 +1,8 @@
 //! DNS discovery: finds the members of a new cluster in the SRV records (RFC 2782) of a domain (etcd:
 //! client/pkg/srv/srv.go, `GetCluster`).
 //!
-//! SRV records contain hosts and ports, but no member names. Only the local member's name matters at startup. Its
-//! record is the one that resolves to the same address as one of its advertised URLs.
+//! SRV records contain hosts and ports, but no member names. At startup, only the local member needs its real name. It
+//! recognizes its own record as the one that resolves to the same address as one of its advertised URLs.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -40,7 +40,7 @@ pub enum SrvError {
         found: String,
         /// The URLs of this member.
         advertised: String,
-        /// Another possible cause.
+        /// Further details on why no record matched, such as a URL scheme mismatch.
         reason: String,
     },
     /// A record has an invalid host.
@@ -116,7 +116,7 @@ pub fn initial_cluster(
                 continue;
             }
             Some(_) => Some(name.to_owned()),
-            // Skip the number if it is this member's name.
+            // Other members are named by number. Skip a number that happens to be this member's name.
             None => numbers.find(|number| number != name),
         };
         let node = format!("{}={url}", member.unwrap_or_default());

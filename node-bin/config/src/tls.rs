@@ -120,8 +120,8 @@ pub(super) fn read_clients(
     Ok(tls)
 }
 
-/// Rejects an access restriction on a TLS port if it would not be enforced. etcd starts in this case and accepts every
-/// client. See [`read`] for the prefixes.
+/// Rejects a flag that restricts access to a TLS port if the restriction would not be enforced. Upstream etcd, by
+/// contrast, starts and accepts every client. See [`read`] for the meaning of `own` and `clients`.
 fn check_restrictions(tls: &TlsConfig, [own, clients]: [&str; 2]) -> Result<(), LoadError> {
     let given = &tls.settings;
     let flag = if given.client_cert_auth {
@@ -153,8 +153,8 @@ fn is_any_secure<const N: usize>(urls: [&Vec<Url>; N]) -> bool {
     urls.into_iter().flatten().any(|url| url.is_secure())
 }
 
-/// Reads the TLS flags of one port, and the flags shared by both ports. The port's flags start with `own`. Those for
-/// its clients' certificates start with `clients`, except `{own}client-cert-auth`.
+/// Reads the TLS flags of one port, and the flags shared by both ports. `own` is the name prefix of the port's flags.
+/// `clients` is the prefix of the flags that restrict client certificates, except for `{own}client-cert-auth`.
 fn read(
     settings: &Settings,
     [own, clients]: [&str; 2],
@@ -183,7 +183,7 @@ fn read(
     };
     let (cipher_suites, unsupported) = supported(&tls.cipher_suites);
     if cipher_suites.is_empty() && uses_tls {
-        // Validation rejects these settings.
+        // No supported cipher suite remains. Keep any unsupported ones in the list, so that validation rejects them.
         return Ok(tls);
     }
     notes.extend(unsupported.into_iter().map(Note::SuiteIgnored));

@@ -32,7 +32,7 @@ const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Minimum interval of progress notifications (etcd: v3rpc/watch.go, `minWatchProgressInterval`).
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The sampling rate is expressed per million requests.
+/// The maximum trace sampling rate. The rate is the number of sampled requests per million.
 pub const SAMPLING_RATE_MAX: u32 = 1_000_000;
 
 /// The maximum database size that etcd recommends.
@@ -263,8 +263,8 @@ fn check_bind(flag: &str, urls: &[Url]) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// Validates the path of a Unix socket. etcd dials peers by name and port only, so a peer URL cannot have any other
-/// path.
+/// Validates the path of a Unix socket URL. In a peer URL, the path must have the form `name:port`, because that is the
+/// only form that etcd can dial.
 fn check_socket(flag: &str, url: &Url) -> Result<(), LoadError> {
     if url.address().is_empty() {
         return invalid(format!(
@@ -432,7 +432,7 @@ fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Op
     }
     let name = defaults.text_or_default("name");
     let cluster = defaults.text_or_default("initial-cluster");
-    // With a discovery service, the list contains only this member, and is registered there.
+    // With a discovery service, the initial cluster contains only this member, which then registers with the service.
     let is_alone = matches!(config.discovery, Some(Discovery::Service(_)));
     if is_alone || config.name != name && config.initial_cluster == cluster {
         let given = Some(&*config.name).filter(|given| !given.is_empty());

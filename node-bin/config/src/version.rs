@@ -9,7 +9,8 @@ pub use transport_core::handshake::{Version, VersionError};
 /// The default for `--announced-server-version`. Where etcd versions behave differently, node-bin follows this one.
 pub const ANNOUNCED: Version = Version::new(3, 6, 18);
 
-/// The version that a member reports instead if its cluster already runs that version.
+/// The newest supported etcd version. A member reports it instead of the default if its cluster already runs this
+/// version.
 pub(crate) const NEWEST: Version = Version::new(3, 7, 5);
 
 /// Returns the version that the tools report. It honors the environment variable for `--announced-server-version`.
@@ -27,7 +28,8 @@ pub fn short(version: Version) -> String {
 /// The program's name and version, which `--version` prints after `Git SHA:`.
 pub const BUILD: &str = concat!("node-bin-", env!("CARGO_PKG_VERSION"));
 
-/// Set at run time, because a constant would force every server crate to be rebuilt after each commit.
+/// The Git commit of this build. It is set at run time, because a constant would force every server crate to be rebuilt
+/// after each commit.
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
 /// Sets the commit of this build. Only the first call has an effect.

@@ -14,7 +14,8 @@ use super::value::{self, Kind};
 /// Maximum number of values in a file. An aliased value counts once per use.
 const VALUES_MAX: usize = 100_000;
 
-/// A copied string counts as one extra value per this many bytes. Aliases copy strings, and key paths copy keys.
+/// Each copy of a string counts toward the value limit, as one value per this many bytes. Strings are copied when an
+/// alias is expanded and when a key path is built.
 const BYTES_PER_VALUE: usize = 256;
 
 /// Maximum nesting depth.
@@ -148,7 +149,7 @@ struct Reader<'a> {
     lines: HashMap<String, usize>,
     unquoted: HashMap<String, String>,
     doubts: &'a mut Vec<Doubt>,
-    /// The line of the last event.
+    /// The line number of the most recent parser event.
     line: usize,
     values: usize,
 }
@@ -165,7 +166,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Like etcd, node-bin reads only the first document and tolerates errors in the next one.
+    /// Warns if the file has a second YAML document. Like etcd, node-bin reads only the first document and tolerates
+    /// errors in the next one.
     fn note_second_document(&mut self) {
         if !matches!(self.next(), Ok(Event::DocumentStart(_))) {
             return;
@@ -229,7 +231,8 @@ impl<'a> Reader<'a> {
 
     fn mapping(&mut self, depth: usize, path: &str) -> Result<Value, YamlError> {
         let mut map = Map::new();
-        // Merged keys are not tracked here, because overriding them is not a mistake.
+        // Track the line of each key to detect duplicates. Keys from a YAML merge (`<<`) are not tracked, because
+        // overriding them is not a mistake.
         let mut own_lines = HashMap::new();
         loop {
             let (key, is_plain) = match self.next()? {

@@ -59,15 +59,17 @@ pub(crate) struct Collector {
 
 #[derive(Default)]
 struct State {
-    /// The cached page data and the time it was collected, once without member names and once with them.
+    /// The cached page data and the time it was collected. There are two entries: one without member names and one with
+    /// them.
     data: [Option<(Instant, Bytes)>; 2],
     known: BTreeMap<MemberId, MemberCache>,
 }
 
-/// Per-member state that is kept between surveys.
+/// Per-member state that is kept from one round of queries to the next.
 #[derive(Default)]
 struct MemberCache {
-    /// History built from scrapes, kept only while the member does not serve its own report.
+    /// The history that this member builds by scraping the other member's `/metrics`. It is kept only while the other
+    /// member does not serve its own report.
     history: Option<History>,
     /// The member's last report, and the local Unix time at which it was received.
     last: Option<(Arc<Report>, f64)>,
@@ -113,7 +115,8 @@ impl Collector {
         let token = request.headers.get(AUTHORIZATION);
         let token = token.map(|token| bare_token(token.as_bytes()));
         let common_name = secure.and_then(|client| client.common_name.as_deref());
-        // Checking an unknown token waits for the leader, but the page must also work without a leader.
+        // Validating an unknown token waits for the leader. Use a timeout, because the page must also work without a
+        // leader.
         let user = timeout(ANSWER_TIMEOUT, identify(&*self.member, token, common_name)).await;
         matches!(user, Ok(Ok(user)) if self.member.reader.auth().check_user(&user).is_ok())
     }

@@ -1,4 +1,4 @@
-//! One member's history of the last hour, and the report that carries it to other members.
+//! The last hour of one member's metrics and events, and the report in which the member sends them to other members.
 //!
 //! Charts and events are derived from the difference between consecutive readings, so no other code has to record them.
 //!
@@ -17,8 +17,8 @@ const POINTS_MAX: usize = 360;
 const EVENTS_MAX: usize = 128;
 /// Maximum length of an event's text, in characters. Longer texts are truncated.
 const EVENT_CHARS_MAX: usize = 64;
-/// The allowed length of a window, in seconds. A shorter window has too few observations, and a longer one does not
-/// reflect the current state.
+/// The allowed time between the two readings that form a window, in seconds. A shorter window has too few observations,
+/// and a longer one does not reflect the current state.
 const WINDOW: std::ops::Range<f64> = 4.0..3.0 * STEP;
 /// The report format version. It only changes when the meaning of a field changes.
 const FORMAT: u32 = 1;
@@ -114,7 +114,8 @@ pub(crate) struct Report {
     pub hour: Hour,
 }
 
-/// One member's last hour, along with the readings behind its two latest points.
+/// The last hour of one member's plots and events, along with the readings from which the two latest points were
+/// computed.
 #[derive(Default)]
 pub(crate) struct History {
     readings: VecDeque<(Reading, Extras)>,
@@ -137,7 +138,7 @@ impl History {
         self.readings.is_empty()
     }
 
-    /// Adds a point for a new reading, unless the previous one is less than a step old.
+    /// Adds a point to the plots for a new reading, unless the previous reading is less than `STEP` seconds old.
     pub(crate) fn add(&mut self, now: &Reading, extras: &Extras) {
         if let Some((last, _)) = self.readings.back() {
             // Allow for a timer that fires slightly early, and for a clock that was set back.

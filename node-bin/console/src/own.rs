@@ -37,7 +37,7 @@ impl LocalMetrics {
         }
     }
 
-    /// Adds a reading to the history once per step. Never returns.
+    /// Adds a reading to the history every `STEP` seconds. Never returns.
     pub(crate) async fn record(&self) {
         loop {
             sleep(Duration::from_secs_f64(STEP)).await;
@@ -73,9 +73,9 @@ impl LocalMetrics {
             (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
             Ok(then(&mut history, now, Extras::from_metrics(&text)))
         };
-        // Use a short-lived thread, because the allocator caches freed memory per thread. The blocking pool rotates
-        // through its threads and the disk checks keep them alive, so each one would retain a reading's worth of
-        // memory.
+        // Use a short-lived thread, because the allocator caches freed memory per thread. Tokio's blocking pool would
+        // run this on each of its threads in turn, and the periodic disk checks keep those threads alive. Every one of
+        // them would then retain the memory used for a reading.
         let on_new_thread = spawn_blocking(|| {
             let thread = thread::Builder::new().name("console".into()).spawn(read);
             let thread = thread.map_err(|error| format!("it cannot start a thread: {error}"))?;

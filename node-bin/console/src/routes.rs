@@ -27,7 +27,7 @@ use crate::{
 /// The path of the page. Its assets and data are served under this prefix.
 const PATH: &str = "/console";
 /// Maximum number of concurrent data requests from browsers; additional ones get a 503. These requests can take
-/// seconds, and the metrics URLs allow only ten connections, which health probes also need.
+/// seconds, and must not use up the ten connections that the metrics URLs allow, because health probes need them too.
 const BROWSERS_MAX: usize = 4;
 /// Maximum number of concurrent requests from other members; additional ones get a 503.
 const MEMBERS_MAX: usize = 16;
@@ -144,8 +144,8 @@ fn is_from_other_site(request: &Request) -> bool {
 }
 
 async fn add_headers(request: Request, next: Next) -> Response {
-    // Close HTTP/1 connections: a browser would keep six open, and the metrics URLs allow only ten, including those of
-    // health probes.
+    // Close HTTP/1 connections after the response. A browser would otherwise keep six of them open, and the metrics
+    // URLs allow only ten connections, which are shared with health probes.
     let close = (request.version() < Version::HTTP_2).then_some((header::CONNECTION, "close"));
     let mut response = next.run(request).await;
     for (name, value) in HEADERS.into_iter().chain(close) {

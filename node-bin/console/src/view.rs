@@ -21,7 +21,7 @@ const LEFT_OUT: [&str; 3] = ["split", "certificate", "open"];
 const HOUR: f64 = 3600.0;
 /// Maximum number of events across all members. The oldest events are omitted.
 const EVENTS_MAX: usize = 100;
-/// Maximum number of links named in a finding. The matrix shows all of them.
+/// Maximum number of links named in a finding. The link matrix on the page shows all of them.
 const NAMED_LINKS_MAX: usize = 2;
 
 /// The result of querying all members once.
@@ -122,7 +122,8 @@ impl Survey {
             .as_ref()
             .filter(|_| seen.is_fresh)
             .map(|(report, _)| report);
-        // A name can be a megabyte long. One character over the limit is enough to mark it as truncated.
+        // A name can be a megabyte long, so copy only its start. Keep one character over the limit, so that the name is
+        // later marked as truncated.
         let name = listed.name.chars().take(NAME_CHARS_MAX + 1);
         Member {
             id: listed.id.to_string(),
@@ -166,7 +167,7 @@ impl Survey {
             "links": links(cluster, member),
         });
         if let Some((report, at)) = &seen.last {
-            // Include these even if the member is down, since its last metrics may explain why.
+            // Include the last known values even if the member is down, since they may explain why it failed.
             let last = Member {
                 before: report.before.clone(),
                 now: Some(report.now.clone()),
@@ -219,8 +220,8 @@ fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, S
     started.into_iter().chain(events).collect()
 }
 
-/// Returns a finding for the links that are not up. The checks require more evidence than the link matrix does, and the
-/// page must not report the cluster as healthy in the meantime.
+/// Returns a finding for the links that the page's link matrix does not show as up. The health checks need more
+/// evidence before they report a link, and the page must not call the cluster healthy in the meantime.
 fn poor_links(cluster: &Cluster) -> Option<Finding> {
     let (mut poor, mut is_start) = (Vec::new(), true);
     for from in &cluster.members {
@@ -277,7 +278,7 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
         let rate = |counter: fn(&Link) -> f64| window?.link_rate(&to.id, counter);
         let round_trip = from.mean(|at| Some(&at.links.get(&to.id)?.round_trip));
         let failures = rate(|link| link.send_failures);
-        // etcd takes minutes to detect a dead link.
+        // etcd takes minutes to detect a dead link, so also check whether the member at either end is cut off.
         let is_cut = [from, to]
             .iter()
             .any(|end| cluster.is_cut_off(end) == Some(true));

@@ -32,7 +32,7 @@ const SHARED: [&str; 12] = [
 enum Unsupported {
     /// The flag tunes a limit or log that this proxy does not have. It is ignored, and this reason is logged.
     Ignored(&'static str),
-    /// The flag promises security or consistency. It is rejected with this explanation and suggested fix.
+    /// Users rely on the flag for security or consistency. It is rejected with this explanation and suggested fix.
     Refused(&'static str),
 }
 

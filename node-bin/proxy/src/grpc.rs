@@ -63,8 +63,8 @@ const SCRAPE_DEADLINE: Duration = Duration::from_secs(10);
 const SCRAPE_BYTES_MAX: usize = 64 << 20;
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request without a deadline is retried on other members. The client decides how long to wait for the
-/// response.
+/// How long the proxy retries a request that has no deadline on other members. This does not limit the wait for the
+/// response, which is up to the client.
 const RETRY_TIME: Duration = Duration::from_secs(1);
 /// Maximum request size, unless `--max-recv-bytes` is larger. By default, members have a much lower limit.
 const REQUEST_BYTES_MIN: usize = 32 << 20;
@@ -129,7 +129,8 @@ pub struct GrpcProxy {
 impl GrpcProxy {
     /// Serves clients until the process exits.
     pub async fn serve(self) -> Result<(), ProxyError> {
-        // The server configuration loads the certificate only for an HTTPS URL. The address itself does not matter.
+        // The server configuration loads the certificate only if a listen URL uses HTTPS, so pass it a placeholder URL
+        // with the right scheme.
         let is_secure = self.auto_tls || self.port.has_certificate();
         let url = if is_secure {
             "https://localhost:1"
@@ -207,8 +208,8 @@ impl GrpcProxy {
         ]);
         (config.timeout, config.request_bytes_max) = (Duration::MAX, usize::MAX);
         config.response_window = *WINDOW_BYTES as u32;
-        // With `--client-cert-auth`, a member would authenticate all of the proxy's clients as the user named in the
-        // proxy's certificate.
+        // Reject a client certificate that has a common name. A member that runs with `--client-cert-auth` would
+        // authenticate all of the proxy's clients as the user with that name.
         let connector = |protocol| {
             Tls::load_nameless(config.tls_for(protocol), &recorder).map(TlsConnector::new)
         };
@@ -217,7 +218,7 @@ impl GrpcProxy {
         let first = config.endpoints.first().ok_or(UrlError::None)?;
         let scraped = endpoint::parse(first, config.prefers_tls())?;
         let cluster = Client::new(config).map_err(|error| ProxyError::Flag(error.to_string()))?;
-        // Dashboards expect the cache counters of etcd's proxy.
+        // This proxy has no cache, but dashboards expect the cache metrics of etcd's proxy to exist.
         for metric in [
             declared::CACHE_HITS,
             declared::CACHE_KEYS,
@@ -262,7 +263,7 @@ struct Proxy {
     cluster: Client,
     hub: Arc<Hub>,
     namespace: Namespace,
-    /// The advertised URL is empty if clients see the real members.
+    /// How the proxy appears in member lists. The URL is empty if clients see the real members.
     advertised: Advertised,
     request_bytes_max: usize,
     /// Fetches metrics from [`Proxy::scraped`]. Members without TLS serve metrics only over HTTP/1.1.

@@ -61,7 +61,7 @@ pub fn init(config: &LogConfig) -> Result<(), InitError> {
 pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
     start_queued(config).map_err(|error| match error {
         QueuedError::Init(error) => error,
-        // `InitError` is exhaustive, so no variant can be added for this case.
+        // Report this as `Open`, because adding a variant to `InitError` would be a breaking change.
         QueuedError::Thread(source) => InitError::Open {
             path: "the thread of the log".into(),
             source,
@@ -117,7 +117,8 @@ pub fn init_default() -> Result<(), InitError> {
     init(&LogConfig::default())
 }
 
-/// Logs panics with level fatal. The caller that joins the thread decides whether the process continues.
+/// Logs panics at level `fatal`. This does not terminate the process; the code that joins the panicked thread decides
+/// whether to exit.
 pub fn log_panics() {
     panic::set_hook(Box::new(|panic| {
         let message = panic.payload_as_str().unwrap_or("unknown panic value");

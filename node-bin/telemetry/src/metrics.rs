@@ -33,8 +33,8 @@ use self::{
     exporters::Exporters,
 };
 
-/// Interval of the exporter's upkeep. Histogram samples are buffered between runs, so at 10^6 samples per second each
-/// run frees about 40 MB.
+/// Interval at which the exporter's upkeep runs. The exporter buffers histogram samples until then, which takes about
+/// 40 MB at 10^6 samples per second.
 const UPKEEP: Duration = Duration::from_secs(2);
 
 /// The metrics of all layers of a member, with their buckets and help texts.
@@ -98,7 +98,7 @@ impl Metrics {
 
     /// Omits the series of removed peers from now on. Only the first call has an effect.
     pub fn leave_out(&self, ended: EndedSeries) {
-        // A member has one transport.
+        // A member has only one peer transport, so this is normally called once.
         let _ = self.ended.set(ended);
     }
 
@@ -107,8 +107,8 @@ impl Metrics {
         self.render_with(&self.numerous)
     }
 
-    /// Like [`render`](Self::render), at a third of the cost. Omits the gRPC message counters, and the completed-RPC
-    /// counters except for `Snapshot`.
+    /// Like [`render`](Self::render), but at a third of the cost. Omits the gRPC message counters, and also the
+    /// counters of completed RPCs other than `Snapshot`.
     pub fn render_brief(&self) -> String {
         self.render_with(&self.backups)
     }

@@ -44,8 +44,9 @@ pub fn router() -> Router {
     routes(None)
 }
 
-/// Like [`router`], but also works without a temporary directory, as in some containers. In that case, the first CPU
-/// profile replaces `spare` with an empty directory and uses that.
+/// Like [`router`], but also works on systems without a temporary directory, such as some containers. On such a system,
+/// the first CPU profile creates an empty directory at `spare`, replacing any existing one, and uses it for temporary
+/// files.
 pub fn router_with_folder(spare: &Path) -> Router {
     routes(Some(spare.into()))
 }

@@ -51,7 +51,7 @@ const IS_REMOTE: u32 = 0x200;
 /// Decides which RPCs are sampled.
 pub struct Tracer {
     queue: Arc<SpanQueue>,
-    /// A trace is sampled if the upper 63 bits of its ID's low half are below this threshold.
+    /// The sampling threshold. A new trace is sampled if the low 64 bits of its ID, shifted right by one, are below it.
     recorded_below: u64,
 }
 
@@ -102,7 +102,7 @@ pub struct CallSpan {
     parent: Parent,
     id: u64,
     clock: Clock,
-    /// Events of the current step.
+    /// The events recorded since the previous span of this RPC ended.
     events: Mutex<Vec<Event>>,
 }
 

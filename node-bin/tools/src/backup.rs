@@ -191,7 +191,7 @@ impl Log {
                 return printed(Err(error));
             }
             match read {
-                // One bad history must not hide the others.
+                // Continue with the other histories if only this one cannot be read.
                 Err(error) if self.history.is_none() && error.concerns_one_history() => {
                     (archive.progress)(Progress::Warning(&format!("{}: {error}", history.id)));
                     failed += 1;
@@ -209,7 +209,7 @@ impl Log {
     }
 }
 
-/// Returns the report, and the result that the command exits with after printing it.
+/// Verifies the backup. Returns the report to print, and the result that determines the command's exit status.
 fn verify(
     archive: &Archive,
     only: Option<HistoryId>,
@@ -239,7 +239,7 @@ fn verify(
         failed += usize::from(verdict.is_err());
         reports.push(report::verified(history.id, &verdict, &own));
     }
-    // These histories were started after the listing above.
+    // Any remaining comparisons involve histories that were started after the backup was listed above.
     if let Some(error) = take_mismatch(&mut comparisons) {
         return Err(error);
     }
@@ -251,7 +251,7 @@ fn verify(
     Ok((Report::joined(reports), outcome))
 }
 
-/// Removes the first mismatch, and returns its error.
+/// Removes the first comparison that found a mismatch from `comparisons`, and returns it as an error.
 fn take_mismatch(comparisons: &mut Vec<Comparison>) -> Option<BackupError> {
     let is_mismatch = |own: &mut Comparison| matches!(own.agreement, Agreement::Mismatch(_));
     match comparisons.extract_if(.., is_mismatch).next()?.agreement {

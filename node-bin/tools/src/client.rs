@@ -30,7 +30,7 @@ const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// Why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    /// A snapshot must come from a single member.
+    /// The command needs exactly one endpoint, because a snapshot must come from a single member.
     #[error("snapshot must be requested to one selected node, not multiple [{0}]")]
     Endpoints(String),
     /// The connection or the request failed.
@@ -61,7 +61,7 @@ pub(crate) fn terse(error: &Error) -> String {
     }
 }
 
-/// Whether a member returned this error. In etcd's API, errors are identified by their status message.
+/// Whether `error` is the server error `known`. In etcd's API, errors are identified by their status message.
 pub(crate) fn is_status(error: &Error, known: ApplyError) -> bool {
     matches!(error, Error::Status { message, .. } if *message == known.to_string())
 }
@@ -178,7 +178,8 @@ impl Connection {
         }
     }
 
-    /// Returns options for a client without any credentials. It sends no secrets, so it skips certificate verification.
+    /// Returns the options for connecting to `url` without any credentials. Such a client sends no secrets, so it does
+    /// not verify the server's certificate.
     pub(crate) fn stranger(&self, url: &PeerUrl) -> Connection {
         Connection {
             insecure_skip_tls_verify: url.is_https(),
@@ -218,8 +219,8 @@ impl Connection {
         Ok(Client::new(config)?)
     }
 
-    /// Returns a copy of the client for long-running requests, with no timeout unless the command line sets one. It
-    /// still fails if a member is down.
+    /// Returns a copy of the client for long-running requests, with no timeout unless the command line sets one.
+    /// Requests still fail if the member is down.
     pub(crate) fn unhurried(&self, client: &Client) -> Client {
         match self.limit() {
             Some(limit) => client.with_timeout(limit),
@@ -260,7 +261,7 @@ impl Connection {
             [&self.cacert, &self.cert, &self.key],
             self.insecure_skip_tls_verify,
         );
-        // These values apply if the corresponding options are 0.
+        // These values apply if the command line sets the dial timeout or the keepalive time to 0.
         (config.dial_timeout, config.keepalive_time) = (DIAL_TIMEOUT_MAX, Duration::MAX);
         config.set_time_flags([
             self.dial_timeout,

@@ -38,7 +38,7 @@ use crate::{
     runtime,
 };
 
-/// The non-zero exit statuses.
+/// The non-zero exit statuses of `doctor`.
 const UNKNOWN: u8 = 1;
 pub(crate) const WRONG_ARGUMENT: u8 = 2;
 const WARNINGS: u8 = 3;
@@ -135,14 +135,15 @@ impl TypedValueParser for CheckIds {
     }
 }
 
-/// The result of a run, as text, as JSON and as an exit status.
+/// The result of running `doctor`: its text output, its JSON output and its exit status.
 struct Diagnosis {
     text: String,
     json: Value,
     status: u8,
 }
 
-/// Parses `--sample`. Over less than a second, even a healthy member may appear to make no progress.
+/// Parses the `--sample` interval. It must be at least a second, because even a healthy member may appear to make no
+/// progress in a shorter time.
 fn sample(given: &str) -> Result<Duration, String> {
     let sample = duration::flag(given).map_err(|error| error.to_string())?;
     let usable = Duration::from_secs(1)..=Duration::from_secs(3600);
@@ -208,7 +209,7 @@ impl Doctor {
             Ok(id) => {
                 let (cluster, context) = observer.watch(sample, false).await;
                 let member = cluster.members.iter().find(|member| member.id == id);
-                // Always found: the ID came from the same member list.
+                // The lookup always succeeds, because the ID came from the same member list.
                 let member = member.cloned().unwrap_or_default();
                 restart(&member.name, may_restart_in(&cluster, &context, &member))
             }

@@ -174,7 +174,7 @@ pub(crate) struct Context {
     pub is_hex: bool,
 }
 
-/// A command whose options have been validated, before endpoint discovery and any password prompt.
+/// A command whose options have been validated, but which has not yet discovered endpoints or prompted for a password.
 pub(crate) struct Prepared {
     name: &'static str,
     pub given: Arguments,
@@ -264,7 +264,8 @@ impl Context {
     }
 }
 
-/// Returns the next item of a stream. Retries transient errors that satisfy `may_pass`, and warns about the first.
+/// Returns the next item of a stream, retrying after transient errors for which `may_pass` returns `true`. Prints a
+/// warning before the first retry.
 async fn wait_out<T>(
     mut next: impl AsyncFnMut() -> Result<T, Error>,
     may_pass: fn(&Error) -> bool,
@@ -311,7 +312,8 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
 fn started(args: &[OsString]) -> Outcome {
     let matches = words::parse(command(), args);
     let matches = matches.map_err(|error| match usage_failure(error) {
-        // `doctor` reserves exit status 1 for a cluster whose state is unknown.
+        // Use a different exit status for usage errors of `doctor`, where status 1 means that the state of the cluster
+        // is unknown.
         failure if failure.status != 0 && words::is_command(&command(), args, "doctor") => {
             Failure::new(doctor::WRONG_ARGUMENT, failure.text)
         }

@@ -143,8 +143,8 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
     })
 }
 
-/// Returns the exit status for a parse error. Only the `snapshot` commands have a distinct status for a wrong number of
-/// arguments.
+/// Returns the exit status for a command-line parse error. A wrong number of arguments has its own exit status only in
+/// the `snapshot` commands.
 fn refused(error: &clap::Error, is_snapshot: bool) -> u8 {
     let is_option = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(argument)) => argument.starts_with('-'),
@@ -169,7 +169,8 @@ pub(crate) fn command() -> Command {
 
 impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
-        // These commands replay old entries, whose log messages would look like current events.
+        // Do not enable logging for `repair` and `backup`. They replay old Raft entries, whose log messages would look
+        // like current events.
         if !matches!(self.command, Utility::Repair(_) | Utility::Backup(_)) {
             start_log()?;
         }

@@ -80,7 +80,7 @@ enum ToolError {
     /// An export must select exactly one state.
     #[error("give one of --before INDEX, --revision REVISION, --at TIME and --end")]
     NoState,
-    /// Some histories in a backup failed. Their errors have already been printed.
+    /// This many histories in a backup had errors. The errors have already been printed.
     #[error("{0} of the histories failed")]
     Histories(usize),
     /// No history of a backup can be exported.
@@ -171,8 +171,8 @@ fn tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
 /// Runs a tool if the arguments name one. Returns `None` if a member should start instead. `args` starts with the
 /// program name.
 ///
-/// `P` defines the proxy commands and `serve` runs one, which keeps the tools independent of the server's listener
-/// code.
+/// `P` defines the proxy subcommands, and `serve` runs the selected one. The caller supplies both, so that this crate
+/// does not depend on the server's listener code.
 pub fn run<P: Subcommand, E: ToString>(
     args: &[OsString],
     serve: fn(P) -> Result<(), E>,
@@ -239,7 +239,7 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
 }
 
 impl<P: Subcommand> Tools<P> {
-    /// Returns the exit status.
+    /// Runs the tool and returns its exit status.
     fn run<E: ToString>(
         self,
         matches: &ArgMatches,
@@ -247,9 +247,9 @@ impl<P: Subcommand> Tools<P> {
     ) -> Result<u8, ToolError> {
         match self.tool {
             Tool::Proxy(_) => keep_log(log::start_queued(&LogConfig::default()))?,
-            // The findings already cover anything that would be logged.
+            // `doctor` needs no log, because its findings already cover anything that would be logged.
             Tool::Doctor(_) => {}
-            // It replays old entries, whose log messages would look like current events.
+            // `backup` does not log, because it replays old Raft entries whose messages would look like current events.
             Tool::Backup(_) => {}
             _ => start_log()?,
         }
@@ -287,7 +287,7 @@ fn start_log() -> Result<(), ToolError> {
     keep_log(log::init(&log).map_err(Into::into))
 }
 
-/// Also logs panics, if this tool initialized logging itself.
+/// Checks the result of initializing logging. If this tool initialized it, also sends panics to the log.
 fn keep_log(started: Result<(), log::QueuedError>) -> Result<(), ToolError> {
     match started {
         Ok(()) => log::log_panics(),

@@ -34,8 +34,8 @@ const CLIENT_TYPES: &[(&str, Names)] = &[
         ("created", "Created"),
     ]),
 ];
-/// The fields of the member list with `--hex`, the only response whose JSON that option affects. A name starting with
-/// `0x` marks an ID that is printed as a hexadecimal string.
+/// The JSON fields of the member list when `--hex` is set. That option does not affect the JSON of any other response.
+/// A name starting with `0x` marks an ID that is printed as a hexadecimal string.
 #[rustfmt::skip]
 const HEX_MEMBERS: Names = &[
     ("header", "header"), ("cluster_id", "0xcluster_id"), ("member_id", "0xmember_id"), ("raft_term", "raft_term"),
@@ -126,7 +126,8 @@ pub(crate) fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
     if !names(path).contains(&("header", "")) {
         return bytes;
     }
-    // The Go client's type inherits its header's encoding, so re-encode with a type that has only a header.
+    // For this response, upstream etcdctl prints only the encoded header. Extract it by decoding the bytes as a message
+    // type that has no other fields.
     let answer = AuthEnableResponse::decode(&*bytes).unwrap_or_default();
     answer.header.unwrap_or_default().encode_to_vec()
 }
@@ -169,7 +170,8 @@ fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &m
         };
         *json += &format!("\"{open}{name}\":");
         if field.is_repeated && values.peek().is_none() {
-            // The Go client builds lists of messages itself, but passes other lists through unchanged.
+            // Upstream etcdctl prints an empty list of messages as `[]`, because the Go client allocates those lists
+            // itself. Any other empty list is nil in Go, and is printed as `null`.
             *json += if matches!(field.kind, Kind::Message(_)) {
                 "[]"
             } else {

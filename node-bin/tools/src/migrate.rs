@@ -113,8 +113,8 @@ fn target(text: &str) -> Result<Version, MigrateError> {
     Ok(version)
 }
 
-/// Checks that version `newest` supports migrating between the two versions, and that the target version of etcd
-/// understands all entries after the latest snapshot.
+/// Checks that a migration from `present` to `target` is possible. Neither version may be newer than `newest`. For a
+/// downgrade, the target version of etcd must also understand all entries after the latest snapshot.
 fn check(
     present: Version,
     target: Version,
@@ -142,8 +142,8 @@ fn check(
     }
 }
 
-/// Returns the minimum version that understands an entry, if it is newer than [`OLDEST`]. This applies only to a
-/// request used by etcd's tests, which specifies the version itself.
+/// Returns the minimum etcd version that understands an entry, or `None` if [`OLDEST`] does. The only entry that needs
+/// a newer version is a request used by etcd's downgrade tests, which names the version itself.
 fn needed(entry: &Entry) -> Option<Version> {
     if entry.kind() != Some(EntryType::Normal) {
         return None;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    // Doc comments would appear in the help text.
+    // The variants have no doc comments, because clap would show them in the help text.
     Simple,
     Table,
     Json,

@@ -49,7 +49,7 @@ pub(crate) fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T
             }
             bar.finish_and_clear();
         });
-        // Also dropped on panic, so the progress bar always finishes.
+        // This is dropped even if `work` panics, so the progress bar always finishes.
         let _done = done;
         work()
     })

@@ -1,13 +1,13 @@
 //! `etcdutl repair`: reports damage in a stopped member's data directory, and saves the best recoverable state as a
 //! snapshot file.
 //!
-//! `evidence` reads the files, `proof` checks each state against the WAL, `choice` builds the best state, and `report`
-//! formats the result.
+//! A *state* is the content of the database at one point in time. The `evidence` module reads the files, `proof` checks
+//! each state against the WAL, `choice` builds the best state, and `report` formats the result.
 //!
 //! Invariant: the member's files are never modified. Without `--salvage` and `--uncommitted`, the output is a state
 //! that the member had or would have reached.
 //!
-//! The following commands test it:
+//! The following commands test `repair`:
 //!
 //! | command | what |
 //! |---|---|
@@ -64,13 +64,13 @@ pub(crate) enum RepairError {
     /// The output would be inside the member's directories.
     #[error("--output is within {}, which must stay as it is; name another place", .0.display())]
     Within(PathBuf),
-    /// Only an incomplete or unverified state can be recovered.
+    /// Only incomplete or unverified data can be recovered.
     #[error("no state can be proved whole; --salvage takes what can be read")]
     NotWhole,
     /// Not even individual records can be recovered.
     #[error("no data can be read; restore a backup")]
     Nothing,
-    /// The WAL cannot be replayed onto a state.
+    /// The WAL cannot be replayed onto the recovered database.
     #[error("cannot build the state: {0}")]
     Build(#[from] OpenError),
     /// Standard output is closed or full. The snapshot file is still written.

@@ -1,8 +1,8 @@
 //! `snapshot restore`: restores a snapshot file into the data directory for a member of a new cluster.
 //!
 //! Every member of the new cluster is restored from the same file with the same `--initial-cluster`, and then started
-//! with those flags. The new WAL starts with a snapshot that covers the entries that add the members (etcd:
-//! etcdutl/snapshot/v3_snapshot.go, `saveWALAndSnap`).
+//! with those flags. The new WAL holds one entry for adding each member, and a snapshot that covers those entries
+//! (etcd: etcdutl/snapshot/v3_snapshot.go, `saveWALAndSnap`).
 //!
 //! Invariant: the `member` directory appears only once it is complete.
 
@@ -32,10 +32,11 @@ use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
 use super::{path, progress, warn};
 
-/// The revision bump in suggested restore commands. It covers more than a week at 1000 writes per second.
+/// The value of `--bump-revision` in the restore commands that the tools suggest. A cluster needs more than a week at
+/// 1000 writes per second to create this many revisions.
 pub(crate) const BUMP: u64 = 1_000_000_000;
 
-/// Name of the `member` directory until it is complete.
+/// Temporary name of the `member` directory while it is being written.
 const UNFINISHED: &str = "member.part";
 
 /// Why a restore failed.
@@ -231,7 +232,7 @@ fn make_member(
         .create_dir(&snap_dir)
         .map_err(directory("create", &snap_dir))?;
     let metadata = Metadata {
-        // Always found, because the member list was validated earlier.
+        // The lookup always succeeds, because the member list was validated earlier.
         node_id: members
             .iter()
             .find(|member| member.name == name)

@@ -45,7 +45,7 @@ impl Save {
         let [endpoint] = &urls[..] else {
             return Err(ClientError::Endpoints(urls.join(" ")).into());
         };
-        // Checked before the download: a file cannot replace a directory.
+        // A file cannot replace a directory, so fail now instead of after the download.
         if path.is_dir() {
             return Err(OfflineError::Io {
                 doing: "write to",
@@ -68,7 +68,7 @@ impl Save {
             let received = connection.in_time(receive(connection, endpoint, &client, pieces));
             tokio::select! {
                 received = received => received,
-                // The writer then removes the incomplete file.
+                // After an interruption, the writer thread removes the incomplete file.
                 () = interrupted => Err(ClientError::Interrupted),
             }
         });

@@ -1,8 +1,9 @@
 //! Tunnels connections through the proxy in `HTTPS_PROXY` using `CONNECT`, as gRPC clients do. `NO_PROXY` follows Go's
 //! syntax.
 //!
-//! This module uses hyper directly, because the `hyper-util` helpers are unsuitable. Its `Tunnel` drops bytes that
-//! arrive with the proxy's response, and its matcher follows curl's `NO_PROXY` rules, which do not support ports.
+//! This module uses hyper directly, because the `hyper-util` helpers are unsuitable. The `Tunnel` in `hyper-util` drops
+//! bytes that arrive together with the proxy's response, and its proxy matcher follows curl's `NO_PROXY` rules, which
+//! do not support ports.
 //!
 //! Invariants: TLS runs inside the tunnel, so the proxy cannot read the traffic. Errors never contain the proxy's
 //! password.

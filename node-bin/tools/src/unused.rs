@@ -1,8 +1,8 @@
 //! Global `etcdctl` options that a command accepts but does not use, because scripts pass them to every command.
 //!
-//! Invariant: an unused option with a non-default value on the command line causes a warning. A proxy rejects it
-//! instead, unless it is known to be irrelevant to security. Environment variables are not reported, because all
-//! commands share one environment.
+//! Invariant: if the command line sets an unused option to a non-default value, a tool prints a warning. The `gateway`
+//! and `grpc-proxy` commands fail instead, unless the option is known to be irrelevant to security. Environment
+//! variables are not reported, because all commands share one environment.
 
 use std::sync::LazyLock;
 

@@ -49,7 +49,8 @@ fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
             match takes_next(tools, text) {
                 Some(true) if !after.is_empty() => end = 2,
                 Some(_) => {}
-                // A server flag, a help request, or a mistake that clap will report.
+                // The option is unknown to the tools. It is a server flag, a help request, or a mistake that clap will
+                // report.
                 None => break,
             }
             options.extend_from_slice(&rest[..end]);
@@ -86,7 +87,7 @@ fn sorted(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let is_command = |word: &OsString| command.find_subcommand(word).is_some();
     let sorted = match (command.has_subcommands(), rest) {
         (false, _) => [&words, &options, rest].concat(),
-        // As in `auth --user $EMPTY enable`.
+        // An option has consumed the subcommand as its value, as in `auth --user $EMPTY enable`.
         (true, []) if options.iter().any(is_command) => {
             let text = format!(
                 "{} needs a command, but an option has taken it as its value\n",

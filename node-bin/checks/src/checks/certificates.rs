@@ -12,7 +12,8 @@ use crate::{
 };
 
 const METRIC: &str = "seconds until the certificate ends";
-/// The assumed lifetime for [`Member::certificate_left`], which does not include the start of the validity period.
+/// The certificate lifetime to assume when only [`Member::certificate_left`] is known, since that field does not say
+/// when the validity period began.
 const YEAR: f64 = 365.0 * 86_400.0;
 
 /// Checks the validity period at the time `at`. Returns `None` if the certificate is valid and does not expire soon.
@@ -89,7 +90,8 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
                 .measured(METRIC, left, limit)
                 .step(step);
         }
-        // The observer sets this field once it has collected all the certificates it can.
+        // The check is complete only if this field is set, which means that the observer has collected all the
+        // certificates it can.
         member.certificate_left.map(drop)
     });
     for (option, lifetime) in &context.certificates {

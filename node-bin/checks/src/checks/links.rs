@@ -18,7 +18,7 @@ fn senders<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a
     others.filter(|from| cluster.is_connected(to) && cluster.is_connected(from))
 }
 
-/// The senders whose round-trip times to `to` are meaningful. There are none shortly after `to` has started.
+/// The members whose round-trip times to `to` are meaningful. Returns no members if `to` has started only recently.
 fn probers<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a Member> {
     let is_young = to
         .value(Reading::uptime)
@@ -27,7 +27,8 @@ fn probers<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a
 }
 
 pub(super) fn cut_off(cluster: &Cluster, notes: &mut Notes) {
-    // With an etcd leader, only the traffic over a complete sample shows which followers it hears from.
+    // If the leader runs upstream etcd, only the bytes it received during the sample show which followers can reach it.
+    // It must therefore have been the leader for the whole sample.
     let leader = cluster.leader().filter(|leader| !leader.is_ours());
     if leader
         .and_then(Member::window)
@@ -124,8 +125,8 @@ fn cannot_dial(dialer: &Member, member: &Member) -> bool {
 
 pub(super) fn one_way(cluster: &Cluster, notes: &mut Notes) {
     let context = notes.context;
-    // Two etcd followers report a dead link as active for minutes, so count link heartbeats instead. A short sample
-    // contains too few of them to be conclusive.
+    // Between two etcd followers, a dead link is reported as active for minutes, so count link heartbeats instead. Skip
+    // short samples, which contain too few heartbeats to be conclusive.
     let misses = |member: &Member| {
         let is_long = member
             .window()

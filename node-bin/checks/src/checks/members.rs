@@ -12,7 +12,7 @@ use crate::{
     text::{list, percent, size},
 };
 
-/// Whether any member is known to run with `--self-heal`. A member that is down probably has the same flags.
+/// Whether any member is known to run with `--self-heal`. If so, a member that is down probably has the flag too.
 fn any_heals(cluster: &Cluster, notes: &Notes) -> bool {
     let mut members = cluster.members.iter();
     members.any(|member| notes.context.of(member).now.can_heal)
@@ -196,7 +196,7 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
         if !member.is_learner || notes.context.of(member).now.heal_step.is_some() {
             return Some(());
         }
-        // Without its metrics, we cannot rule out that it is self-healing.
+        // Without the learner's metrics, we cannot rule out that it is self-healing.
         member.value(|now| now.kind)?;
         let share =
             member.value(|now| now.applied)? / cluster.highest(|any| any.now.as_ref())?.max(1.0);
@@ -213,8 +213,8 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
                 || !cluster.has_leader()
                 || member.now.as_ref()?.trouble.is_some()
             {
-                // Promotion can increase the quorum size, which could stop all writes right now. Other checks report
-                // the cause.
+                // Do not recommend promotion while the cluster is degraded. Promotion can increase the quorum size,
+                // which could stop all writes. Other checks report the underlying problem.
                 return Some(());
             }
             notes
@@ -238,7 +238,7 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
 
 pub(super) fn even(cluster: &Cluster, notes: &mut Notes) {
     let voters = cluster.voters().count();
-    // Skip this while there is a learner, whose promotion will change the count.
+    // Do not report an even number of voters while there is a learner, because promoting it will change the number.
     if voters > 0 && voters.is_multiple_of(2) && voters == cluster.members.len() {
         notes
             .found(

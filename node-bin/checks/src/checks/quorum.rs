@@ -15,7 +15,8 @@ use crate::{
 /// The period that [`limits::ELECTIONS`] refers to: 15 minutes.
 const QUARTER: f64 = 900.0;
 
-/// Adds the recovery steps for a quorum that may be permanently lost. They prefer surviving data to a backup.
+/// Adds the recovery steps for a quorum that may be permanently lost. The steps recommend the data of a surviving
+/// member over a backup.
 fn rescue(finding: &mut Finding, cluster: &Cluster) {
     let applied = |member: &&Member| member.value(|now| now.applied).unwrap_or(0.0);
     let is_sound = |member: &&Member| {
@@ -61,7 +62,8 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
     let counts =
         format!("{working} of {voters} voting members are working, and a quorum needs {majority}.");
     if working < majority && cluster.has_leader() {
-        // A leader steps down when it loses its quorum, so the observer may simply be unable to reach the others.
+        // A leader steps down when it loses its quorum. Since there is still a leader, the other members may be running
+        // and merely unreachable from the observer.
         notes.cannot("too few members respond, but there is a leader");
     } else if working < majority {
         let (running, missing): (Vec<&Member>, _) = cluster
@@ -142,7 +144,8 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
             .because(format!("{} had no leader at both the start and the end of the sample.", list(leaderless)))
             .measured("etcd_server_has_leader", 0.0, 1.0)
             .step("Make sure that a majority of the members is running and that they can reach each other's peer URLs.");
-        // Without a member list, the `quorum` check cannot give this advice.
+        // Add the recovery advice here if the member list is unavailable, because the `quorum` check cannot run without
+        // it.
         if cluster.unlisted.is_some() {
             finding.step(
                 "Only if the quorum is permanently lost: stop all members and copy their data directories. Start the \

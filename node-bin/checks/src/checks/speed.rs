@@ -139,7 +139,7 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         if has_slow_disk || !slow_links(cluster, member).is_empty() {
             return Some(());
         }
-        // A single spike can skew a mean, so the histogram buckets must confirm it.
+        // A single spike can skew a mean, so also require the histogram's tail latency to be high.
         let outlier = |measure: &dyn Fn(&Member) -> Option<f64>, tail: Option<f64>, floor: f64| {
             let (own, others) = (measure(member)?, elsewhere(cluster, member, measure)?);
             let limit = floor.max(limits::OUTLIER * others);
@@ -147,7 +147,7 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         };
         let tail =
             |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.above);
-        // Without any new observations, there is nothing to compare.
+        // The member cannot be evaluated if none of these histograms has enough new observations.
         tail(|at| Some(&at.fsync))
             .or(tail(|at| Some(&at.work)))
             .or(round_trip_tail(cluster, member))?;
@@ -283,7 +283,8 @@ pub(super) fn apply(cluster: &Cluster, notes: &mut Notes) {
         let slow = window.growth(|at| at.slow_applies)?;
         let all = window.events(|at| Some(&at.work))?.count;
         let pending = window.now.pending?.min(window.before.pending?);
-        // With many clients, many proposals are pending at any time. That is only a backlog if the apply rate is low.
+        // With many clients, many proposals are pending at any time. They count as a backlog only if the member would
+        // need more than a second to apply them.
         let pending_max = limits::PENDING.max(window.rate(|at| at.applied)?);
         let (because, metric, value, limit) = if slow > HICCUP.max(all / 100.0) {
             let because = format!(
@@ -321,7 +322,7 @@ pub(super) fn late(cluster: &Cluster, notes: &mut Notes) {
         let window = member.window()?;
         let late = window.growth(|at| at.late_heartbeats)?;
         let rate = late / window.seconds();
-        // A single stall delays one heartbeat per follower.
+        // A single stall delays one heartbeat per follower, so scale the threshold by the number of followers.
         if rate > limits::LATE_RATE && late > HICCUP * (cluster.members.len() - 1) as f64 {
             notes
                 .blame(Warning, member, "is sending heartbeats late")

@@ -1,6 +1,7 @@
 //! Handles misplaced configuration keys: those in a section where etcd does not read them.
 //!
-//! A misplaced key still takes effect, because ignoring it could start a member with no data or no protection.
+//! node-bin still applies a misplaced key, because ignoring it could start a member without its data or its security
+//! settings.
 //!
 //! Invariant: a misplaced key never overrides a correctly placed one, never grants access that the correctly placed
 //! keys deny, and never puts data at risk.
@@ -71,7 +72,8 @@ pub(super) fn objection(
         }
         "trusted-ca-file" => demands_certificates(""),
         "peer-trusted-ca-file" => demands_certificates("peer-"),
-        // If a CA is set, this key's only effect is to authenticate users by the name in their certificate.
+        // If a CA is set, client certificates are already required. This key then only adds authentication of users by
+        // the name in their certificate.
         "client-cert-auth" => *value == true && has_ca && placed.path("cert-file").is_some(),
         "peer-skip-client-san-verification" => *value == true,
         "auth-token" => true,

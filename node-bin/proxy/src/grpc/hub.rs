@@ -4,10 +4,11 @@
 //! identical watchers once the group can deliver every event that it still needs. If the group's upstream watch breaks,
 //! it resumes on another member.
 //!
-//! A stream that falls behind leaves the group and continues with its own upstream watch.
+//! If a client's stream falls behind, its watchers leave the group and continue with a separate upstream watch.
 //!
-//! A member checks an auth token only when a watch is created, and the proxy cannot reauthenticate. A watch that uses a
-//! token is therefore shared only within its stream, and stays open for as long as its member serves it.
+//! A member checks an auth token only when a watch is created, and the proxy cannot reauthenticate. An upstream watch
+//! that uses a token is therefore shared only by watchers on the same client stream. The proxy keeps it open for as
+//! long as the member serves it.
 //!
 //! Invariants: all watchers in a group have the same credentials. A group waits for a slow stream only if it serves no
 //! other stream.
@@ -42,11 +43,11 @@ use super::{
 
 /// The watch ID of a progress notification that applies to the whole stream.
 pub(super) const ALL_WATCHERS: i64 = -1;
-/// Interval at which an idle watch requests a progress notification. Without one, it would resume from an old revision
-/// that may have been compacted.
+/// Interval at which an idle upstream watch requests a progress notification. Without these notifications, a watch that
+/// reconnects would resume from an old revision, which may have been compacted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// An upstream watch without a token is paused once its only client's outbox has had no room for this long. This stops
-/// the member from sending more events.
+/// How long the outbox of an upstream watch's only client may stay full before the watch is paused. Pausing stops the
+/// member from sending more events. This applies to watches without an auth token.
 const PAUSE_AFTER: Duration = Duration::from_millis(200);
 /// Target size of a fragment, for clients that accept fragmented responses.
 const FRAGMENT_BYTES: usize = 1 << 20;
@@ -56,7 +57,7 @@ const FRAGMENT_BYTES: usize = 1 << 20;
 pub(super) struct GroupKey {
     /// The encoded request, without the watch ID and start revision.
     request: Vec<u8>,
-    /// The address of the stream's outbox, if the stream has a token.
+    /// Identifies the client stream by the memory address of its outbox. Set only if the stream has an auth token.
     owner: Option<usize>,
     requires_leader: bool,
     in_fragments: bool,
@@ -99,7 +100,7 @@ pub(super) struct Hub {
 struct State {
     /// The groups, each keyed by the number of its first watcher.
     groups: HashMap<u64, Group>,
-    /// For each key, the up-to-date group that other watchers can join.
+    /// For each `GroupKey`, the up-to-date group that other watchers can join.
     current: HashMap<GroupKey, u64>,
     group_of: HashMap<u64, u64>,
     numbers: u64,
@@ -170,8 +171,8 @@ impl Hub {
         }
     }
 
-    /// Creates a group with the next free number. If `behind` is set, the group starts reading once that outbox has
-    /// room.
+    /// Creates a group with the next unused group number. If `behind` is set, the group does not read from its upstream
+    /// watch until that outbox has room.
     fn found(
         self: &Arc<Self>,
         state: &mut State,
@@ -234,7 +235,8 @@ impl Hub {
         wants_report: Arc<Notify>,
     ) {
         loop {
-            // `created` runs outside the `select`, where every progress request would cancel it.
+            // Await `created` outside the `select!`. Inside it, every progress request would cancel the watch's
+            // creation.
             let next = match watch.created().await {
                 Err(error) => Some(Err(error)),
                 Ok(_) => tokio::select! {
@@ -324,8 +326,8 @@ impl Hub {
 }
 
 impl State {
-    /// Merges a group into the current group for its key, if that one can deliver every event it needs. Otherwise,
-    /// updates whether other groups may join this one.
+    /// Merges a group into the joinable group with the same key, if the joinable group can deliver every event that
+    /// this group still needs. Otherwise, updates whether other groups may join this one.
     fn settle(&mut self, number: u64, is_up_to_date: bool) {
         let Some(group) = self.groups.get(&number) else {
             return;
@@ -407,8 +409,8 @@ impl Group {
             let mut id = watcher.id;
             let own;
             let parts = match oldest {
-                // Only the group's revision was compacted, not this watcher's. The client will retry from its own
-                // revision.
+                // The revision that the group needed was compacted, but the one that this watcher needs was not. Close
+                // the stream, so that the client retries from its own revision.
                 _ if (1..=watcher.first).contains(&response.compact_revision) => {
                     let text = "a watch that this one had joined is compacted";
                     watcher.outbox.end(Status::unavailable(text));
@@ -430,7 +432,8 @@ impl Group {
                 None if revision + 1 < watcher.first => continue,
                 None if !is_report => &whole,
                 None if std::mem::take(&mut watcher.wants_report) => {
-                    // Other watchers on the stream may be at different revisions.
+                    // Send a stream-wide notification only if this is the stream's only watcher, because other watchers
+                    // may be at different revisions.
                     if watcher.outbox.watchers.load(SeqCst) == 1 {
                         id = ALL_WATCHERS;
                     }

@@ -15,12 +15,12 @@ use prost::{Message, encoding::int64};
 use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
-/// A stream with this many bytes queued is split off from its shared watches.
+/// A stream with this many bytes queued stops sharing upstream watches with other streams.
 const BYTES_MAX: usize = 8 << 20;
 /// An unshared upstream watch is not read while this many bytes are queued.
 const BYTES_AHEAD: usize = 1 << 20;
-/// Maximum number of watches with a token that stay open on a stalled stream. Any others are paused, and the stream
-/// closes if the token has expired by the time they resume.
+/// Maximum number of upstream watches with an auth token that stay open while their client is not reading. Any further
+/// watches are paused. If a token has expired by the time its watch resumes, the client's stream is closed.
 const STALLED_MAX: usize = 16;
 /// Memory overhead of one queue entry.
 const ENTRY_BYTES: usize = 24;
@@ -39,7 +39,8 @@ impl Encoded {
     }
 }
 
-/// Permits for watches with a token to stay open while their stream is stalled. Each such watch holds about 4 MB.
+/// Limits how many upstream watches with an auth token stay open while their client is not reading. Each such watch
+/// holds about 4 MB of memory.
 pub(super) struct Stalled(pub(super) Semaphore);
 
 impl Default for Stalled {

@@ -40,12 +40,14 @@ use tonic::Status;
 /// data transferred per round trip.
 pub(super) static WINDOW_BYTES: LazyLock<usize> =
     LazyLock::new(|| (InFlightOptions::default().bytes / 512).max(512 << 10));
-/// How long a request with a deadline keeps trying to reach a member. The client would not retry a failed write.
+/// How long the proxy keeps trying to reach a member for a request that has a deadline. The proxy retries because the
+/// client would not retry a failed write.
 const LONG_RETRY_TIME: Duration = Duration::from_secs(60);
-/// The TTL assumed for lease renewals, since the proxy does not know the real one. With this value, it fails over after
-/// 2 s without a response.
+/// The TTL assumed for lease renewals, since the proxy does not know the real one. With this value, the proxy switches
+/// to another member after 2 s without a response.
 const ASSUMED_TTL: i64 = 8;
-/// Maximum number of in-flight renewals per client stream: as separate RPCs, and pipelined on one upstream stream.
+/// Maximum number of in-flight lease renewals per client stream. The first limit applies when each renewal is a
+/// separate RPC, and the second when renewals are pipelined on one upstream stream.
 const RENEWALS_AT_ONCE: usize = 64;
 const RENEWALS_PIPELINED: usize = 1024;
 
@@ -121,7 +123,8 @@ pub(super) async fn before<T>(
     let Some(deadline) = deadline else {
         return Ok(work.await);
     };
-    // `timeout_at` polls the future first, which could send a write after the deadline if this process was suspended.
+    // Check the deadline before each poll. `timeout_at` polls the future first, so it could send a write after the
+    // deadline if this process was suspended.
     let in_time = poll_fn(|cx| match Instant::now() < deadline {
         true => work.poll_unpin(cx),
         false => Poll::Pending,

@@ -30,7 +30,7 @@ use super::{
 };
 
 struct WatchStream {
-    /// An upstream client that carries the downstream client's credentials.
+    /// A client for the cluster that uses the credentials of the client that opened this stream.
     cluster: Client,
     caller: Caller,
     hub: Arc<Hub>,

@@ -11,7 +11,7 @@ pub fn announce(notes: &[Note], args: &[String]) {
     tracing::info!(?args, "Running: ");
 }
 
-/// Logs the lines of the configuration file that may not do what their author meant.
+/// Logs warnings about likely mistakes in the configuration file.
 #[doc(hidden)]
 pub fn warn_of_file(config: &Config) {
     for problem in &config.file_warnings {
@@ -44,7 +44,8 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
     error.exit_code()
 }
 
-/// Logs one message about the configuration. If etcd words it differently, both lines are logged, with etcd's first.
+/// Logs one message about the configuration. If etcd has different wording for it, logs etcd's message first and then
+/// node-bin's.
 #[doc(hidden)]
 pub fn note(note: &Note) {
     match note {

@@ -40,7 +40,7 @@ impl ZapLayer {
     fn is_written(&self, metadata: &Metadata<'_>) -> bool {
         let family = metadata.target().split([':', '_']).next();
         let own = OWN.contains(&family.unwrap_or_default());
-        // The `enabled!` macro passes metadata that is neither an event nor a span.
+        // Test for "not a span" instead of "an event", because the `enabled!` macro passes metadata that is neither.
         !metadata.is_span()
             && *metadata.level() <= self.filter()
             && (own || *metadata.level() <= Level::WARN)

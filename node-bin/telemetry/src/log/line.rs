@@ -12,11 +12,11 @@ use tracing::{
     field::{Field, Visit},
 };
 
-/// Lines of this target carry a logger name, like those of go.etcd.io/raft.
+/// The `tracing` target of Raft events. Their log lines include a logger name, as the lines from go.etcd.io/raft do.
 const RAFT: &str = "raft";
 
-/// A field that holds a JSON object, whose keys become fields of the log line. This is needed because `tracing` field
-/// names are fixed at compile time, whereas the configuration's come from a table.
+/// The name of a field that holds a JSON object, whose keys become fields of the log line. This is needed because
+/// `tracing` field names are fixed at compile time, whereas the names of settings are read from a table at run time.
 const SETTINGS: &str = "settings";
 
 /// The contents of a line.

@@ -99,7 +99,7 @@ impl Rotated {
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         if self.size > 0 && self.size + line.len() as u64 > self.rotation.size_max {
-            // If the file cannot be renamed, it keeps growing, which is better than no log.
+            // If the file cannot be renamed, keep appending to it. An oversized log is better than no log.
             let _ = self.rotate();
         }
         // Count only successful writes. Otherwise, on a full disk, rotation would replace the old files with empty

@@ -16,11 +16,12 @@ use super::line::LogLine;
 /// current batch.
 pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;
 
-/// The queue of one output. Its thread is never joined, because a write that hangs cannot be interrupted.
+/// The queue of lines for one log output. Its writer thread is never joined, because a write that hangs cannot be
+/// interrupted.
 pub(super) struct Queue {
     state: Mutex<State>,
     bytes_max: usize,
-    /// Wakes the thread.
+    /// Wakes the writer thread when lines are queued.
     filled: Condvar,
     /// Wakes the callers of `flush`.
     written: Condvar,
@@ -66,8 +67,8 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Queues a line, or drops it if the queue is full. Fatal lines get extra room, because they explain why the
-    /// process is exiting.
+    /// Queues a line, or drops it if the queue is full. Fatal lines may exceed the normal capacity, because they
+    /// explain why the process is exiting.
     pub(super) fn push(&self, line: &str, is_fatal: bool) {
         let reserve = if is_fatal { self.bytes_max / 8 } else { 0 };
         let line = Box::<str>::from(line);

@@ -18,7 +18,7 @@ const FLUSH_MAX: Duration = Duration::from_secs(2);
 
 /// Delivers log lines to the outputs.
 pub(super) enum Writer {
-    /// Lines are written synchronously by the logging thread.
+    /// Lines are written synchronously by the thread that logs them.
     Direct(Mutex<Vec<Output>>),
     /// Each output has its own queue, so one that hangs does not stop the others.
     Queued(Vec<Arc<Queue>>),

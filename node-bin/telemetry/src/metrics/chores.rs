@@ -38,11 +38,11 @@ pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
     )
 }
 
-/// Label values for the steps and causes of self-healing.
+/// Label values for the self-healing metrics: the steps of the process, and the reasons for starting it.
 const STEPS: [&str; 4] = ["waiting", "removing", "joining", "learning"];
 const CAUSES: [&str; 4] = ["empty", "damaged", "lost", "differs"];
 
-/// The current step and completed runs of `--self-heal`.
+/// Metrics for `--self-heal`: the step in progress, and how often self-healing has completed.
 pub struct HealMetrics {
     steps: [Gauge; STEPS.len()],
     heals: [Counter; CAUSES.len()],

@@ -38,7 +38,8 @@ impl Counters {
 }
 
 struct ThreadCounter {
-    /// Created by the first increment: most counters, such as those of rare errors, stay at zero.
+    /// The per-thread cells. They are allocated on the first increment, because most counters, such as those of rare
+    /// errors, stay at zero.
     cells: OnceLock<PerThread<AtomicU64>>,
     exported: Counter,
 }

@@ -1,5 +1,5 @@
 //! Declares the metrics of all server crates in one place, because the exporter needs the histogram buckets before any
-//! of them runs.
+//! of those crates registers a metric.
 
 pub use self::{budget::*, calls::*, member::*, process::*, proxy::*};
 

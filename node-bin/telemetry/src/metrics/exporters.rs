@@ -1,7 +1,7 @@
 //! Keeps the per-status-code RPC counters and the gRPC message counters in a separate exporter.
 //!
-//! They make up most of the series, and nearly all are 0. Rendering copies every series, which takes more than a
-//! megabyte, so consumers that do not need them get a shorter output.
+//! These counters make up most of the series, and nearly all of them are 0. Rendering copies every series, which takes
+//! more than a megabyte of memory. With a separate exporter, consumers that do not need these counters can skip them.
 //!
 //! Invariant: in the full output, each metric comes from exactly one exporter.
 

@@ -1,4 +1,4 @@
-//! Writes the page that lists all metrics, and checks that the file in the repository is that page.
+//! Generates the documentation page that lists all metrics, and checks that the copy in the repository is up to date.
 
 use std::{collections::BTreeSet, env, fs};
 

@@ -12,7 +12,7 @@ use super::declared::*;
 /// Clock ticks per second in /proc; the same on every Linux that etcd supports.
 const TICKS: f64 = 100.0;
 
-/// Go's value for "no limit".
+/// The value that the Prometheus Go client reports for an unlimited resource.
 const UNLIMITED: f64 = u64::MAX as f64;
 
 /// Appends the metrics that are available.
@@ -89,13 +89,13 @@ fn stat_field(stat: &str, number: usize) -> Option<f64> {
     rest.split(' ').nth(number - 3)?.parse().ok()
 }
 
-/// The number after a key at the start of a line.
+/// Finds the line that starts with `key`, and returns the number that follows the key.
 fn keyed(text: &str, key: &str) -> Option<f64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// A column of the `IpExt` table. Its first line has the names.
+/// Returns the value in the column `name` of the `IpExt` table, whose first line holds the column names.
 fn ip_ext(text: &str, name: &str) -> Option<f64> {
     let mut lines = text.lines().filter(|line| line.starts_with("IpExt:"));
     let at = lines

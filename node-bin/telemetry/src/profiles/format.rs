@@ -1,6 +1,6 @@
 //! The pprof file format: profile.proto from github.com/google/pprof.
 //!
-//! Invariant: IDs are list positions plus one, because 0 means none.
+//! Invariant: the ID of an item is its index in its list plus one, because pprof reserves ID 0.
 
 use std::{
     collections::HashMap,

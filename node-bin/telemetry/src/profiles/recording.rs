@@ -23,11 +23,11 @@ use super::format::{Recorded, Stack};
 
 /// Samples per second of CPU time. Go uses 100; 99 avoids sampling in lockstep with timers.
 const FREQUENCY: u32 = 99;
-/// Shared libraries that are not sampled. The handler looks up functions through libgcc, which with older glibc
-/// versions takes a lock that the interrupted thread may be acquiring.
+/// Shared libraries in which no samples are taken. The signal handler looks up functions through libgcc. With older
+/// glibc versions, that lookup takes a lock that the interrupted thread may be acquiring.
 const NOT_SAMPLED: [&str; 5] = ["libc.", "libc-", "libgcc", "libpthread", "ld-linux"];
-/// Maximum number of samples before the profiler's table is drained. The handler spills to a file once 240 stacks have
-/// overflowed the table, and only about 20 do at this sample count.
+/// Maximum number of samples before the profiler's table of stacks is drained. The signal handler writes to a file once
+/// 240 stacks have overflowed the table. With this limit, only about 20 stacks overflow.
 const SAMPLES_MAX: u32 = 4000;
 /// Maximum number of distinct stacks in a profile. Further stacks are attributed to their innermost function.
 const STACKS_MAX: usize = 10_000;
@@ -58,16 +58,16 @@ pub(super) fn record(
     })
 }
 
-/// Ensures that the profiler can create its temporary file, which stays empty. If its first attempt fails, the profiler
-/// never recovers.
+/// Ensures that the profiler can create its temporary file, even though the file stays empty. If the profiler fails to
+/// create it once, all later profiles fail too.
 fn find_temporary_folder(spare: Option<&Path>) -> io::Result<()> {
     let usable = || tempfile::NamedTempFile::new().map(drop);
     if let (Err(_), Some(spare)) = (usable(), spare) {
         // Remove the file left by an earlier process.
         let _ = fs::remove_dir_all(spare);
         fs::create_dir_all(spare)?;
-        // This override is process-wide, but temporary files did not work before it anyway. Only the first call has an
-        // effect.
+        // This changes the temporary directory for the whole process, which is harmless because the previous one was
+        // unusable. Only the first call has an effect.
         let _ = tempfile::env::override_temp_dir(spare);
     }
     usable()
@@ -81,8 +81,8 @@ fn sample(length: Duration, wanted: &Receiver<()>, stacks: &mut Stacks) -> io::R
         let builder = ProfilerGuardBuilder::default().frequency(FREQUENCY as i32);
         let profiler = builder.blocklist(&NOT_SAMPLED).build();
         let profiler = profiler.map_err(io::Error::other)?;
-        // Free the symbols that the profiler loaded but does not need. The second table, which it allocates when it
-        // finishes, reuses that memory.
+        // Free the symbols that the profiler loaded but does not need. When it finishes, the profiler allocates a
+        // second table of stacks, which can then reuse that memory.
         backtrace::clear_symbol_cache();
         let part = left.min(part_max);
         if wanted.recv_timeout(part) != Err(RecvTimeoutError::Timeout) {

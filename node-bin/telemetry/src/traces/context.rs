@@ -4,14 +4,14 @@ use http::HeaderMap;
 
 /// Maximum size of a `tracestate` that is propagated, in bytes.
 const STATE_BYTES_MAX: usize = 512;
-/// Length of the version, the two IDs and the flags, with the dashes between them.
+/// Length of a `traceparent` value: the version, the trace and span IDs and the flags, with dashes between them.
 const PARENT_LEN: usize = 55;
 
 /// The parent span of an RPC.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Parent {
     pub(super) trace_id: u128,
-    /// Empty if the RPC starts a new trace.
+    /// The ID of the parent span. Empty if the RPC starts a new trace.
     pub(super) span_id: Vec<u8>,
     /// Vendor-specific trace data from `tracestate`.
     pub(super) state: String,
@@ -30,7 +30,7 @@ impl Parent {
             (part.len() == digits).then(|| hexadecimal(part)).flatten()
         });
         let (version, trace_id, span_id) = (version?, trace_id?, span_id?);
-        // Later versions may add parts.
+        // Later versions of the W3C format may append more fields.
         let is_complete = rest.is_empty() || version > 0 && rest.starts_with('-');
         if version == 0xff || trace_id == 0 || span_id == 0 || !is_complete {
             return None;
@@ -56,7 +56,7 @@ impl Parent {
     }
 }
 
-/// Only lower-case digits are valid.
+/// Parses a hexadecimal number. Only lower-case digits are valid.
 fn hexadecimal(text: &str) -> Option<u128> {
     let is_valid = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let value = u128::from_str_radix(text, 16).ok()?;

@@ -179,7 +179,7 @@ impl Exporter {
             match &exported {
                 Ok(()) => self.unsent.clear(),
                 Err(error) if error.is_transient() => {}
-                // A retry would be rejected again.
+                // The collector rejected the batch and would reject it again, so drop it.
                 Err(_) => {
                     self.queue.dropped.increment(self.unsent.len() as u64);
                     self.unsent.clear();

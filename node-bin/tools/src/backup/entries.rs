@@ -107,7 +107,7 @@ impl Changes<'_> {
     fn delete(&mut self, request: &DeleteRangeRequest) {
         let (key, end) = (&request.key[..], &request.range_end[..]);
         let prefix = self.listing.prefix.unwrap_or_default();
-        // A range that starts before the prefix overlaps it if the range ends after the start of the prefix.
+        // A key range that starts before the prefix can still contain matching keys, if it ends after the prefix.
         let spans = key < prefix && (end == b"\0" || end > prefix);
         let is_concerned = key.starts_with(prefix) || spans;
         if !(self.has_deleted && is_concerned) {

@@ -65,8 +65,9 @@ impl Export {
                 "The alarm {kind} is on, and a restore keeps it; `etcdctl alarm disarm` clears it."
             ));
         }
-        // The suggested revision bump must not depend on the histories: they grow between exports, and members restored
-        // with different bumps diverge. After an earlier restore the fixed bump can be too small, so warn.
+        // Always suggest the same revision bump. A bump computed from the histories would change between exports, and
+        // members that are restored with different bumps diverge. The fixed bump can be too small if the cluster has
+        // been restored before, so print a warning in that case.
         let seen =
             (all.iter().map(|history| history.end().revision)).fold(state.revision, i64::max);
         let ahead = seen.abs_diff(state.revision);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::times::shown;
 use crate::{output, quotes::quoted};
 
-/// A result, as both text and JSON.
+/// The result of a command, formatted both as text and as JSON.
 pub(super) struct Report {
     pub text: String,
     pub json: Value,
@@ -34,7 +34,7 @@ pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
     let row = |history: &History| {
         let info = match archive.info(history) {
             Err(error) if !error.concerns_one_history() && !error.is_gone() => return Err(error),
-            // One bad history must not hide the others.
+            // Report the error for this history, and continue with the others.
             Err(error) => {
                 (archive.progress)(Progress::Warning(&format!("{}: {error}", history.id)));
                 None
@@ -84,7 +84,7 @@ pub(super) fn verified(
             let mut text = format!(
                 "History {id} is whole up to entry {index}, revision {revision}, {time}. Bases: {bases}. Segments: {segments}.\n"
             );
-            // An earlier history may have been replayed up to one of these bases.
+            // A base snapshot also counts as checked if replaying an earlier history up to it produced the same state.
             let is_matched = |base: &Name| {
                 comparisons.iter().any(|own| match (&own.agreement, base) {
                     (Agreement::SameState(entries), Name::Base(_, base)) => {

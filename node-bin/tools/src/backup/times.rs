@@ -37,7 +37,8 @@ pub(super) fn ago(span: Duration) -> u64 {
     unix_ms(SystemTime::now()).saturating_sub(span.as_millis() as u64)
 }
 
-/// Formats a timestamp, rounding down. Exporting at the time that `log` shows for an entry therefore excludes it.
+/// Formats a timestamp, rounding down. As a result, an export at the time that `backup log` shows for an entry does not
+/// include that entry.
 pub(super) fn shown(unix_ms: u64) -> String {
     let time = Timestamp::from_second((unix_ms / 1000) as i64);
     time.map_or_else(|_| "?".into(), |time| time.to_string())

@@ -108,8 +108,8 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     })
 }
 
-/// Whether the file matches the members' data. A majority of all members must agree, because the file may come from a
-/// corrupt member.
+/// Whether the hash of the snapshot file matches the cluster's data. A single matching member is not enough, because
+/// the file may come from a corrupt member. A majority of all members must agree.
 fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, String> {
     let comparable = theirs
         .iter()

@@ -1,4 +1,4 @@
-//! Samples each member of a cluster twice.
+//! Samples the status and metrics of each cluster member twice, a few seconds apart.
 //!
 //! Invariant: members are queried concurrently and every request has a deadline, so an unresponsive member does not
 //! affect the results for the others.
@@ -37,7 +37,7 @@ const LIST: MemberListRequest = MemberListRequest {
     linearizable: false,
 };
 
-/// The members of a cluster and the routes to reach them.
+/// The members of a cluster, and the URLs and clients through which `doctor` reaches them.
 pub(super) struct Observer<'a> {
     connection: &'a Connection,
     connector: TlsConnector,
@@ -51,7 +51,8 @@ pub(super) struct Observer<'a> {
 
 /// One sample of a member's status and metrics.
 struct Observation<'a> {
-    /// The route that returned the status, and the revision in it. An error explains why only metrics are available.
+    /// The route over which the member returned its status, and the revision in that status. If only metrics are
+    /// available, this holds the reason.
     status: Result<(&'a Route, i64), String>,
     scrape: Scrape,
     unread: Option<String>,
@@ -172,7 +173,8 @@ impl Observer<'_> {
             is_learner: listed.is_learner,
             is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
             listed: list.map(|list| ids(list.members)),
-            // The certificates themselves are in the details.
+            // This value only indicates that the certificates were collected. Their validity periods are stored
+            // separately, in the member's `Details`.
             certificate_left: (is_all || tells).then_some(f64::INFINITY),
             is_open,
             hash,
@@ -203,7 +205,8 @@ impl Observer<'_> {
         let advertised = target.own.iter().map(|route| &route.url);
         for routes in [&target.given, &target.own] {
             let looks = routes.iter().map(async |route| {
-                // Behind a gateway, a second connection may reach a different member.
+                // Also try the advertised URLs for metrics. If `route` leads to a gateway, a second connection to it
+                // may reach a different member.
                 let others = advertised.clone().filter(|url| **url != route.url);
                 let urls = metrics.into_iter().chain([&route.url]).chain(others);
                 self.look_at(route, id, &urls.collect::<Vec<_>>()).await
@@ -322,7 +325,8 @@ fn add_status(reading: &mut Reading, status: &StatusResponse) {
         .downgrade_info
         .as_ref()
         .is_some_and(|info| info.enabled);
-    // Take alarms from the status, because the Alarm RPC writes to the Raft log even to list them.
+    // Take the alarms from the status response, because the Alarm RPC appends to the Raft log even when it only lists
+    // them.
     reading.alarms = status
         .errors
         .iter()

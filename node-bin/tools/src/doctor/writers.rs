@@ -21,7 +21,7 @@ use crate::{
 
 /// Number of revisions to read.
 const REVISIONS: i64 = 2000;
-/// Maximum number of keys or prefixes counted individually. Any others share one row.
+/// Maximum number of keys or prefixes that are counted individually. Any further ones are combined in one table row.
 const NAMES_MAX: usize = 100_000;
 /// Maximum displayed length of a key, in characters. Longer keys are truncated.
 const KEY_CHARS_MAX: usize = 100;

@@ -22,7 +22,8 @@ use super::{
 };
 use crate::{client::each_member, defragment::defragment_all, interruption};
 
-/// The workloads: their names, puts per second and clients for `perf`, and keys and clients for `datascale`.
+/// The workload sizes. Each row holds the accepted names, the puts per second and client count for `check perf`, and
+/// the key count and client count for `check datascale`.
 const LOADS: [(&[&str], u32, usize, u64, usize); 4] = [
     (&["s", "small"], 150, 50, 10_000, 50),
     (&["m", "medium"], 1_000, 200, 100_000, 200),
@@ -229,7 +230,7 @@ impl Load<'_> {
     async fn run(&self, clients: &[Client], answers: &mut Answers) {
         let next = Cell::new(Instant::now());
         let clients = clients.iter().map(|client| self.client(client, &next));
-        // Each client returns after every put, so that an interruption loses no results.
+        // Each future completes after a single put, so results are recorded immediately and survive an interruption.
         let mut clients: FuturesUnordered<_> = clients.collect();
         while let Some(ended) = clients.next().await {
             let Some((client, answer)) = ended else {

@@ -48,7 +48,8 @@ struct EndpointRow {
 }
 
 impl EndpointRow {
-    /// Builds a row from a response, which appears under `name` in JSON. The `fields` output starts with its header.
+    /// Builds a row from a response. In JSON, the response appears under the key `name`. In the `fields` format, the
+    /// row starts with the response header.
     fn new<R: Method>(
         cx: &Context,
         (endpoint, name): (&str, &str),
@@ -58,7 +59,7 @@ impl EndpointRow {
     ) -> EndpointRow {
         let json = message::json(R::PATH, &answer.encode_to_vec(), false).unwrap_or_default();
         let endpoint = message::quoted_json(endpoint);
-        // Every response starts with the header, so any response type can decode it.
+        // All response types have the same header, so an otherwise empty `AlarmResponse` can be used to format it.
         let header = AlarmResponse {
             header: *R::header(&mut answer),
             alarms: Vec::new(),
@@ -150,7 +151,8 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
     let read = read.await;
     let took = duration::format(began.elapsed());
     let error = match read {
-        // Permission denied still means healthy: a member returns it only after a quorum has confirmed the read.
+        // A permission error still shows that the member is healthy, because it is returned only after a quorum has
+        // confirmed the read.
         Err(error) if !is_status(&error, ApplyError::PermissionDenied) => terse(&error),
         _ => match member.call(AlarmRequest::default()).await {
             Err(_) => "Unable to fetch the alarm list".into(),

@@ -35,7 +35,7 @@ impl Failure {
         Failure::new(4, text)
     }
 
-    /// Adds the operation that failed to the message.
+    /// Adds `doing`, a description of the operation that failed, to the error message.
     pub(super) fn within(self, doing: &str) -> Failure {
         let text = format!("{doing} ({})", self.text);
         Failure { text, ..self }

@@ -63,7 +63,7 @@ pub(crate) async fn get(cx: Context) -> Outcome {
         if cx.format == Format::Simple {
             print(simple(&part))?;
         } else {
-            // The last chunk carries the remaining fields.
+            // The last chunk carries the response fields other than the key-value pairs.
             whole.kvs.append(&mut part.kvs);
             whole = RangeResponse {
                 kvs: whole.kvs,

@@ -50,8 +50,8 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
     }
 }
 
-/// Waits for the lock or leadership, for at most `limit` unless that is 0. Then runs the command, or prints the key and
-/// waits for a signal.
+/// Waits to acquire the lock or win the election, for at most `limit` (0 means no limit). Then runs the child command.
+/// If there is none, prints the key and waits for a signal.
 async fn hold(
     cx: &Context,
     value: Bytes,

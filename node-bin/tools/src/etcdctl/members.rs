@@ -146,7 +146,7 @@ pub(crate) async fn disarm(cx: Context) -> Outcome {
 async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
     let mut answer = cx.cluster.call(AlarmRequest::default()).await?;
     if action == AlarmAction::Deactivate {
-        // As in etcd's Go client, this response has no header.
+        // As in etcd's Go client, the combined response for the disarmed alarms has no header.
         let listed = mem::take(&mut answer);
         for AlarmMember { member_id, alarm } in listed.alarms {
             let request = AlarmRequest {

@@ -71,7 +71,7 @@ pub(crate) async fn make_mirror(cx: Context) -> Outcome {
 struct Mirror {
     destination: Client,
     prefix: Bytes,
-    /// Replaces `prefix` at the destination.
+    /// The prefix that keys get in the destination cluster, in place of `prefix`.
     new_prefix: Bytes,
     /// Maximum number of operations per transaction.
     operations_max: usize,

@@ -1,4 +1,5 @@
-//! The table of all commands. Names, options and defaults are those of etcdctl 3.6; [`files`] adds those of 3.5.
+//! The table of all commands. Names, options and defaults are those of etcdctl 3.6. The table also has the commands in
+//! [`files`], which come from etcdctl 3.5.
 
 use std::{ffi::OsString, ops::RangeInclusive};
 
@@ -208,7 +209,7 @@ const USER_ROLE: (&str, RangeInclusive<usize>) = ("USER ROLE", 2..=2);
 const MOST: &[Format] = &[Simple, Fields, Json, Protobuf];
 const NO_FIELDS: &[Format] = &[Simple, Json, Protobuf];
 const NO_PROTOBUF: &[Format] = &[Simple, Fields, Json, Table];
-/// Also used for commands that print the same text in every format.
+/// All output formats. This list is also used for commands that print the same text in every format.
 const ALL: &[Format] = &[Simple, Fields, Json, Protobuf, Table];
 
 #[rustfmt::skip]
@@ -251,7 +252,8 @@ const LOAD: Opt = text(Text::Load, "s", "Workload size: s, m, l or xl");
 const AUTO_COMPACT: Opt = switch(Switch::AutoCompact, "Compact the history after the test");
 const AUTO_DEFRAG: Opt = switch(Switch::AutoDefrag, "Defragment after the test");
 
-/// Runs a command that contacts members. The future is boxed to avoid monomorphizing the runtime for each command.
+/// Runs a command that contacts members. The future is boxed so that the code that runs it is compiled only once, and
+/// not once per command.
 macro_rules! wait {
     ($work:path) => {
         WithMembers(|prepared| prepared.run(|cx| Box::pin($work(cx))))

@@ -5,12 +5,12 @@
 //!
 //! Invariants:
 //! - Nothing is written without `--yes`, and nothing is ever deleted.
-//! - Each put is conditional on the revision at which its key was read, so no concurrent put is lost and the command is
-//!   idempotent.
+//! - Each put succeeds only if its key has not been modified since it was read. No concurrent write is lost, and the
+//!   command is idempotent.
 //! - Keys are written in their original creation order.
 //! - Values are copied from the history before the first write, so a compaction cannot stop the restore halfway.
 //! - Nothing is written if the keys would exceed the quota that the member reports; see [`space`].
-//! - All keys are held in memory, but only one batch of values.
+//! - All keys are held in memory, but only one batch of values is in memory at a time.
 
 mod batches;
 mod command_line;
@@ -58,7 +58,7 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
         let text = "--yes needs --rev or --from; without all three, undelete finds the revision";
         return Err(Failure::arguments(text));
     }
-    // The user may have no permissions outside the prefixes.
+    // Probe with a key from the first prefix, because the user may have no permissions outside the prefixes.
     let probe = RangeRequest {
         key: prefix(first).0,
         count_only: true,
@@ -66,7 +66,8 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
     };
     let header = cx.cluster.call(probe).await?.header;
     let begun = header.unwrap_or_default().revision;
-    // The probe has ruled out a wrong endpoint. The remaining requests are large and must survive an election.
+    // The probe has shown that the endpoint works, so use a longer timeout from here on. The remaining requests are
+    // large, and may have to wait for a leader election.
     let timeout = cx.connection.limit().unwrap_or(LONG);
     cx.cluster = cx.cluster.with_timeout(timeout);
     match (revision, file) {
@@ -109,7 +110,7 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
     };
     let (mut verdicts, mut bytes, mut shortage) = (Vec::with_capacity(keys.len()), 0, None);
     let work = async {
-        // Every run starts with a dry run, which computes the total size.
+        // Always do a dry run first, to compute the total size of the writes.
         let planned = if is_dry_run {
             &mut verdicts
         } else {
@@ -122,7 +123,8 @@ async fn restore(cx: &Context, prefixes: &[Bytes], mut source: Source, begun: i6
         }
         Ok::<_, Failure>(())
     };
-    // A signal handler cannot be uninstalled, so a dry run installs none: a signal must stop its long listing.
+    // A dry run installs no signal handler. The handler could not be removed again, and would keep a signal from
+    // stopping the long list of keys that a dry run prints.
     let interrupted = (!is_dry_run).then(|| interruption(&[])).transpose()?;
     let ended = tokio::select! {
         ended = work => ended,

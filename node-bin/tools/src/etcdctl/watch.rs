@@ -42,7 +42,7 @@ pub(crate) async fn watch(cx: Context) -> Outcome {
         return interactive(cx, &named).await;
     }
     let (request, command) = request(&cx.given, &named)?;
-    // Never changes, because only interactive mode requests progress notifications.
+    // Nothing is ever sent on this channel, because only interactive mode requests progress notifications.
     let (_reports, asked) = watch::channel(());
     follow(&cx, Watch::new(&cx.cluster, request), &command, asked).await?;
     Err(Failure::new(5, "watch is canceled by the server"))
@@ -94,8 +94,8 @@ async fn follow(
 ) -> Outcome {
     let mut watch = watch.resume_as_go();
     loop {
-        // Like upstream etcdctl, wait for members that are down but not for a leader, because a script may have other
-        // endpoints to try.
+        // Like upstream etcdctl, keep retrying while members are down. Fail if the member has no leader, because the
+        // calling script may have other endpoints to try.
         let next = wait_out(async || watch.next().await, |error| !error.is_leaderless());
         let mut response = tokio::select! {
             response = next => response?,

@@ -1,6 +1,8 @@
-//! Chooses the most recent recoverable state, and cross-checks it by rebuilding the same state from an older base.
+//! Chooses the most recent database state that can be recovered. A state is built by replaying the WAL onto a *base*,
+//! such as the database file or a received snapshot. It is then cross-checked by building it again from an older base.
 //!
-//! The second rebuild replays the entries, so it reveals differences that checking against the WAL alone would miss.
+//! The second build applies the WAL entries again, so it reveals differences that merely checking a base against the
+//! WAL would miss.
 
 use std::{cmp::Reverse, path::Path};
 
@@ -13,11 +15,11 @@ use crate::progress;
 /// Number of entries applied per commit.
 const STEP_ENTRIES: usize = 10_000;
 
-/// A state built by replaying entries onto a base.
+/// A database state that was built by replaying WAL entries onto a base.
 pub(super) struct Candidate<'e> {
     pub base: &'e Base,
     pub store: Rebuilt,
-    /// Number of applied entries that no hard state marks as committed.
+    /// Number of applied entries that no Raft `HardState` record marks as committed.
     pub unmarked: usize,
     /// Whether this member was the only voter, in which case the unmarked entries also count as committed.
     pub is_alone: bool,
@@ -27,13 +29,13 @@ pub(super) struct Candidate<'e> {
     pub failures: Vec<String>,
 }
 
-/// The result of a comparison.
+/// The result of comparing two states that were built from different bases.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Comparison {
     Same,
     /// The other state ends earlier, and both have the same keys at its last revision.
     SameKeysAt(i64),
-    /// The states differ in the named respect.
+    /// The states differ. The string names what differs, such as "the revision".
     Differs(&'static str),
 }
 
@@ -56,14 +58,15 @@ pub(super) struct Choice<'e> {
 }
 
 impl<'e> Choice<'e> {
-    /// Returns the best intact state, or `None` if no state has any content. An unverified state with more revisions
-    /// takes precedence, because it may well be correct. With `salvage`, so does a newer damaged state.
+    /// Returns the best database state, or `None` if no state has any content. This is normally the most recent intact
+    /// state. An unverified state is chosen instead if it has more revisions, because it may well be correct. With
+    /// `salvage`, a damaged state is also chosen if it is newer.
     pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
             .map(|base| (self.evidence.reach(base), base))
             .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
             .collect();
-        // The sort is stable, so the newest state of `db` wins ties.
+        // The sort is stable, so in a tie the newest state from the `db` file stays first.
         ranked.sort_by_key(|(reach, base)| Reverse((*reach, base.index())));
         let (mut whole, mut damaged): (Vec<_>, Vec<_>) =
             ranked.into_iter().partition(|(_, base)| base.is_whole());
@@ -79,7 +82,8 @@ impl<'e> Choice<'e> {
             whole.retain(|(_, other)| {
                 other.index() < first.base.index() && other.detached.is_none()
             });
-            // Prefer the oldest base, which takes the most data from the WAL, where every record has a checksum.
+            // Prefer the oldest base for the cross-check. More of its data then comes from the WAL, where every record
+            // has a checksum.
             let end = self.evidence.log.committed.keys().last().copied();
             whole.sort_by_key(|(reach, other)| (Reverse(end.min(Some(*reach))), other.index()));
             best = Some(match first_of(&whole) {
@@ -87,7 +91,7 @@ impl<'e> Choice<'e> {
                 None => first,
             });
         }
-        // A state whose position in the WAL is unknown has a reach of 0, but may still be the newest.
+        // `reach` returns 0 for a base whose position in the WAL is unknown, but such a base may still be the newest.
         let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
         let revision = best.as_ref().map(Candidate::revision);
         damaged.retain(|(its, base)| {
@@ -167,8 +171,8 @@ impl<'e> Choice<'e> {
     }
 }
 
-/// Returns `first` if both agree. Otherwise returns the candidate with more revisions, because stale pages are missing
-/// records, or `witness` on a tie.
+/// Chooses between two candidates, and returns `first` if they agree. Otherwise returns the one with more revisions,
+/// because a database with stale pages is missing records. If both have equally many, returns `witness`.
 fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
     let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness))?;
     let is_refuted =

@@ -1,4 +1,4 @@
-//! Reads a member's files and finds the base states onto which its WAL can be replayed.
+//! Reads a member's files and finds the *bases*: the database states onto which its WAL can be replayed.
 
 use std::{
     fs, io,
@@ -36,14 +36,14 @@ pub(super) struct Evidence {
     pub findings: Vec<(PathBuf, String)>,
 }
 
-/// A state onto which entries are replayed.
+/// A database state onto which WAL entries can be replayed.
 pub(super) struct Base {
     /// Where the state came from, for the report.
     pub name: String,
     /// Whether flaws in this state are expected and not a sign of damage. For example, etcd's commits overwrite the
     /// older state in a healthy database file.
     pub is_spare: bool,
-    /// `None` for the empty state before the first entry.
+    /// The result of scanning the database, or `None` for the empty state before the first entry.
     pub survey: Option<Survey>,
     /// If set, the reason why the WAL must not be replayed onto this state.
     pub detached: Option<String>,
@@ -91,12 +91,13 @@ impl Evidence {
             snapshots: Vec::new(),
             findings: Vec::new(),
         };
-        // Open the database first, because its lock reveals a running member.
+        // Open the database first, because its file lock shows whether the member is still running.
         let has_database = evidence.database(&snap_dir.join("db"))?;
         if salvage::is_in_use(&RealDisk, &wal_dir) {
             return Err(RepairError::Running(wal_dir));
         }
-        // In a restored database, the older state is the original backup, whose index refers to a different WAL.
+        // Keep only the newest state of a database that was restored from a backup. Its older state is the backup
+        // itself, whose applied index refers to a different WAL.
         let newest = evidence.bases.first().filter(|newest| newest.is_whole());
         if (newest.and_then(Base::stored)).is_some_and(Stored::is_restored) {
             evidence.bases.truncate(1);
@@ -130,13 +131,14 @@ impl Evidence {
                 "there is no log; if it is elsewhere, set --wal-dir",
             );
         }
-        // A foreign WAL could be intact on its own, and would yield the data of the wrong cluster.
+        // Reject a WAL that belongs to another cluster. It could be intact, and replaying it would recover the wrong
+        // data.
         let sound = evidence.bases.first().filter(|base| base.has_sound_pages());
         let is_foreign = |stored: &Stored| !stored.is_restored() && evidence.is_foreign(stored);
         if is_apart && sound.and_then(Base::stored).is_some_and(is_foreign) {
             return Err(RepairError::OtherLog(wal_dir));
         }
-        // The server leaves this file empty while a restored database runs with its own WAL.
+        // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
         let started = fs::metadata(snap_dir.join("db.started"));
         let is_own_log = started.map_or(!is_apart, |file| file.len() == 0);
         let mut bases = std::mem::take(&mut evidence.bases);
@@ -154,7 +156,8 @@ impl Evidence {
             (base.checked_from, base.doubt) =
                 proof.map_or_else(|doubt| (None, Some(doubt)), |first| (first, None));
         }
-        // The entries for an old received database may have been purged from the WAL. That is not damage.
+        // An old database that was received as a snapshot may be unverifiable only because its entries have been purged
+        // from the WAL. Do not report that as damage.
         let whole = bases.iter().filter(|base| base.is_whole());
         let newest = whole.map(Base::index).max();
         for base in &mut bases[own_states..] {
@@ -254,13 +257,14 @@ impl Evidence {
         self.log.committed.values().chain(&self.log.uncommitted)
     }
 
-    /// Whether the WAL contains the entire history. A restored member's WAL also starts at index 1, but it has a
-    /// snapshot in term 1, and the restored data exists only in the database.
+    /// Whether replaying the WAL onto an empty database reproduces all of the member's data. This is not true for a
+    /// member that was restored from a backup: its WAL starts at index 1, but the restored data exists only in the
+    /// database. Such a member is recognized by a snapshot in term 1.
     fn begins_empty(&self) -> bool {
         let recorded = self.log.snapshots.iter().map(|s| (s.index, s.term));
         let saved = self.snapshots.iter().flat_map(|s| &s.metadata);
         let mut snapshots = recorded.chain(saved.map(|s| (s.index, s.term)));
-        // A gap in the first segment could hide that snapshot record.
+        // If the first WAL segment is damaged, the record of a snapshot in term 1 may have been lost.
         let is_first = |file: &Path| file.ends_with(format!("{0:016x}-{0:016x}.wal", 0));
         let has_hole =
             |(file, flaw): &(PathBuf, Flaw)| is_first(file) && !matches!(flaw, Flaw::End(_));
@@ -274,7 +278,8 @@ impl Evidence {
                 .any(Stored::is_restored)
     }
 
-    /// Returns the reason why the WAL does not belong to this state, if any, using the same rules as server startup.
+    /// Checks whether the WAL belongs to this database, using the same rules as server startup. Returns the reason if
+    /// it does not.
     fn difference(&self, survey: &Survey, is_own_log: bool) -> Option<String> {
         let (stored, log) = (&survey.stored, &self.log);
         let (index, term) = stored.applied();

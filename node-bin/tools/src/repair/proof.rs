@@ -1,10 +1,10 @@
-//! Verifies a state with intact pages against the WAL.
+//! Verifies the contents of a database whose pages are intact, by comparing them with the WAL.
 //!
 //! Intact pages are not enough: a lost write leaves a stale page with a valid checksum, and pages written by etcd have
 //! no checksums at all.
 //!
-//! Invariant: a state passes only if the WAL contains its last applied entry, and the entries up to that point agree
-//! with its records.
+//! Invariant: a database passes only if the WAL contains the last entry that the database applied, and the entries up
+//! to that point agree with the database's records.
 
 use kvstore::{
     OpenError,
@@ -13,7 +13,7 @@ use kvstore::{
 use raft_node::wal::salvage::{Flaw, LogRemains};
 use transport_core::raftpb::Entry;
 
-/// Why a state with intact pages may still be wrong.
+/// Why a database with intact pages may still hold wrong data.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Doubt {
     #[error("it cannot be checked against the log")]
@@ -36,7 +36,8 @@ pub(super) enum Doubt {
     Mismatch(#[from] Mismatch),
 }
 
-/// Returns the first entry that the state was checked against, or `None` if a snapshot has replaced all its entries.
+/// Checks a database against the WAL. Returns the index of the first entry that was compared, or `None` if a snapshot
+/// has replaced all the entries that the database applied.
 pub(super) fn check(log: &LogRemains, survey: &Survey) -> Result<Option<u64>, Doubt> {
     let (index, term) = survey.stored.applied();
     // A database may be ahead of the last hard state.

@@ -47,7 +47,7 @@ pub(super) fn findings(evidence: &Evidence) -> String {
     let mut listed = Vec::new();
     for base in evidence.bases.iter().filter(|base| !base.is_spare) {
         let (name, flaws) = (&base.name, flaws(base));
-        // The states of one file share most pages.
+        // The states in one database file share most of their pages, so avoid listing the same flaws twice.
         if flaws != listed {
             lines.extend(
                 flaws

@@ -1,7 +1,7 @@
-//! Discovers the members of a cluster and the routes to them.
+//! Discovers the members of a cluster and the client URLs at which they can be reached.
 //!
-//! Invariant: passwords and tokens are sent only to the specified endpoints, and to member URLs that are at least as
-//! secure.
+//! Invariant: passwords and tokens are sent only to the endpoints that the user specified, and to advertised member
+//! URLs that are at least as secure as those endpoints.
 
 use std::{net::IpAddr, slice};
 
@@ -89,7 +89,7 @@ impl<'a> Observer<'a> {
             let term = list.header.unwrap_or_default().raft_term;
             (term, list.members.len())
         };
-        // A gRPC proxy lists itself, and has no peer URL.
+        // Ignore the member list of a gRPC proxy. A proxy lists itself as the member, without a peer URL.
         let is_real = |list: &&MemberListResponse| {
             list.members
                 .iter()
@@ -189,7 +189,8 @@ impl<'a> Observer<'a> {
             false => "",
         };
         let failure = ToolError::Doctor(format!("no member could be asked: {reasons}{renew}"));
-        // Either the password is wrong, or the other endpoints would just fail in the same way again.
+        // Give up if authentication failed, or if no endpoint accepted a connection. Further requests would fail in the
+        // same way.
         let is_hopeless = |error: &Error| matches!(error.cause(), Error::Connect { .. });
         if errors.iter().any(|error| matches!(error, Error::Login(_)))
             || errors.iter().all(is_hopeless)

@@ -15,7 +15,8 @@ use transport_http::{
 use super::{Observer, REASON_CHARS_MAX, unix_time};
 use crate::client::SHORT;
 
-/// Maximum size of a metrics response. Typical ones are a few hundred kB. A larger one is treated as unreadable.
+/// Maximum size of a metrics response, which is typically a few hundred kB. A response above the limit is treated as
+/// unreadable.
 const METRICS_BYTES_MAX: usize = 16 << 20;
 
 /// The metrics of a member at one moment.

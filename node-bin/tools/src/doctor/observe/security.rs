@@ -34,9 +34,11 @@ impl Observer<'_> {
         named.collect()
     }
 
-    /// Returns the certificates that a member presents in TLS handshakes, by flag name, and whether the list is
-    /// complete. `tells` means that the member reports its peer certificate in its metrics, as node-bin does. Its peer
-    /// port is then not probed, which keeps a rejected connection out of its log.
+    /// Returns the certificates that a member presents in TLS handshakes, keyed by flag name, and whether the list is
+    /// complete.
+    ///
+    /// `tells` is true if the member reports its peer certificate in its metrics, as node-bin does. In that case the
+    /// peer port is not probed, because the member would log the probe as a rejected connection.
     pub(super) async fn shown_certificates(
         &self,
         target: &Target,
@@ -81,11 +83,12 @@ impl Observer<'_> {
         let urls = target.listed.client_urls.iter();
         let urls = urls.filter_map(|url| self.connection.url(url).ok());
         let exposed = urls.filter(|url| !is_local(url) || is_everywhere(url));
-        // Prefer a plain HTTP URL: if any URL allows anonymous access, that one does.
+        // Prefer a plain HTTP URL, which is at least as open to anonymous clients as an HTTPS URL.
         let Some(exposed) = exposed.min_by_key(PeerUrl::is_https) else {
             return Some(false);
         };
-        // All URLs with the same scheme have the same access rules, and a forwarded port may be the only route.
+        // A member applies the same access rules to all URLs with the same scheme. Probe `working` if its scheme
+        // matches, because the member may be reachable only through a forwarded port.
         let is_known = working.is_https() == exposed.is_https();
         let stranger = self
             .connection

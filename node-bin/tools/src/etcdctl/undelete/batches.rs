@@ -4,7 +4,7 @@
 //! Clients cannot query a member's transaction limits, so a rejected batch is halved and the batch size grows again
 //! after each success. Halving also isolates any key that is too large or changes constantly.
 //!
-//! Invariant: a batch starts only after every earlier key has a verdict.
+//! Invariant: a batch starts only after the outcome (the verdict) of every earlier key is known.
 
 use std::{
     collections::BTreeSet,
@@ -57,15 +57,15 @@ pub(super) struct Batches<'a> {
 
 /// The result of one attempt at a batch.
 enum Attempt {
-    /// The verdicts for the batch's leading keys (at least one), and the space that their writes use.
+    /// The verdicts for the first keys of the batch (at least one key), and the database space that their writes use.
     Done(Vec<Verdict>, u64),
     /// Nothing was written. If the batch has only one key, this is its verdict.
     Refused(Verdict),
 }
 
 impl Batches<'_> {
-    /// Appends each key's verdict as soon as it is carried out, so that the caller has the verdicts even after an
-    /// interruption. Returns the estimated database space that the writes use.
+    /// Restores the keys, and returns the estimated database space that the writes use. Each key's verdict is recorded
+    /// as soon as the key has been processed, so the caller has the verdicts even after an interruption.
     pub(super) async fn run(
         &self,
         keys: &[ListedKey],
@@ -89,7 +89,8 @@ impl Batches<'_> {
         Ok(total_bytes)
     }
 
-    /// A write that got no response may have been applied, or may still be. Its guards make retrying safe.
+    /// Attempts a batch, retrying after transient errors. A transaction that got no response may have been applied, or
+    /// may be applied later. Retrying it is safe, because it writes only if the keys are unchanged.
     async fn attempt_with_retries(&self, position: usize, keys: &[ListedKey]) -> Outcome<Attempt> {
         let (begun, mut has_warned) = (Instant::now(), false);
         loop {

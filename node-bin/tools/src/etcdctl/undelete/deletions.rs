@@ -6,7 +6,8 @@ use kvstore::pb::mvccpb::{Event, event::EventType};
 
 use super::verdict::is_lock;
 
-/// Maximum number of recent deletions to list, and of older deletions that are listed because they are larger.
+/// Limits for the list of deletions: the number of recent deletions, and the number of older deletions that are
+/// included because they are larger.
 const LISTED_MAX: usize = 10;
 const LARGEST_MAX: usize = 3;
 /// Maximum number of revisions with deletions to track. The oldest are dropped first.
@@ -62,12 +63,14 @@ impl Deletions {
         }
     }
 
-    /// Returns the most recent and the largest deletions after a revision, newest last, and the number omitted.
+    /// Returns the most recent and the largest deletions since revision `after`, newest last. Also returns the number
+    /// of deletions that were left out.
     pub(super) fn last(self, after: i64) -> (Vec<Deletion>, usize) {
         let all = self.by_revision.into_values();
         let mut all: Vec<_> = all.filter(|it| it.first_revision > after).collect();
         if all.len() > LISTED_MAX {
-            // Keep the latest deletion separate, because it is the most likely mistake.
+            // Do not merge the latest deletion into a series, because it is the one that the user most likely wants to
+            // undo.
             let newest = all.pop();
             all = joined(all);
             all.extend(newest);
@@ -85,7 +88,8 @@ impl Deletions {
     }
 }
 
-/// Merges single-key deletions that occur close together. Kubernetes deletes a namespace's objects this way.
+/// Merges single-key deletions that occur close together into a series. For example, Kubernetes deletes the objects of
+/// a namespace one at a time.
 fn joined(deletions: Vec<Deletion>) -> Vec<Deletion> {
     let (mut all, mut open) = (Vec::new(), None::<Deletion>);
     for next in deletions {
@@ -93,7 +97,8 @@ fn joined(deletions: Vec<Deletion>) -> Vec<Deletion> {
             |series: &&mut Deletion| next.first_revision - series.last_revision <= GAP_MAX;
         match open.as_mut().filter(is_near) {
             _ if next.keys > 1 => all.push(next),
-            // At the revision before the series, this key is missing or has an older value.
+            // This key was written after the series began. Restoring the revision before the series would not bring
+            // back its last value, so list it separately.
             Some(series) if next.written >= series.first_revision => all.push(next),
             Some(series) => {
                 series.last_revision = next.last_revision;

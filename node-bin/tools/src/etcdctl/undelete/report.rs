@@ -28,7 +28,7 @@ const VERDICTS: [(Verdict, &str, &str); 9] = [
 
 pub(super) struct Report<'a> {
     pub keys: &'a [ListedKey],
-    /// One verdict for each key, in order. A run that stops early has fewer verdicts than keys.
+    /// One verdict for each key, in order. If the command stopped early, there are fewer verdicts than keys.
     pub verdicts: &'a [Verdict],
     pub revision: i64,
     /// The estimated database space used by all writes.

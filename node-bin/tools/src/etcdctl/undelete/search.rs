@@ -83,7 +83,8 @@ fn described(deletion: &Deletion, is_hex: bool) -> String {
     }
 }
 
-/// Adds the events of a prefix up to revision `newest`. Returns the oldest revision that can be read.
+/// Reads the events under a prefix up to revision `newest`, and collects the deletions. Returns the oldest revision
+/// that can still be read.
 async fn scan(
     cx: &Context,
     begin: &[u8],
@@ -122,7 +123,8 @@ async fn scan(
     Ok(oldest)
 }
 
-/// Returns the next events, or a progress notification up to `newest` that follows an idle period.
+/// Returns the next watch response. If the watch is idle, requests a progress notification, and returns it only if it
+/// has reached revision `newest`.
 async fn next(
     cluster: &Client,
     key: &Bytes,
@@ -149,8 +151,8 @@ async fn next(
 
 /// Waits until the member has had time to send more of the history.
 ///
-/// etcd 3.4.16 sends progress notifications even for a watch that has not caught up. However, it does not create
-/// watches while it is reading history, so creating one acts as a barrier.
+/// etcd 3.4.16 sends progress notifications even for a watch that has not caught up. However, it does not create new
+/// watches while it is reading history. Creating a second watch therefore waits until that read has finished.
 async fn silence(cluster: &Client, key: &Bytes) -> Result<(), Error> {
     sleep(QUIET).await;
     cluster.key(key).watch().await.map(drop)

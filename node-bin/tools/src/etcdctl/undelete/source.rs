@@ -26,8 +26,8 @@ use crate::{
 pub(super) const KEYS_MAX: usize = 128;
 /// Number of keys in the first page of a listing.
 const PAGE_KEYS: i64 = 1000;
-/// Pages grow with the key count. A member counts all remaining keys for each page, so fixed-size pages would take
-/// quadratic time.
+/// Each page after the first holds at least `1 / PAGES` of the remaining keys. A member counts all remaining keys for
+/// each page, so listing with fixed-size pages would take quadratic time.
 const PAGES: i64 = 32;
 
 pub(super) enum Source {
@@ -127,7 +127,8 @@ impl Source {
         Ok(())
     }
 
-    /// Returns the leading records of a batch, at least one. The batch starts at this position in [`keys`](Self::keys).
+    /// Returns the records for the first keys of a batch, at least one. `position` is the index of the batch's first
+    /// key in [`keys`](Self::keys).
     pub(super) async fn records(
         &self,
         position: usize,

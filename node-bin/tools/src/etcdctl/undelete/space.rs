@@ -23,7 +23,8 @@ const FILLED_BYTES: u64 = PAGE_BYTES * 9 / 10;
 const ROW_OVERHEAD_BYTES: u64 = 64;
 /// The estimate is increased by `1 / MARGIN_DIVISOR` to cover branch pages and pages that are not yet reusable.
 const MARGIN_DIVISOR: u64 = 16;
-/// Headroom for one batch. The quota check adds the request size to the file size, even if the file has free pages.
+/// Space reserved for one batch, in bytes. The member's quota check adds the request size to the database file size,
+/// even if the file has free pages.
 const REQUEST_BYTES_MAX: u64 = 3 << 19;
 
 /// Estimates the database space for a record, assuming its neighbors are the same size. A bbolt leaf holds at least two
@@ -35,8 +36,8 @@ pub(super) fn stored_bytes(record: &KeyValue) -> u64 {
     bytes + bytes / MARGIN_DIVISOR
 }
 
-/// Explains why `bytes` more do not fit into the member's quota, or returns `None` if they do. If the quota is unknown,
-/// it only prints a warning.
+/// Explains why writing another `bytes` bytes would exceed the member's quota, or returns `None` if they fit. If the
+/// quota is unknown, prints a warning and returns `None`.
 pub(super) async fn shortage(cluster: &Client, bytes: u64) -> Option<String> {
     if bytes == 0 {
         return None;
@@ -52,7 +53,7 @@ pub(super) async fn shortage(cluster: &Client, bytes: u64) -> Option<String> {
         }
         Err(error) => format!("cannot check whether the keys fit into the space quota: {error}"),
     };
-    // The work must continue without a terminal.
+    // Keep working even if the terminal is gone.
     let _ = writeln!(io::stderr(), "Warning: {warning}");
     None
 }

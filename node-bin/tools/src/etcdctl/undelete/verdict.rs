@@ -2,7 +2,8 @@
 
 use kvstore::pb::mvccpb::KeyValue;
 
-/// A key is unlikely to end by coincidence in a lease ID with this many hexadecimal digits.
+/// Minimum number of hexadecimal digits for a lease ID to count as long. A key is unlikely to end in such an ID by
+/// coincidence.
 const LONG_ID_DIGITS: usize = 8;
 
 /// The decision for one key from the source.
@@ -46,7 +47,7 @@ impl Rules {
             Some(present) if present.value == old.value => Verdict::Unchanged,
             Some(present) if Some(present.mod_revision) > self.overwrites_up_to => Verdict::Changed,
             _ if is_lock(old) => Verdict::Lock,
-            // A key exists only as long as its lease does.
+            // Overwriting the key would detach it from its current lease, which determines its lifetime.
             Some(present) if present.lease != 0 && present.lease != old.lease => Verdict::Held,
             Some(_) => Verdict::Overwrite,
             None => Verdict::Create,
