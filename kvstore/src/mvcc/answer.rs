@@ -124,7 +124,7 @@ impl Answer {
     }
 
     /// Returns two counts for logging. The first is the number of records in the response, or the number of results for
-    /// a transaction. The second is the number of keys found or deleted.
+    /// a transaction. The second is the number of keys found or deleted, or 0 for a transaction.
     pub fn counts(&self) -> (usize, i64) {
         self.counts
     }

@@ -109,8 +109,8 @@ impl Rebuilt {
     }
 
     pub(super) fn non_key_state(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
-        /// Shorter TTLs are compared as this value, because each member raises them to a minimum that depends on its
-        /// flags.
+        /// Lease TTLs below this value are treated as equal, because each member raises short TTLs to a minimum that
+        /// depends on its flags.
         const TTL_MIN_S: i64 = 100;
         let reader = self.store.reader();
         let (view, auth, leases) = (reader.last_commit(), reader.auth(), reader.leases());

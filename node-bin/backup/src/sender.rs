@@ -128,8 +128,9 @@ impl Destination {
     }
 
     /// Fails with [`Lost`] if the bucket no longer holds the history. The sender has no read access, so it checks by
-    /// trying to create `info` again, which succeeds only if the object is gone. A failed request never proves a loss,
-    /// because a proxy may return 404 while the storage service restarts.
+    /// trying to create `info` again. If the object is reported as new, the history was lost, unless the bucket
+    /// overwrites existing objects. A failed request never proves a loss, because a proxy may return 404 while the
+    /// storage service restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         let is_new = self.create_info(history, info);
         self.doubts.fetch_add(is_new.is_err().into(), Relaxed);

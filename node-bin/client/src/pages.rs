@@ -43,8 +43,8 @@ impl Client {
     /// missed or seen twice.
     ///
     /// An idle watch receives a progress notification (a response without events) at the server's
-    /// `--watch-progress-notify-interval`, which defaults to 10 minutes. The watch resumes from the last notification,
-    /// so only a compaction past that revision can make it fail.
+    /// `--watch-progress-notify-interval`, which defaults to 10 minutes. After a reconnect, the watch resumes from the
+    /// last event or notification that it received, so compacting older revisions does not affect it.
     ///
     /// # Errors
     /// Same as [`Pages::next`] and [`watch_prefix`](Self::watch_prefix).

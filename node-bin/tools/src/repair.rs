@@ -96,7 +96,7 @@ pub(crate) struct Repair {
     /// Accept a state with missing or unverified records if it is newer than every intact state
     #[arg(long)]
     salvage: bool,
-    /// Also apply the final WAL entries that are not marked as committed, which may have been acknowledged to clients
+    /// Also apply the final WAL entries that are not marked as committed; clients may have seen them succeed
     #[arg(long)]
     uncommitted: bool,
 }

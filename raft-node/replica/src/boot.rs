@@ -372,8 +372,8 @@ impl Boot<'_> {
         }
     }
 
-    /// Plans a restart. No response is required, because the other members may be down too, or another cluster may have
-    /// taken over their URLs.
+    /// Plans a restart. Proceeds even if no other member responds, because they may be down too, or another cluster may
+    /// have taken over their URLs.
     async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<BootPlan, StartError> {
         let (mut reports, _) = self.ask(urls).await;
         check_not_replaced(cluster, &reports)?;

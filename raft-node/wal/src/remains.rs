@@ -17,7 +17,7 @@ use crate::disk::{
     Disk, DiskError, During, ZERO_STEP_BYTES, is_full, parent, read_full, zero_fill,
 };
 
-/// Returns the offset at which the non-zero data in the segment ends. `offset` is the end of the valid records, and is
+/// Returns an offset after which the segment contains only zeros. `offset` is the end of the valid records, and is
 /// returned unchanged if only zeros follow it.
 ///
 /// # Errors

@@ -122,7 +122,7 @@ impl<B: ServerBackend> Services<B> {
         })
     }
 
-    /// Closes client streams because the fault in `behind` is keeping the member from catching up with the cluster.
+    /// Closes client streams when the member cannot keep up with the cluster. `behind` is the fault that caused this.
     /// Pass `None` to accept new streams again.
     pub(crate) fn send_streams_away(&self, behind: Option<Trouble>) {
         self.interruptions.set_behind(behind);

@@ -3,7 +3,7 @@
 //!
 //! This module implements both the leader's handlers and the followers' response parsing. Requests carry no user,
 //! because the member that received the client's request checks permissions. Invariant: status 404 means that the lease
-//! does not exist, and members do not retry it.
+//! does not exist, so the forwarding member does not retry the request.
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode};

@@ -288,7 +288,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     entry("del", ("KEY [END]", 1..=2), MOST, wait!(keys::delete),
         "Deletes a key, or all keys in the range [KEY, END)", &[
             PREFIX, FROM_KEY, PREV_KV,
-            switch(Switch::Range, "Delete a range without the two-second delay"),
+            switch(Switch::Range, "Delete a range immediately, instead of warning and waiting two seconds"),
         ]),
     entry("undelete", NONE, &[Simple, Json], wait!(undelete::undelete),
         "Restores deleted keys. Without --rev or --from, lists the most recent deletions", &[
