@@ -139,18 +139,18 @@ async fn handle<B: ServerBackend>(
                 read => read?,
             }
         };
-        services
-            .answer(method.path, &mut caller, &mut requests)
-            .await
+        let answer = services.answer(method.path, &mut caller, &mut requests);
+        Ok((answer.await?, caller.account().clone()))
     };
     match call.await {
-        Ok(Answered::Pieces(pieces)) => response::in_pieces(method.response, *pieces),
-        Ok(Answered::Whole(Reply::One(framed))) => {
+        Ok((Answered::Pieces(pieces), _)) => response::in_pieces(method.response, *pieces),
+        Ok((Answered::Whole(Reply::One(framed)), _)) => {
             let response = response::unary(services.backend.offload(), method.response, framed);
             response.await.unwrap_or_else(|error| errors.unary(&error))
         }
-        Ok(Answered::Whole(Reply::Stream(reply))) => {
-            response::stream(method.response, reply, errors).await
+        Ok((Answered::Whole(Reply::Stream(reply)), account)) => {
+            let resources = (services.backend.offload(), account);
+            response::stream(method.response, reply, errors, resources).await
         }
         Err(error) if method.is_streaming => errors.of_stream(&error),
         Err(error) => errors.unary(&error),

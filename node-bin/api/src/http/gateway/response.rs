@@ -2,19 +2,17 @@
 //!
 //! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk.
 
-use std::{
-    convert::Infallible,
-    future::poll_fn,
-    pin::Pin,
-    task::{Context, Poll, ready},
-};
+use std::{convert::Infallible, future::poll_fn};
 
 use axum::body::Body;
 use bytes::{Buf, Bytes};
+use futures_util::stream::{empty, unfold};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use http_body::Frame;
 use node_go::http::{JSON, build_response};
-use node_member::offload::Offload;
+use node_member::{
+    in_flight::{Account, Kind, PIECE_BYTES},
+    offload::{DiskThreads, Offload},
+};
 use node_schema::Message;
 use tonic::Code;
 
@@ -72,18 +70,29 @@ pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
     errors: Errors,
+    (offload, account): (&Offload, Account),
 ) -> Response<Body> {
     let frames = match poll_fn(|context| reply.poll_next(context)).await {
         Next::Messages(frames) => frames,
-        Next::End(Ok(())) => return Response::new(Body::new(Lines::default())),
+        Next::End(Ok(())) => return Response::new(Body::from_stream(empty::<Result<Bytes, Infallible>>())),
         Next::End(Err(error)) => return errors.of_stream(&error),
     };
     let lines = Lines {
-        reply: Some((message, reply)),
+        message,
+        reply,
         frames,
-        errors,
+        account,
+        threads: offload.disk().clone(),
     };
-    let mut response = Response::new(Body::new(lines));
+    let lines = unfold(Some(lines), move |lines| async move {
+        let mut lines = lines?;
+        let (line, rest) = match lines.next().await {
+            Ok(line) => (line?, Some(lines)),
+            Err(error) => (errors.line(&error), None),
+        };
+        Some((Ok::<_, Infallible>(line), rest))
+    });
+    let mut response = Response::new(Body::from_stream(lines));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     succeeded(response)
 }
@@ -101,60 +110,60 @@ fn succeeded(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// The body of a streaming response: one line per message.
-#[derive(Default)]
 struct Lines {
-    /// The response type and the running RPC, or `None` once it has ended.
-    reply: Option<(&'static Message, Box<ReplyStream>)>,
+    message: &'static Message,
+    reply: Box<ReplyStream>,
     /// Messages that have not been written yet, each with its gRPC prefix.
     frames: Bytes,
-    errors: Errors,
+    account: Account,
+    threads: DiskThreads,
 }
 
-impl http_body::Body for Lines {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let lines = &mut *self;
-        let Some((message, reply)) = &mut lines.reply else {
-            return Poll::Ready(None);
-        };
-        if lines.frames.is_empty() {
-            match ready!(reply.poll_next(context)) {
-                Next::Messages(frames) => lines.frames = frames,
-                Next::End(outcome) => {
-                    lines.reply = None;
-                    let line = outcome.err().map(|error| lines.errors.line(&error));
-                    return Poll::Ready(line.map(|line| Ok(Frame::data(line.into()))));
-                }
+impl Lines {
+    /// Returns the next line, or `None` if the RPC has completed successfully.
+    async fn next(&mut self) -> Result<Option<Vec<u8>>, ServerError> {
+        if self.frames.is_empty() {
+            match poll_fn(|context| self.reply.poll_next(context)).await {
+                Next::Messages(frames) => self.frames = frames,
+                Next::End(outcome) => return outcome.map(|()| None),
             }
         }
-        let line = result_line(message, &mut lines.frames).unwrap_or_else(|malformed| {
-            lines.reply = None;
-            lines.errors.line(&internal(malformed))
+        let result = frames::split_first(&mut self.frames).ok_or(to_json::Malformed);
+        let (message, result) = (self.message, result.map_err(internal)?);
+        let size = result.len();
+        let convert = move || result_line(message, &result).map_err(internal);
+        if size <= SMALL_BYTES_MAX {
+            return convert().map(Some);
+        }
+        // A line holds an entire revision, which can take milliseconds to convert. With hundreds of watchers, doing
+        // that here would delay everything else on this thread, including probes.
+        let memory = self.account.charge(Kind::Answer, json_bytes(size));
+        let permit = self.account.take(Kind::Read, PIECE_BYTES).await?;
+        let converted = self.threads.try_run(move || {
+            let _permit = permit;
+            (convert(), memory)
         });
-        Poll::Ready(Some(Ok(Frame::data(line.into()))))
+        let (line, _memory) = converted.await?;
+        line.map(Some)
     }
 }
 
-/// Removes the first message from `frames` and converts it.
-fn result_line(message: &Message, frames: &mut Bytes) -> Result<Vec<u8>, to_json::Malformed> {
-    let result = frames::split_first(frames).ok_or(to_json::Malformed)?;
+/// Converts one message of a streaming response.
+fn result_line(message: &Message, result: &[u8]) -> Result<Vec<u8>, to_json::Malformed> {
     let mut line = Vec::with_capacity(json_bytes(result.len()));
     line.extend_from_slice(b"{\"result\":");
-    to_json::write(message, &result, &mut line)?;
+    to_json::write(message, result, &mut line)?;
     line.extend_from_slice(b"}\n");
     Ok(line)
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use http_body_util::BodyExt;
-    use kvstore::pb::etcdserverpb::LeaseKeepAliveResponse;
+    use kvstore::pb::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
     use node_config::MetricsDetail;
+    use node_member::in_flight::InFlight;
     use node_telemetry::metrics::Metrics;
 
     use super::*;
@@ -168,20 +177,19 @@ mod tests {
         http::gateway::routes::method,
     };
 
-    /// A keep-alive call that responds with these ids and ends with this outcome.
-    fn reply(ids: &'static [i64], outcome: Result<(), ServerError>) -> Box<ReplyStream> {
+    /// A streaming RPC that sends these messages and ends with this outcome.
+    fn replying<A: prost::Message + 'static>(
+        messages: Vec<A>,
+        outcome: Result<(), ServerError>,
+    ) -> Box<ReplyStream> {
         let metrics = Metrics::new().unwrap();
         let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
         let method = grpc.method("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
         let remote = ([127, 0, 0, 1], 9).into();
         let record = Record::begin(method, remote, SlowAfter::NEVER);
-        let serve = |responses: Responses<LeaseKeepAliveResponse>| async move {
-            for id in ids {
-                let response = LeaseKeepAliveResponse {
-                    id: *id,
-                    ..Default::default()
-                };
-                responses.send(&response).await?;
+        let serve = |responses: Responses<A>| async move {
+            for message in messages {
+                responses.send(&message).await?;
             }
             outcome
         };
@@ -197,15 +205,25 @@ mod tests {
         frames
     }
 
+    /// Responds to a keep-alive RPC.
+    async fn respond(ids: &'static [i64], outcome: Result<(), ServerError>) -> Response<Body> {
+        let message = method("lease/keepalive").unwrap().response;
+        let resources = (&Offload::on_current_runtime(), account());
+        let renewed = |&id| LeaseKeepAliveResponse {
+            id,
+            ..Default::default()
+        };
+        let reply = replying(ids.iter().map(renewed).collect(), outcome);
+        stream(message, reply, Errors::default(), resources).await
+    }
+
+    fn account() -> Account {
+        InFlight::default().account(([127, 0, 0, 1], 9).into())
+    }
+
     #[tokio::test]
     async fn each_response_is_a_frame_and_a_late_error_is_the_last_one() {
-        let message = method("lease/keepalive").unwrap().response;
-        let response = stream(
-            message,
-            reply(&[1, 2], Err(ServerError::NoLeader)),
-            Errors::default(),
-        )
-        .await;
+        let response = respond(&[1, 2], Err(ServerError::NoLeader)).await;
         assert_eq!(response.status(), 200);
         let expected = [
             "{\"result\":{\"ID\":\"1\"}}\n",
@@ -214,18 +232,40 @@ mod tests {
         ];
         assert_eq!(frames(response).await, expected);
 
-        let response = stream(
-            message,
-            reply(&[], Err(ServerError::NoLeader)),
-            Errors::default(),
-        )
-        .await;
+        let response = respond(&[], Err(ServerError::NoLeader)).await;
         assert_eq!(response.status(), 503);
         assert_eq!(frames(response).await, [expected[2]]);
-        let response = stream(message, reply(&[], Ok(())), Errors::default()).await;
+        let response = respond(&[], Ok(())).await;
         assert_eq!(
             (response.status(), frames(response).await),
             (StatusCode::OK, vec![])
         );
+    }
+
+    #[tokio::test]
+    async fn a_large_response_waits_for_a_permit_and_is_still_one_frame() {
+        let text = "x".repeat(2 * SMALL_BYTES_MAX);
+        let reasons = ["first".to_string(), text, "last".to_string()];
+        let expected = (reasons.clone())
+            .map(|reason| format!("{{\"result\":{{\"cancel_reason\":\"{reason}\"}}}}\n"));
+        let responses = reasons.map(|cancel_reason| WatchResponse {
+            cancel_reason,
+            ..Default::default()
+        });
+        let (offload, account) = (Offload::on_current_runtime(), account());
+        let message = method("watch").unwrap().response;
+        let reply = replying(responses.into(), Ok(()));
+        let resources = (&offload, account.clone());
+        let response = stream(message, reply, Errors::default(), resources).await;
+
+        let all_permits = account.charge(Kind::Read, 1 << 30);
+        let mut body = response.into_body();
+        let first = body.frame().await.unwrap().unwrap();
+        assert_eq!(first.into_data().unwrap(), expected[0]);
+        assert!(body.frame().now_or_never().is_none());
+        assert!(!account.is_quiet(Kind::Answer));
+        drop(all_permits);
+        assert_eq!(frames(Response::new(body)).await, expected[1..]);
+        assert!(account.is_quiet(Kind::Answer) && account.is_quiet(Kind::Read));
     }
 }
