@@ -5,13 +5,14 @@
 //! HTTP/1.1 with hyper. The `http2` module uses `h2`, the library underneath hyper, directly, which reduces the CPU
 //! time of a put by 20% compared with hyper's server.
 //!
-//! Invariant: [`serve`] joins all connection and stream tasks, and they finish within the shutdown timeout. A
-//! connection with no open request is closed if the connection limit has been reached and a new client is waiting. A
-//! connection is also closed if its first request does not arrive in time.
+//! Invariant: [`serve`] joins all connection and stream tasks, and they finish within the shutdown timeout. If the
+//! connection limit has been reached and a new client is waiting, a connection is closed if it is idle or its client
+//! has stopped reading. A connection is also closed if its first request does not arrive in time.
 
 mod answer;
 mod authority;
 mod coalescing;
+mod delivery;
 mod hpack;
 mod http1;
 mod http2;
@@ -19,18 +20,12 @@ mod keepalive;
 pub(crate) mod opening;
 mod outgoing;
 mod security;
+mod slot;
 mod socket;
 mod websocket;
 mod windows;
 
-use std::{
-    future::{Future, pending},
-    io,
-    net::SocketAddr,
-    pin::{Pin, pin},
-    sync::Arc,
-    time::Duration,
-};
+use std::{future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
 use futures_util::future::BoxFuture;
@@ -47,24 +42,19 @@ use node_member::{
     in_flight::{Account, InFlight},
 };
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{
-    net::TcpStream,
-    sync::Semaphore,
-    time::{Instant, sleep_until, timeout, timeout_at},
-};
+use tokio::{net::TcpStream, sync::Semaphore, time::timeout_at};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::Service;
-use transport_http::{
-    ConnectionLimit, ConnectionPermit, HandshakeFailures,
-    net::{Accepted, BoxIo},
-};
+use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::Accepted};
 
 use self::{
     answer::{Arrival, Respond, answer},
+    delivery::{Socket, TrackedSocket},
     http2::Http2,
     keepalive::Keepalive,
     outgoing::Piece,
     security::HttpConnection,
+    slot::{ConnectionSlot, EVICTED, EarlyEnd, NO_REQUEST},
     socket::StallGuard,
     windows::Windows,
 };
@@ -86,11 +76,6 @@ pub use self::security::Security;
 const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
 /// How long open RPCs have to finish during shutdown.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a client that never sent a request has to close its connection after being asked to.
-const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
-/// How long an idle client has to close its connection when it is evicted. This is short because a new connection is
-/// waiting to take its place.
-const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
 /// Maximum size of an HTTP/2 request's headers, in bytes. It has to leave room for auth tokens in the metadata.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 /// Flood protection: a connection is closed if either of two counts exceeds this limit. The first counts streams that
@@ -247,8 +232,8 @@ impl<B: ServerBackend> Port<B> {
     async fn next_connection(
         &self,
         listener: &mut PeerListener,
-    ) -> io::Result<(BoxIo, SocketAddr, ConnectionPermit)> {
-        let (stream, remote): (BoxIo, _) = match listener {
+    ) -> io::Result<(Box<dyn Socket>, SocketAddr, ConnectionPermit)> {
+        let (stream, remote): (Box<dyn Socket>, _) = match listener {
             PeerListener::Socket(ListeningSocket::Tcp(listener)) => {
                 let (stream, mut remote) = listener.accept().await?;
                 // An IPv6 socket reports IPv4 clients as `::ffff:10.0.0.1`.
@@ -263,7 +248,8 @@ impl<B: ServerBackend> Port<B> {
                 let Some(Accepted { remote, handshake }) = given.recv().await else {
                     return pending().await;
                 };
-                (handshake.await.map_err(io::Error::other)?, remote)
+                let stream = handshake.await.map_err(io::Error::other)?;
+                (Box::new(stream), remote)
             }
             PeerListener::Socket(ListeningSocket::Unix(socket)) => {
                 let (stream, remote) = socket.accept().await?;
@@ -275,15 +261,14 @@ impl<B: ServerBackend> Port<B> {
 
     async fn connection(
         self: Arc<Self>,
-        stream: BoxIo,
+        stream: Box<dyn Socket>,
         remote: SocketAddr,
         permit: ConnectionPermit,
     ) -> Result<(), EarlyEnd> {
-        let slot = ConnectionSlot {
-            due: Instant::now() + self.options.first_request_deadline,
-            permit,
-        };
-        let opening = self.endpoint.security.open(stream, remote);
+        let account = self.in_flight.account(remote);
+        let socket = TrackedSocket::new(stream, account.clone());
+        let slot = ConnectionSlot::new(socket, permit, &self.options, &self.stop);
+        let opening = self.endpoint.security.open(slot.socket.io(), remote);
         let opening = self.options.failures.watch(remote, opening);
         let opening = timeout_at(slot.due, opening);
         let opened = tokio::select! {
@@ -297,7 +282,6 @@ impl<B: ServerBackend> Port<B> {
             is_http2,
             client,
         } = opened.map_err(|_| NO_REQUEST)??;
-        let account = self.in_flight.account(remote);
         if is_http2 {
             let (port, permit) = (Arc::clone(&self), slot.permit.clone());
             let of_calls = account.clone();
@@ -317,7 +301,7 @@ impl<B: ServerBackend> Port<B> {
             let io = StallGuard::new(io.with_valid_authorities(), account.clone());
             let tasks = self.tasks.clone();
             let connection = Http2::new(io, self.http2(), keepalive, tasks, &account, start);
-            self.drive(connection, &slot, |connection| {
+            slot.drive(connection, |connection| {
                 connection.get_mut().graceful_shutdown()
             })
             .await
@@ -336,44 +320,6 @@ impl<B: ServerBackend> Port<B> {
         let wide = Arc::clone(&self.wide_windows);
         let windows = Windows::new(&mut options, self.in_flight.bytes(), wide);
         (options, windows)
-    }
-
-    /// Drives a connection until it closes, or until the grace period after a shutdown or eviction has elapsed.
-    /// Dropping the connection terminates its streams.
-    async fn drive<C, E>(
-        &self,
-        connection: C,
-        slot: &ConnectionSlot,
-        shut_down: impl FnOnce(Pin<&mut C>),
-    ) -> Result<(), EarlyEnd>
-    where
-        C: Future<Output = Result<(), E>>,
-        E: Into<EarlyEnd>,
-    {
-        let mut connection = pin!(connection);
-        // Polling a cancellation token takes its lock. Each connection uses its own child token, so that connections do
-        // not contend for one lock.
-        let stop = self.stop.child_token();
-        let (deadline, late) = tokio::select! {
-            biased;
-            ended = connection.as_mut() => return ended.map_err(Into::into),
-            () = stop.cancelled() => (self.options.shutdown_deadline, "calls were still open at the shutdown deadline"),
-            () = slot.overdue() => (GOODBYE_DEADLINE, NO_REQUEST),
-            () = slot.permit.evicted() => match slot.permit.is_pending() {
-                true => return Err(EVICTED.into()),
-                false => (EVICTION_DEADLINE, EVICTED),
-            },
-        };
-        shut_down(connection.as_mut());
-        let mut ended = timeout(deadline, connection.as_mut()).await;
-        if ended.is_err() && !stop.is_cancelled() && slot.permit.is_in_use() {
-            // A request arrived while we were asking the client to disconnect, so give it time to finish.
-            ended = timeout(self.options.shutdown_deadline, connection).await;
-        }
-        match ended {
-            Ok(ended) => ended.map_err(Into::into),
-            Err(_) => Err(late.into()),
-        }
     }
 
     fn open(
@@ -452,28 +398,6 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
         .with_time(TCP_KEEPALIVE)
         .with_interval(TCP_KEEPALIVE);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
-}
-
-/// The reason a connection was closed early, for logging.
-type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
-
-const NO_REQUEST: &str = "no request within the deadline";
-const EVICTED: &str = "closed because there are too many connections";
-
-/// A connection's permit under the connection limit, and the deadline for its first request.
-struct ConnectionSlot {
-    permit: ConnectionPermit,
-    due: Instant,
-}
-
-impl ConnectionSlot {
-    /// Resolves at the deadline if no request has arrived by then. Otherwise it never resolves.
-    async fn overdue(&self) {
-        sleep_until(self.due).await;
-        if !self.permit.is_pending() {
-            pending().await
-        }
-    }
 }
 
 fn is_client_error(error: &io::Error) -> bool {

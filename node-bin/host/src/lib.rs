@@ -3,13 +3,16 @@
 //!
 //! Members and the proxies share this crate. It is independent of Raft and of the etcd API.
 
-#![forbid(unsafe_code)]
+// Only `send_queue` is exempt.
+#![deny(unsafe_code)]
 
 #[doc(hidden)]
 pub mod disk;
 pub mod listen;
 pub mod memory;
 pub mod open_files;
+#[doc(hidden)]
+pub mod send_queue;
 pub mod systemd;
 #[doc(hidden)]
 pub mod threads;

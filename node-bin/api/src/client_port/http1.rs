@@ -13,7 +13,13 @@ use node_member::{backend::ServerBackend, in_flight::Account};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{ConnectionSlot, EarlyEnd, Port, outgoing::Outgoing, socket::StallGuard, websocket};
+use super::{
+    Port,
+    outgoing::Outgoing,
+    slot::{ConnectionSlot, EarlyEnd},
+    socket::StallGuard,
+    websocket,
+};
 use crate::{grpc::caller::ClientInfo, http::gateway};
 
 /// Timeout for reading a request's headers, which is also the idle timeout.
@@ -60,10 +66,8 @@ impl<B: ServerBackend> Port<B> {
             .header_read_timeout(HEAD_DEADLINE)
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();
-        self.drive(connection, &slot, |connection| {
-            connection.graceful_shutdown()
-        })
-        .await?;
+        slot.drive(connection, |connection| connection.graceful_shutdown())
+            .await?;
 
         let Some((call, upgrade)) = switched.lock().take() else {
             return Ok(());
@@ -73,6 +77,6 @@ impl<B: ServerBackend> Port<B> {
         let session = websocket::serve(io, |body| respond(call.map(|()| body)));
         // The WebSocket session is boxed so that it does not inflate every connection's future. It needs no shutdown
         // callback, because shutdown already ends streaming RPCs.
-        self.drive(Box::pin(session), &slot, |_| ()).await
+        slot.drive(Box::pin(session), |_| ()).await
     }
 }

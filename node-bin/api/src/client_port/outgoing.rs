@@ -42,6 +42,7 @@ pub(super) struct Piece {
 
 impl Piece {
     pub(super) fn new(bytes: Bytes, account: &Account) -> Piece {
+        account.transfer().unwritten.fetch_add(1, Relaxed);
         Piece {
             share: account.charge(Kind::Answer, bytes.len() + FRAME_BYTES),
             bytes,
@@ -79,6 +80,8 @@ impl Buf for Piece {
 
 impl Drop for Piece {
     fn drop(&mut self) {
+        let transfer = self.share.account().transfer();
+        transfer.unwritten.fetch_sub(1, Relaxed);
         if let Some((progress, weight)) = &self.progress {
             progress.unwritten.fetch_sub(*weight, SeqCst);
             progress.sender.wake();

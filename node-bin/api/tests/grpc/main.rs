@@ -7,6 +7,7 @@ mod budget;
 mod cluster;
 mod disk;
 mod election;
+mod eviction;
 mod kv;
 mod lease;
 mod lock;
@@ -61,6 +62,8 @@ const RECEIVE_MAX: usize = 200_000;
 
 /// Length of the response of `/large`. It exceeds the buffers of a socket.
 const LARGE_BYTES: usize = 64 << 20;
+/// Length of the response of `/medium`. It fits into the send queue of a socket.
+const MEDIUM_BYTES: usize = 60_000;
 
 /// A test server on a loopback port.
 struct Server {
@@ -148,6 +151,7 @@ impl Server {
             security: Security::Plain,
             http: gateway::router(services.clone())
                 .route("/version", get(|| async { "three" }))
+                .route("/medium", get(|| async { vec![b'm'; MEDIUM_BYTES] }))
                 .route("/large", get(|| async { vec![0_u8; LARGE_BYTES] })),
         };
         let served = serve_within(in_flight.clone(), listener, endpoint, options, stop.clone());

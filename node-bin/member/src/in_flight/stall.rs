@@ -26,6 +26,8 @@ pub struct Transfer {
     /// The value of `writes` at the time a chunk was queued, for the newest chunk that has been at least partly written
     /// to the socket.
     pub newest_written: AtomicU64,
+    /// Number of response chunks that are waiting to be written.
+    pub unwritten: AtomicU64,
 }
 
 /// Monitors the progress of one request or connection. Its timer only runs while the server is waiting for the client.

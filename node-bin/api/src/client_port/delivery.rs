@@ -1,0 +1,211 @@
+//! Delivery tracking: whether a connection's responses have reached its client, and if not, whether they are moving.
+//!
+//! A request ends when its response has been handed to the HTTP library. The data may then still wait for the HTTP/2
+//! flow-control window, in the TLS buffer, or in the socket's send queue. Closing the connection would lose it, even in
+//! the last case: the kernel answers the client's next window update with a reset.
+//!
+//! The socket is wrapped underneath TLS, so one mechanism covers all protocols. The send queue is only queried when the
+//! port is at its connection limit.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use node_host::send_queue;
+use node_member::in_flight::Account;
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::{TcpStream, UnixStream},
+    time::Instant,
+};
+use transport_http::{
+    Delivery,
+    net::{BoxIo, Io},
+};
+
+/// How long a sample that found undelivered data is reused. Without this, each admission at the connection limit would
+/// cost a system call for every slow client.
+const SAMPLE_LIFETIME: Duration = Duration::from_millis(50);
+
+/// An accepted connection.
+pub(super) trait Socket: Io {
+    /// The length of the send queue, in bytes.
+    fn queued(&self) -> usize;
+}
+
+impl Socket for TcpStream {
+    fn queued(&self) -> usize {
+        send_queue::length(self)
+    }
+}
+
+impl Socket for UnixStream {
+    fn queued(&self) -> usize {
+        send_queue::length(self)
+    }
+}
+
+impl Socket for BoxIo {
+    fn queued(&self) -> usize {
+        0
+    }
+}
+
+/// A socket that is shared between its connection and the connection limit. It closes when it is dropped.
+pub(super) struct TrackedSocket {
+    state: Mutex<State>,
+    account: Account,
+}
+
+struct State {
+    socket: Box<dyn Socket>,
+    activity: Activity,
+    /// Whether the last write would have blocked, in which case the layers above still hold its data.
+    is_blocked: bool,
+    sample: Sample,
+}
+
+/// The traffic on a socket so far.
+#[derive(Clone, Copy)]
+pub(super) struct Activity {
+    pub(super) written: u64,
+    /// When data was last written, or was last seen on its way to the client.
+    pub(super) sent_at: Instant,
+    pub(super) read_at: Instant,
+}
+
+/// The most recent observation of the output.
+struct Sample {
+    taken_at: Instant,
+    written: u64,
+    queued: usize,
+    /// When the output was first seen in this state, or `None` if everything had been delivered.
+    waiting_since: Option<Instant>,
+}
+
+impl TrackedSocket {
+    pub(super) fn new(socket: Box<dyn Socket>, account: Account) -> Arc<TrackedSocket> {
+        let now = Instant::now();
+        let state = Mutex::new(State {
+            socket,
+            activity: Activity {
+                written: 0,
+                sent_at: now,
+                read_at: now,
+            },
+            is_blocked: false,
+            sample: Sample {
+                taken_at: now,
+                written: 0,
+                queued: 0,
+                waiting_since: None,
+            },
+        });
+        Arc::new(TrackedSocket { state, account })
+    }
+
+    /// Returns the handle through which the connection reads and writes.
+    pub(super) fn io(self: &Arc<Self>) -> BoxIo {
+        Box::new(TrackedIo(Arc::clone(self)))
+    }
+
+    pub(super) fn activity(&self) -> Activity {
+        self.state.lock().activity
+    }
+}
+
+impl Delivery for TrackedSocket {
+    /// The wait starts with the first call that finds undelivered data, because earlier progress is unknown.
+    fn waiting_for(&self) -> Option<Duration> {
+        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let last = &state.sample;
+        if let Some(since) = last.waiting_since
+            && now < last.taken_at + SAMPLE_LIFETIME
+        {
+            return Some(now - since);
+        }
+        let written = state.activity.written;
+        let is_drained = last.queued == 0 && last.written == written;
+        let queued = if is_drained { 0 } else { state.socket.queued() };
+        let has_moved = (last.written, last.queued) != (written, queued);
+        let has_chunks = self.account.transfer().unwritten.load(Relaxed) > 0;
+        let waiting_since = (queued > 0 || state.is_blocked || has_chunks)
+            .then(|| last.waiting_since.filter(|_| !has_moved).unwrap_or(now));
+        state.sample = Sample {
+            taken_at: now,
+            written,
+            queued,
+            waiting_since,
+        };
+        let since = waiting_since?;
+        state.activity.sent_at = now;
+        Some(now - since)
+    }
+}
+
+struct TrackedIo(Arc<TrackedSocket>);
+
+impl State {
+    fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.is_blocked = written.is_pending();
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.activity.written += bytes as u64;
+            self.activity.sent_at = Instant::now();
+        }
+        written
+    }
+}
+
+impl AsyncRead for TrackedIo {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = self.0.state.lock();
+        let read = Pin::new(&mut state.socket).poll_read(cx, buffer);
+        if read.is_ready() {
+            state.activity.read_at = Instant::now();
+        }
+        read
+    }
+}
+
+impl AsyncWrite for TrackedIo {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.0.state.lock();
+        let written = Pin::new(&mut state.socket).poll_write(cx, bytes);
+        state.record_write(written)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.0.state.lock();
+        let written = Pin::new(&mut state.socket).poll_write_vectored(cx, slices);
+        state.record_write(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.state.lock().socket.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.state.lock().socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.state.lock().socket).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,167 @@
+//! A connection's slot under the connection limit, and the ways in which the server closes a connection: at shutdown,
+//! when no request arrives, and by eviction.
+//!
+//! Invariant: an evicted connection stays open for as long as its client keeps accepting a response, unless the server
+//! shuts down.
+
+use std::{
+    future::pending,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use transport_http::{ConnectionLimit, ConnectionPermit, Delivery};
+
+use super::{ServerOptions, delivery::TrackedSocket};
+
+/// How long a client that never sent a request has to close its connection after being asked to.
+const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
+/// How long an idle client has to close its connection when it is evicted. This is short because a new connection is
+/// waiting to take its place.
+const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
+/// Upper bound on the size of the frames that ask a client to disconnect. Any further output is a response.
+const GOODBYE_BYTES_MAX: u64 = 1 << 10;
+
+/// The reason a connection was closed early, for logging.
+pub(super) type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
+
+pub(super) const NO_REQUEST: &str = "no request within the deadline";
+pub(super) const EVICTED: &str = "closed because there are too many connections";
+const STILL_OPEN: &str = "calls were still open at the shutdown deadline";
+
+/// A connection's socket, its permit under the connection limit, and its deadlines.
+pub(super) struct ConnectionSlot {
+    /// Declared before the permit, so that the descriptor is closed before another connection is admitted.
+    pub(super) socket: Arc<TrackedSocket>,
+    pub(super) permit: ConnectionPermit,
+    /// The deadline for the first request.
+    pub(super) due: Instant,
+    stop: CancellationToken,
+    shutdown_deadline: Duration,
+}
+
+impl ConnectionSlot {
+    pub(super) fn new(
+        socket: Arc<TrackedSocket>,
+        permit: ConnectionPermit,
+        options: &ServerOptions,
+        stop: &CancellationToken,
+    ) -> ConnectionSlot {
+        permit.report(Arc::<TrackedSocket>::downgrade(&socket));
+        ConnectionSlot {
+            socket,
+            permit,
+            due: Instant::now() + options.first_request_deadline,
+            // Polling a cancellation token takes its lock. Each connection uses its own child token, so that
+            // connections do not contend for one lock.
+            stop: stop.child_token(),
+            shutdown_deadline: options.shutdown_deadline,
+        }
+    }
+
+    /// Drives a connection until it closes, or until the grace period after a shutdown or eviction has elapsed.
+    /// Dropping the connection terminates its streams.
+    pub(super) async fn drive<C, E>(
+        &self,
+        connection: C,
+        shut_down: impl FnOnce(Pin<&mut C>),
+    ) -> Result<(), EarlyEnd>
+    where
+        C: Future<Output = Result<(), E>>,
+        E: Into<EarlyEnd>,
+    {
+        let mut connection = pin!(connection);
+        let grace = tokio::select! {
+            biased;
+            ended = connection.as_mut() => return ended.map_err(Into::into),
+            () = self.stop.cancelled() => Some((self.shutdown_deadline, STILL_OPEN)),
+            () = self.overdue() => Some((GOODBYE_DEADLINE, NO_REQUEST)),
+            () = self.permit.evicted() => None,
+        };
+        let Some((deadline, late)) = grace else {
+            // Boxed so that it does not inflate every connection's future.
+            return Box::pin(self.evict(connection, shut_down)).await;
+        };
+        shut_down(connection.as_mut());
+        let mut ended = timeout(deadline, connection.as_mut()).await;
+        if ended.is_err() && !self.stop.is_cancelled() && self.permit.is_in_use() {
+            // A request arrived while we were asking the client to disconnect, so give it time to finish.
+            ended = timeout(self.shutdown_deadline, connection).await;
+        }
+        match ended {
+            Ok(ended) => ended.map_err(Into::into),
+            Err(_) => Err(late.into()),
+        }
+    }
+
+    /// Resolves at the deadline if no request has arrived by then. Otherwise it never resolves.
+    async fn overdue(&self) {
+        sleep_until(self.due).await;
+        if !self.permit.is_pending() {
+            pending().await
+        }
+    }
+
+    /// Closes a connection that the limit has chosen for eviction.
+    ///
+    /// An empty send queue does not prove that the client has its response, which may be in the client's receive buffer
+    /// or in a proxy. HTTP/2 provides that proof: the connection ends when the client acknowledges the PING that follows
+    /// GOAWAY. Until then, a client that was recently active is given more time.
+    async fn evict<C, E>(
+        &self,
+        mut connection: Pin<&mut C>,
+        shut_down: impl FnOnce(Pin<&mut C>),
+    ) -> Result<(), EarlyEnd>
+    where
+        C: Future<Output = Result<(), E>>,
+        E: Into<EarlyEnd>,
+    {
+        let is_brief = |pause: Duration| pause < ConnectionLimit::STALLED_AFTER;
+        let waiting = self.socket.waiting_for();
+        if self.permit.is_pending() || !waiting.is_none_or(is_brief) {
+            return Err(EVICTED.into());
+        }
+        let before = self.socket.activity();
+        shut_down(connection.as_mut());
+        // A request may cross the GOAWAY, so a response can start after the connection was chosen.
+        let is_delivering = || {
+            let written = self.socket.activity().written - before.written;
+            (waiting.is_some() || written > GOODBYE_BYTES_MAX)
+                && self.socket.waiting_for().is_some_and(is_brief)
+        };
+        let is_active = || {
+            let active_at = before.sent_at.max(self.socket.activity().read_at);
+            self.permit.is_in_use() || is_brief(active_at.elapsed())
+        };
+        let closed = async {
+            let mut grace_from = Instant::now();
+            loop {
+                if let Ok(ended) = timeout(EVICTION_DEADLINE, connection.as_mut()).await {
+                    ended.map_err(Into::<EarlyEnd>::into)?;
+                    break;
+                }
+                if is_delivering() {
+                    grace_from = Instant::now();
+                } else if !is_active() || grace_from.elapsed() >= self.shutdown_deadline {
+                    return Err::<(), EarlyEnd>(EVICTED.into());
+                }
+            }
+            while is_delivering() {
+                sleep(EVICTION_DEADLINE).await;
+            }
+            Ok(())
+        };
+        let stopped = async {
+            self.stop.cancelled().await;
+            sleep(self.shutdown_deadline).await;
+        };
+        tokio::select! {
+            biased;
+            closed = closed => closed,
+            () = stopped => Err(STILL_OPEN.into()),
+        }
+    }
+}
