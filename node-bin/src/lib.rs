@@ -11,16 +11,16 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod embed;
 #[doc(hidden)]
 pub mod life;
-mod old_paths;
 pub mod start;
 pub mod tools;
 
 pub use node_api::{grpc::error::ServerError, local_client::LocalClient};
 pub use node_config as config;
 
-pub use self::embed::Member;
 #[doc(hidden)]
-pub use self::old_paths::*;
+pub use self::compat::*;
+pub use self::embed::Member;

@@ -32,6 +32,7 @@ mod apply;
 mod backpressure;
 pub mod bootstrap;
 mod classify;
+mod compat;
 mod conf_change;
 mod config;
 mod damage;
@@ -61,6 +62,8 @@ mod waiters;
 mod wal_loop;
 mod yielding;
 
+#[allow(deprecated, reason = "released")]
+pub use compat::lend_thread;
 pub use config::NodeConfig;
 pub use damage::Damage;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
@@ -74,8 +77,6 @@ pub use raft_node_wal::{self as wal, disk, snap};
 pub use recovery::StartError;
 pub use state_machine::{ConfChangeVerdict, StateMachine};
 pub use status::{Leadership, Role, Status};
-#[allow(deprecated, reason = "released")]
-pub use threads::lend_thread;
 pub use transport::Transport;
 pub use transport_core::metrics::{Metric, SharedRecorder};
 #[doc(no_inline)]

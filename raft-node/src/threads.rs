@@ -35,10 +35,6 @@ const IN_PROGRESS_MIN: usize = 32;
 /// Minimum number of unwritten entries at which the WAL loop yields before a write.
 const UNWRITTEN_MIN: usize = 8;
 
-/// Does nothing, because the node performs all writes on its own thread.
-#[deprecated(note = "it has no effect; remove the call, and the extra thread of the runtime")]
-pub fn lend_thread(_runtime: &Handle) {}
-
 /// Handles to a node's task and threads, which are joined at shutdown.
 pub(crate) struct Running {
     pub task: task::JoinHandle<()>,

@@ -6,6 +6,8 @@
 
 #[cfg(feature = "failpoints")]
 pub use self::installed::{Failpoints, install, reached};
+#[allow(deprecated, reason = "released")]
+pub use crate::compat::may_wait;
 
 /// Declares a failpoint. Use the name of the corresponding failpoint in etcd.
 ///
@@ -45,18 +47,8 @@ macro_rules! failpoint {
     ($($point:tt)*) => {};
 }
 
-/// Returns whether the installed handler may block a thread that reaches a failpoint.
-#[deprecated(note = "no thread of the server depends on this any more")]
-#[inline]
-pub fn may_wait() -> bool {
-    #[cfg(feature = "failpoints")]
-    return installed::may_wait();
-    #[cfg(not(feature = "failpoints"))]
-    false
-}
-
 #[cfg(feature = "failpoints")]
-mod installed {
+pub(crate) mod installed {
     use std::sync::OnceLock;
 
     static INSTALLED: OnceLock<&'static dyn Failpoints> = OnceLock::new();
@@ -81,7 +73,7 @@ mod installed {
         INSTALLED.get()?.reached(name)
     }
 
-    pub(super) fn may_wait() -> bool {
+    pub(crate) fn may_wait() -> bool {
         INSTALLED
             .get()
             .is_some_and(|failpoints| failpoints.may_wait())

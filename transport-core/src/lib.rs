@@ -89,6 +89,7 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod failpoint;
 pub mod frame;
 pub mod handshake;

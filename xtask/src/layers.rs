@@ -7,6 +7,7 @@
 //!    beside it; in tests it may be `foo/mod.rs`, where cargo needs that.
 //! 5. The lock file of the fuzz targets, which are a workspace of their own, is up to date.
 //! 6. `cargo xtask test CRATE` builds dependencies with the features that they have in the whole workspace.
+//! 7. Nothing imports from a crate's `compat` module, except to export an item under its released path.
 //!
 //! With a revision, only the imports of that revision are checked.
 
@@ -17,7 +18,7 @@ use std::{collections::BTreeSet, fs};
 use anyhow::{Result, bail};
 use xtask::workspace;
 
-use self::modules::{Arrow, Modules};
+use self::modules::{Arrow, COMPAT, Modules};
 
 /// The parts of some folders, from top to bottom. Parts on the same line do not import each other.
 const ORDERS: &[(&str, &str)] = &[
@@ -227,6 +228,16 @@ pub fn layers(revision: Option<String>) -> Result<()> {
 fn import_problems(orders: &[(&str, &str)], arrows: &BTreeSet<Arrow>) -> Vec<String> {
     let (mut problems, mut others) = (Vec::new(), Vec::new());
     for arrow in arrows {
+        if arrow.to == COMPAT {
+            problems.push(format!(
+                "{} imports from {COMPAT}, which only serves released APIs",
+                arrow.file
+            ));
+            continue;
+        }
+        if arrow.from == COMPAT {
+            continue;
+        }
         let Some((_, order)) = orders.iter().find(|(folder, _)| *folder == arrow.folder) else {
             others.push(arrow);
             continue;
@@ -354,6 +365,15 @@ mod tests {
         assert_eq!(problems("left", "right").len(), 1);
         assert_eq!(problems("new", "low"), ["new is not in the list of src"]);
         assert_eq!(problems("top", "new"), ["new is not in the list of src"]);
+    }
+
+    #[test]
+    fn compat_is_above_all_other_parts() {
+        for orders in [&[("src", "top")][..], &[]] {
+            let problems = |from, to| import_problems(orders, &[arrow("src", from, to)].into());
+            assert_eq!(problems("compat", "top"), [""; 0]);
+            assert_eq!(problems("top", "compat").len(), 1);
+        }
     }
 
     #[test]

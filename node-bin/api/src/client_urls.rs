@@ -39,6 +39,8 @@ use crate::{
     http::{access::Access, endpoints::Endpoints, gateway},
 };
 
+pub use crate::compat::serve_router;
+
 /// How often a self-healing member checks whether it has been promoted from learner to voter.
 const PROMOTION_POLL: Duration = Duration::from_millis(50);
 
@@ -293,16 +295,6 @@ async fn mark_secure(mut request: Request) -> Request {
 
 /// Serves an HTTP router without gRPC until the future is dropped. The future is boxed so that calling crates do not
 /// instantiate the client port's generic code again.
-pub fn serve_router(
-    listener: TcpListener,
-    http: Router,
-    security: Security,
-    options: ServerOptions,
-) -> BoxFuture<'static, ()> {
-    serve_router_within(InFlight::default(), listener, http, security, options)
-}
-
-/// Like [`serve_router`], but with an explicit in-flight budget.
 #[doc(hidden)]
 pub fn serve_router_within(
     in_flight: InFlight,

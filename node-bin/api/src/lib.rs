@@ -9,6 +9,7 @@
 
 pub mod client_port;
 pub mod client_urls;
+mod compat;
 pub mod grpc;
 pub mod healing_probes;
 pub mod http;

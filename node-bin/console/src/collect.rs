@@ -11,7 +11,7 @@ use http::{HeaderMap, StatusCode, header::AUTHORIZATION, request::Parts};
 use kvstore::membership::Member;
 use node_checks::{Extras, Reading, text::printable};
 use node_member::{
-    backend::{SecureClient, bare_token, identify},
+    backend::{SecureClient, bare_token, try_identify},
     peers::peer_client::HttpGet,
     server::RunningMember,
 };
@@ -117,7 +117,11 @@ impl Collector {
         let common_name = secure.and_then(|client| client.common_name.as_deref());
         // Validating an unknown token waits for the leader. Use a timeout, because the page must also work without a
         // leader.
-        let user = timeout(ANSWER_TIMEOUT, identify(&*self.member, token, common_name)).await;
+        let user = timeout(
+            ANSWER_TIMEOUT,
+            try_identify(&*self.member, token, common_name),
+        )
+        .await;
         matches!(user, Ok(Ok(user)) if self.member.reader.auth().check_user(&user).is_ok())
     }
 

@@ -36,6 +36,8 @@ use super::{
     offload::Offload,
 };
 
+pub use crate::compat::identify;
+
 /// The running member as seen by the gRPC services (etcd: server/etcdserver/v3_server.go).
 ///
 /// Every wait has a deadline. Member lists are sorted by ID.
@@ -117,6 +119,7 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
 
     /// Like [`propose_as`](Self::propose_as), but returns a fully typed error.
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
     fn try_propose_as(
         &self,
         user: Identity,
@@ -136,7 +139,8 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
             member_id: member.0,
             alarm: alarm as i32,
         };
-        self.propose_as(Identity::default(), Request::Alarm(request))
+        let raised = self.try_propose_as(Identity::default(), Request::Alarm(request));
+        async { Ok(raised.await?) }
     }
 
     /// Waits until every entry committed before this call has been applied locally.
@@ -144,6 +148,7 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
 
     /// Like [`linearizable`](Self::linearizable), but returns a fully typed error.
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
     fn try_linearizable(&self) -> impl Future<Output = Result<(), CallError>> + Send {
         typed(self.linearizable())
     }
@@ -207,6 +212,7 @@ pub trait MembershipBackend {
     ) -> impl Future<Output = Result<Vec<Member>>> + Send;
 
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
     fn try_member_add(
         &self,
         peer_urls: Vec<Url>,
@@ -216,6 +222,7 @@ pub trait MembershipBackend {
     }
 
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
     fn try_member_remove(
         &self,
         id: MemberId,
@@ -224,6 +231,7 @@ pub trait MembershipBackend {
     }
 
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
     fn try_member_update(
         &self,
         id: MemberId,
@@ -233,6 +241,7 @@ pub trait MembershipBackend {
     }
 
     #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
     fn try_member_promote(
         &self,
         id: MemberId,
@@ -244,6 +253,7 @@ pub trait MembershipBackend {
 
 /// Awaits `call` and converts its error to a `CallError`. This serves backends that implement only the stable methods
 /// and not their `try_` variants.
+#[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
 async fn typed<T>(call: impl Future<Output = Result<T>>) -> Result<T, CallError> {
     call.await.map_err(MemberError::into_typed)
 }
@@ -261,22 +271,7 @@ pub struct SecureClient {
     pub common_name: Option<Arc<str>>,
 }
 
-/// Identifies the user from the token or, if there is none, from the certificate. The identity is empty while
-/// authentication is disabled. An invalid token is rejected even if the certificate names a user (etcd:
-/// etcdserver/v3_server.go, `AuthInfoFromCtx`).
-///
-/// # Errors
-/// Returns `InvalidAuthToken` for an invalid token. Returns a timeout error if this member does not apply the log entry
-/// that issued the token in time.
-pub async fn identify(
-    backend: &impl ServerBackend,
-    token: Option<&[u8]>,
-    common_name: Option<&str>,
-) -> Result<Identity> {
-    Ok(try_identify(backend, token, common_name).await?)
-}
-
-/// Like [`identify`], but returns a fully typed error.
+/// Identifies the user as described for [`identify`], with a fully typed error.
 #[doc(hidden)]
 pub async fn try_identify(
     backend: &impl ServerBackend,

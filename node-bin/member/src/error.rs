@@ -71,8 +71,8 @@ pub enum MemberError {
 /// Why a request failed. [`MemberError`] is exhaustive and cannot gain variants, so it carries some causes only as
 /// text. This type has a variant for each of those causes.
 ///
-/// The server uses this type internally to decide how to handle an error. Functions in the stable API convert it to
-/// `MemberError`, and each of them has a `try_…` variant that returns it unchanged.
+/// The server uses this type internally to decide how to handle an error. Converting it to `MemberError` loses the
+/// type of those causes, so the server does that only for an error that it logs or sends to another member.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -100,28 +100,6 @@ impl From<CallError> for MemberError {
             CallError::Unwell(trouble) => trouble.into(),
             CallError::Unanswered(text) => MemberError::Other(text),
             CallError::Member(error) => error,
-        }
-    }
-}
-
-impl MemberError {
-    /// Whether the error was caused by a local fault (a [`Trouble`]), in which case another member may be able to serve
-    /// the request.
-    pub fn is_trouble(&self) -> bool {
-        matches!(self.clone().into_typed(), CallError::Unwell(_))
-    }
-
-    /// Converts an error from the stable API back into a `CallError`, recovering the type of a fault that was carried
-    /// as text.
-    #[doc(hidden)]
-    pub fn into_typed(self) -> CallError {
-        if !matches!(self, MemberError::DiskFull | MemberError::Other(_)) {
-            return CallError::Member(self);
-        }
-        let is_it = |trouble: &&Trouble| MemberError::from(**trouble) == self;
-        match Trouble::ALL.iter().find(is_it) {
-            Some(trouble) => CallError::Unwell(*trouble),
-            None => CallError::Member(self),
         }
     }
 }

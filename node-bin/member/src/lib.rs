@@ -24,6 +24,7 @@ pub mod bootstrap {
     pub mod v2_data;
 }
 
+mod compat;
 #[doc(hidden)]
 pub mod damage;
 pub mod deadlines;

@@ -84,15 +84,8 @@ impl RunningMember {
         })
     }
 
-    /// Promotes a learner to a voter. Only the leader can do this.
-    ///
-    /// # Errors
-    /// Returns `NotLeader` if this member is not the leader or has only just been elected. The caller should retry.
-    pub async fn promote_here(&self, id: MemberId) -> Result<Vec<Member>> {
-        Ok(self.try_promote_here(id).await?)
-    }
-
-    async fn try_promote_here(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+    /// Promotes a learner to a voter. Returns `NotLeader` unless this member is the established leader.
+    pub(crate) async fn try_promote_here(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
         let outcome = self.promote_as_leader(id).await;
         match &outcome {
             Ok(_) => self.metrics.learner_promote_successes.increment(1),

@@ -122,7 +122,8 @@ impl Offload {
         reader: &Reader,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
-        self.read_in_turn(reader, async { Ok(()) }, read).await
+        let read = self.try_read_in_turn(reader, async { Ok(()) }, read);
+        Ok(read.await?)
     }
 
     /// Like [`read`](Self::read), but a long read first awaits `turn`, and holds the resulting permit until it
@@ -130,16 +131,6 @@ impl Offload {
     ///
     /// # Errors
     /// Returns any error from `turn` or [`read`](Self::read).
-    pub async fn read_in_turn<T: Send + 'static, Turn: Send>(
-        &self,
-        reader: &Reader,
-        turn: impl Future<Output = Result<Turn>> + Send + 'static,
-        read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
-    ) -> Result<T> {
-        Ok(self.try_read_in_turn(reader, turn, read).await?)
-    }
-
-    /// Like [`read_in_turn`](Self::read_in_turn), but returns a fully typed error.
     #[doc(hidden)]
     pub async fn try_read_in_turn<T: Send + 'static, Turn: Send>(
         &self,
@@ -180,14 +171,6 @@ impl DiskThreads {
     /// # Errors
     /// Returns any error from [`Offload::serve`], or a stalled-disk error if no thread becomes available within a
     /// minute.
-    pub async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T> {
-        Ok(self.try_run(work).await?)
-    }
-
-    /// Like [`run`](Self::run), but returns a fully typed error.
     #[doc(hidden)]
     pub async fn try_run<T: Send + 'static>(
         &self,
@@ -392,7 +375,7 @@ mod tests {
         // Each caller gives up, as clients with a deadline do.
         for caller in 1..=10 * threads {
             let (disk, count) = (Arc::clone(&disk), Arc::clone(&begun));
-            let read = offload.disk().run(move || {
+            let read = offload.disk().try_run(move || {
                 count.fetch_add(1, Relaxed);
                 drop(disk.read());
             });
@@ -414,7 +397,7 @@ mod tests {
         }
         drop(release);
         fault.join().unwrap();
-        assert_eq!(offload.disk().run(|| 7).await, Ok(7));
+        assert_eq!(offload.disk().try_run(|| 7).await, Ok(7));
         assert_eq!(begun.load(Relaxed), threads);
     }
 
@@ -437,7 +420,7 @@ mod tests {
             taken,
             offload.disk.permits.acquire_many(threads as u32).await,
         );
-        let short = |_| Box::pin(offload.disk().run(|| ()));
+        let short = |_| Box::pin(offload.disk().try_run(|| ()));
         let mut paused_short: Vec<_> = (0..threads).map(short).collect();
         let _ = timeout(pause, join_all(&mut paused_short)).await;
         drop(taken);

@@ -24,7 +24,7 @@ use transport_http::{
 };
 
 use super::{
-    backend::{bare_token, identify},
+    backend::{bare_token, try_identify},
     error::{MemberError, Result},
     offload::joined,
     peers::{
@@ -142,9 +142,9 @@ impl PeerState for RunningMember {
     }
 
     async fn promote(&self, id: MemberId, authorization: Option<&[u8]>) -> Result<Vec<Member>> {
-        let user = identify(self, authorization.map(bare_token), None).await?;
+        let user = try_identify(self, authorization.map(bare_token), None).await?;
         self.reader.auth().check_admin(&user)?;
-        self.promote_here(id).await
+        Ok(self.try_promote_here(id).await?)
     }
 
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {

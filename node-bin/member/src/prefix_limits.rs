@@ -22,7 +22,7 @@ use node_telemetry::metrics::{SharedRecorder, chores};
 use tokio::time::{Instant, sleep};
 use transport_core::metrics::{Counter, Gauge};
 
-use crate::{backend::ServerBackend, error::Result};
+use crate::{backend::ServerBackend, error::CallError};
 
 /// Minimum delay between two measurements.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -70,11 +70,12 @@ impl PrefixLimits {
     ///
     /// # Errors
     /// Returns `NoSpace` if a put would create a key under a full prefix, or any error from a linearizable read.
-    pub async fn admit(
+    #[doc(hidden)]
+    pub async fn try_admit(
         &self,
         backend: &impl ServerBackend,
         operation: Operation<'_>,
-    ) -> Result<()> {
+    ) -> Result<(), CallError> {
         let mut puts = Vec::new();
         match operation {
             Operation::Put(put) => puts.push(put),
@@ -85,7 +86,7 @@ impl PrefixLimits {
             return Ok(());
         }
         // The key may have been created by an entry that this member has not applied yet.
-        backend.linearizable().await?;
+        backend.try_linearizable().await?;
         self.count(backend.reader(), &puts).map_or(Ok(()), |full| {
             full.refusals.increment(1);
             Err(ApplyError::NoSpace.into())

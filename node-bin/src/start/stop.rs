@@ -85,7 +85,7 @@ impl Running {
                 // two-member cluster, that commit needs this member's acknowledgement, so wait for it with a
                 // linearizable read.
                 if !matches!(
-                    timeout_at(deadline, member.linearizable()).await,
+                    timeout_at(deadline, member.try_linearizable()).await,
                     Ok(Ok(()))
                 ) {
                     tracing::warn!(local_member_id = %member.id(), new_leader_member_id = %to, "the new leader has not committed an entry yet");

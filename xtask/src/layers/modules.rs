@@ -5,6 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The module that holds a crate's shims for released APIs.
+pub const COMPAT: &str = "compat";
+
 /// The modules of a crate, by their path from its root: `mvcc::index`. The root itself is `""`.
 #[derive(Default)]
 pub struct Modules(BTreeMap<String, Module>);
@@ -82,13 +85,16 @@ impl Modules {
                     }
                 }
             } else if item.starts_with("use ") {
+                let is_export = line.trim_start().starts_with("pub use ");
                 let mut tree = item.to_owned();
                 while !tree.ends_with(';') {
                     let Some(next) = lines.next() else { break };
                     tree += next.trim();
                 }
                 let tree = tree["use ".len()..].trim_end_matches(';');
-                expand("", tree, &mut |path| entry.import(&current, path));
+                expand("", tree, &mut |path| {
+                    entry.import(&current, path, is_export)
+                });
             } else if line.trim() == "}"
                 && around.len() > 1
                 && around.last().is_some_and(|(at, _)| *at == indent(line))
@@ -165,8 +171,8 @@ impl Modules {
 }
 
 impl Module {
-    /// Records a path of a `use` declaration.
-    fn import(&mut self, module: &str, path: &str) {
+    /// Records a path of a `use` declaration. Exporting a shim under its released path does not count as using it.
+    fn import(&mut self, module: &str, path: &str, is_export: bool) {
         let (path, alias) = match path.split_once(" as ") {
             Some((path, alias)) => (path, Some(alias)),
             None => (path, None),
@@ -176,7 +182,9 @@ impl Module {
         if name != "*" {
             self.names.insert(name.into(), path.clone());
         }
-        self.paths.insert(path);
+        if !(is_export && path.split("::").next() == Some(COMPAT)) {
+            self.paths.insert(path);
+        }
     }
 }
 
@@ -305,6 +313,20 @@ mod tests {
         };
         let expected = [arrow("x/src", "d", "g"), arrow("x/src/d", "e", "f")];
         assert!(modules.arrows().iter().eq(&expected));
+    }
+
+    #[test]
+    fn a_shim_counts_where_it_is_used_and_not_where_it_is_exported() {
+        let modules = Modules::read("x/src/lib.rs", &|path| match path {
+            "x/src/lib.rs" => Some("mod a;\nmod b;\nmod compat;".into()),
+            "x/src/a.rs" => Some("pub use crate::compat::old;".into()),
+            "x/src/b.rs" => Some("use crate::a::old;".into()),
+            "x/src/compat.rs" => Some("pub fn old() {}".into()),
+            _ => None,
+        });
+        let arrows = modules.arrows();
+        let found = arrows.iter().map(|arrow| (&*arrow.from, &*arrow.to));
+        assert!(found.eq([("b", "compat")]), "{arrows:?}");
     }
 
     #[test]

@@ -145,7 +145,7 @@ impl ServerError {
 
 impl From<MemberError> for ServerError {
     fn from(error: MemberError) -> ServerError {
-        error.into_typed().into()
+        CallError::Member(error).into()
     }
 }
 

@@ -27,19 +27,9 @@ use super::{
 type ProposalResult = Result<Response, CallError>;
 
 impl<'a, B: ServerBackend> Call<'a, B> {
-    /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span events
-    /// are recorded before and after the proposal.
-    pub async fn propose_as(
-        &self,
-        user: Identity,
-        request: Request,
-    ) -> Result<Response, MemberError> {
-        Ok(self.try_propose_as(user, request).await?)
-    }
-
-    /// Like [`propose_as`](Self::propose_as), but returns a more detailed error type that distinguishes every cause of
-    /// failure.
-    pub(super) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
+    /// Waits for a proposal permit, then calls [`ServerBackend::try_propose_as`]. If the RPC is being traced, span
+    /// events are recorded before and after the proposal.
+    pub(crate) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
         let bytes = match self.caller.always_counts_writes {
             true => size(&request).max(QUIET_PROPOSAL_BYTES),
             false => size(&request),

@@ -24,7 +24,7 @@ impl<B: ServerBackend> Call<'_, B> {
         Box::pin(async {
             // Authorize first, so that an unauthorized client can neither use up a limit nor learn which keys exist.
             self.authorize(operation).await?;
-            Ok(limits.admit(self.backend, operation).await?)
+            Ok(limits.try_admit(self.backend, operation).await?)
         })
         .await
     }

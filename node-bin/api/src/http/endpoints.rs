@@ -75,7 +75,7 @@ impl ClientState for RunningMember {
             if awaits_promotion(self) {
                 return Err("healing: this member does not vote yet".into());
             }
-            self.linearizable()
+            self.try_linearizable()
                 .await
                 .map_err(|error| error.to_string())?;
         }

@@ -12,6 +12,7 @@ use kvstore::{
 use node_member::{
     backend::ServerBackend,
     error::MemberError::{self, *},
+    prefix_limits::PrefixLimits,
 };
 use testkit::request;
 use tonic::Code;
@@ -211,4 +212,19 @@ async fn a_revision_that_is_already_set_is_kept() {
     member.fill(&mut header);
     let current = member.reader().revision();
     assert_eq!(header.map(|header| header.revision), Some(current));
+}
+
+#[tokio::test]
+async fn a_fault_keeps_its_code_when_a_prefix_limit_waits_for_the_leader() {
+    let (server, client) = Server::with_client().await;
+    let config = node_config::Config::from_flags(&["--quota-prefix=a=1"]).unwrap();
+    let limits = PrefixLimits::new(&config, &server.metrics.recorder()).unwrap();
+    server.services.prefix_limits.get_or_init(|| limits);
+    client.put("a1", "v").await.unwrap();
+    let fault = MemberError::from(raft_node::Trouble::DiskStalled);
+    server.member.failures.lock().push_back(fault.clone());
+    let status = client.put("a2", "v").await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable);
+    assert_eq!(status.message(), fault.to_string());
+    server.stop().await;
 }

@@ -89,7 +89,7 @@ impl Healer {
         self.show("learning", "catching up as a learner");
         let (mut since, mut pause) = (Instant::now(), PAUSES.0);
         loop {
-            if member.linearizable().await.is_err() {
+            if member.try_linearizable().await.is_err() {
                 since = Instant::now();
             } else if since.elapsed() >= STABLE / speed {
                 break;

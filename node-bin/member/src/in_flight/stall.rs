@@ -46,12 +46,6 @@ struct StallTimer {
 }
 
 impl Stall {
-    /// Equivalent to `Stall::default`.
-    #[deprecated = "requests and answers stall after the same time; use `Stall::default`"]
-    pub fn of_request() -> Stall {
-        Stall::default()
-    }
-
     /// Returns `Ready` once the client has stalled, after which the request should be cancelled. `progress` is a number
     /// that changes whenever the client makes progress, or `None` while the server is not waiting for the client.
     pub fn poll(

@@ -21,6 +21,8 @@ use super::{
 };
 use crate::error::{CallError, MemberError, Result};
 
+pub use crate::compat::read_promotion;
+
 /// The header that carries the cluster ID.
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
@@ -168,10 +170,6 @@ async fn promote<S: PeerState>(state: &S, member: &str, headers: &HeaderMap) -> 
 }
 
 /// Parses the leader's response to a forwarded promotion.
-pub fn read_promotion(status: StatusCode, body: &[u8]) -> Result<Vec<Member>> {
-    Ok(try_read_promotion(status, body)?)
-}
-
 pub(crate) fn try_read_promotion(
     status: StatusCode,
     body: &[u8],
@@ -449,6 +447,10 @@ mod tests {
     }
 
     #[test]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "also covers the released wrapper"
+    )]
     fn a_forwarded_promotion_round_trip() {
         let read = |status: u16, body: &str| {
             read_promotion(StatusCode::from_u16(status).unwrap(), body.as_bytes())

@@ -24,6 +24,8 @@ use prost::Message;
 
 use crate::error::{CallError, MemberError, Result};
 
+pub use crate::compat::{read_renewal, read_time_to_live};
+
 /// Maximum size of a request body on the peer port, in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
 
@@ -114,10 +116,6 @@ pub fn renewal_request(id: i64) -> Bytes {
 }
 
 /// Parses the response to [`renewal_request`]: the time to live in seconds.
-pub fn read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64> {
-    Ok(try_read_renewal(id, response)?)
-}
-
 pub(crate) fn try_read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64, CallError> {
     let renewed = LeaseKeepAliveResponse::decode(accepted(response)?).map_err(malformed)?;
     same_lease(id, renewed.id)?;
@@ -135,10 +133,6 @@ pub fn time_to_live_request(request: LeaseTimeToLiveRequest) -> Bytes {
 }
 
 /// Parses the response to [`time_to_live_request`].
-pub fn read_time_to_live(id: i64, response: &Response<Bytes>) -> Result<LeaseTimeToLiveResponse> {
-    Ok(try_read_time_to_live(id, response)?)
-}
-
 pub(crate) fn try_read_time_to_live(
     id: i64,
     response: &Response<Bytes>,
@@ -175,6 +169,11 @@ fn same_lease(requested: i64, received: i64) -> Result<(), CallError> {
 
 #[cfg(test)]
 mod tests {
+    #![expect(
+        clippy::disallowed_methods,
+        reason = "also covers the released wrappers"
+    )]
+
     use http_body_util::Full;
 
     use super::*;

@@ -137,7 +137,7 @@ async fn compare_now(member: &RunningMember) -> Result<()> {
     let (before, _) = hash_now(member).await?;
     let peers = hashes_of_others(member, before.revision).await;
     // After this read, the store is at least as recent as the other members' hashes.
-    member.linearizable().await?;
+    member.try_linearizable().await?;
     let (after, current) = hash_now(member).await?;
     if let Some(corrupt) = contradicting(member.id(), &before, (&after, current), &peers) {
         raise_corrupt(member, corrupt).await;

@@ -39,7 +39,7 @@ use self::{
 };
 use crate::{
     backend::ServerBackend,
-    error::{MemberError, Result},
+    error::{CallError, MemberError, Result},
     server::RunningMember,
 };
 
@@ -240,7 +240,7 @@ impl SpaceTask {
         if is_full {
             self.full_at = Some(Instant::now());
         } else if self.full_at.is_some_and(is_old)
-            && self.member.linearizable().await.is_ok()
+            && self.member.try_linearizable().await.is_ok()
             && !self.alarmed().contains(&self.member.id())
         {
             self.full_at = None;
@@ -253,7 +253,7 @@ impl SpaceTask {
         let was_full = match self.was_full {
             false => is_on() && self.full_at.is_some(),
             // After a restart, the alarm entry may not have been applied yet.
-            true => is_on() || self.member.linearizable().await.is_err() || is_on(),
+            true => is_on() || self.member.try_linearizable().await.is_err() || is_on(),
         };
         if std::mem::replace(&mut self.was_full, was_full) == was_full {
             return;
@@ -317,18 +317,22 @@ impl SpaceTask {
         tracing::warn!(revision, kept, "compacting to stay below the quota");
         let physical = false;
         let request = Request::Compaction(CompactionRequest { revision, physical });
-        match self.member.propose_as(Identity::default(), request).await {
+        match self
+            .member
+            .try_propose_as(Identity::default(), request)
+            .await
+        {
             Ok(_) => self.metrics.compactions.increment(1),
             // Another member compacted first.
-            Err(MemberError::Apply(ApplyError::Compacted)) => {}
-            Err(error) => return Err(error),
+            Err(CallError::Member(MemberError::Apply(ApplyError::Compacted))) => {}
+            Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
     /// Clears a member's NOSPACE alarm. Returns false if the alarm turns out to be gone already, or must stay active.
     async fn disarm(&self, member: MemberId) -> Result<bool> {
-        self.member.linearizable().await?;
+        self.member.try_linearizable().await?;
         if !self.alarmed().contains(&member) || self.is_corrupt() {
             return Ok(false);
         }
@@ -337,7 +341,9 @@ impl SpaceTask {
             member_id: member.0,
             alarm: AlarmType::Nospace as i32,
         });
-        self.member.propose_as(Identity::default(), request).await?;
+        self.member
+            .try_propose_as(Identity::default(), request)
+            .await?;
         self.metrics.disarms.increment(1);
         Ok(true)
     }

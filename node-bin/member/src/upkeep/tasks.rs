@@ -29,7 +29,7 @@ use crate::{
         history::{self, Record},
         publish::{self, Form},
     },
-    error::MemberError,
+    error::{CallError, MemberError},
     lease::expiry::{end_leases, keep_lease_clock},
     server::RunningMember,
     state_machine::Followup,
@@ -92,7 +92,7 @@ async fn complete_restore(member: Arc<RunningMember>) {
         return;
     }
     // The read waits until a leader's first entry is applied.
-    while member.linearizable().await.is_err() {
+    while member.try_linearizable().await.is_err() {
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
     let commit = member.reader.begin_flush();
@@ -182,8 +182,8 @@ async fn publish_once(
         tracing::warn!(local_member_id = %member.id(), %error, "failed to publish local member to cluster through raft");
         Ok(false)
     };
-    if let Err(error) = member.linearizable().await {
-        return failed(error);
+    if let Err(error) = member.try_linearizable().await {
+        return failed(error.into());
     }
     // The versions of the other members are not known yet.
     let Some(form) = publish_form(member, has_timed_out).await else {
@@ -218,9 +218,9 @@ async fn compact_history(member: Arc<RunningMember>) {
             physical: false,
         };
         let proposal = Request::Compaction(request);
-        match member.propose_as(Identity::default(), proposal).await {
+        match member.try_propose_as(Identity::default(), proposal).await {
             // A client may have compacted further in the meantime.
-            Ok(_) | Err(MemberError::Apply(ApplyError::Compacted)) => {
+            Ok(_) | Err(CallError::Member(MemberError::Apply(ApplyError::Compacted))) => {
                 compactor.compacted(now(), at);
                 tracing::info!(revision = at, "completed auto compaction");
             }

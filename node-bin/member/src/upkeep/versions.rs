@@ -148,7 +148,7 @@ async fn end_downgrade(member: &RunningMember, target: Version) {
     if downgrade_is_done(target, all.iter().map(|(_, version)| *version)) {
         tracing::info!(cluster_version = %target, "the cluster has been downgraded");
         let end = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-        if let Err(error) = member.propose_as(Identity::default(), end).await {
+        if let Err(error) = member.try_propose_as(Identity::default(), end).await {
             tracing::warn!(%error, "failed to cancel downgrade");
         }
         return;

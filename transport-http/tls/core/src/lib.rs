@@ -26,6 +26,8 @@ mod authorities;
 mod auto;
 mod certificate;
 mod chain;
+#[cfg(feature = "reverse-dns")]
+mod compat;
 mod connection;
 mod constraints;
 mod crl;
@@ -44,10 +46,6 @@ mod private_key;
 mod read;
 mod refusal;
 mod reload;
-// Intended only for the server, because this module exposes a type from a dependency.
-#[cfg(feature = "reverse-dns")]
-#[doc(hidden)]
-pub mod resolv_conf;
 mod revocation;
 mod settings;
 mod signature_id;
@@ -56,6 +54,10 @@ mod signing;
 mod syntax;
 mod verify;
 
+// Hidden because this module exposes a type from a dependency.
+#[cfg(feature = "reverse-dns")]
+#[doc(hidden)]
+pub use self::compat::resolv_conf;
 // For the server and its tools only.
 #[doc(hidden)]
 pub use self::lifetime::Lifetime;

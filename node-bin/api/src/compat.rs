@@ -1,0 +1,35 @@
+//! Shims that keep the API of earlier releases working. The server does not call them.
+
+use axum::Router;
+use futures_util::future::BoxFuture;
+use kvstore::{Request, Response, auth::Identity};
+use node_member::{backend::ServerBackend, error::MemberError, in_flight::InFlight};
+use tokio::net::TcpListener;
+
+use crate::{
+    client_port::{Security, ServerOptions},
+    client_urls::serve_router_within,
+    grpc::services::Call,
+};
+
+impl<'a, B: ServerBackend> Call<'a, B> {
+    /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span events
+    /// are recorded before and after the proposal.
+    pub async fn propose_as(
+        &self,
+        user: Identity,
+        request: Request,
+    ) -> Result<Response, MemberError> {
+        Ok(self.try_propose_as(user, request).await?)
+    }
+}
+
+/// Serves an HTTP router without gRPC until the future is dropped.
+pub fn serve_router(
+    listener: TcpListener,
+    http: Router,
+    security: Security,
+    options: ServerOptions,
+) -> BoxFuture<'static, ()> {
+    serve_router_within(InFlight::default(), listener, http, security, options)
+}

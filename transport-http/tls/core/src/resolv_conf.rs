@@ -1,9 +1,0 @@
-//! Kept for compatibility with the first release. The workspace itself uses `transport_http_net`'s DNS client.
-
-use domain::resolv::StubResolver;
-use transport_http_net::internal::system_settings;
-
-/// A resolver with the settings in `/etc/resolv.conf`. Blocks.
-pub fn system_resolver() -> StubResolver {
-    StubResolver::from_conf(system_settings())
-}
