@@ -17,9 +17,10 @@ use crate::{
     error::{ApplyError, FatalError},
     flush::{Background, Deletes, Obstacle},
     mvcc::{
-        PinTimeouts,
+        GrowthLimit,
         compact::{Job, compact},
         hash::hash_of_compaction,
+        keyspace::Keyspace,
     },
 };
 
@@ -66,8 +67,9 @@ impl Background {
             );
             self.keyspace.hashes.store(hash);
         }
-        let timeouts = || PinTimeouts::of(self.keyspace.sizes.total(), self.quota());
-        while !(self.keyspace.index).raise_floor_at(job.at, Instant::now(), timeouts()) {
+        let Keyspace { index, sizes, .. } = &*self.keyspace;
+        let growth = GrowthLimit::new(sizes.in_use(), self.quota());
+        while !index.raise_floor_at(job.at, Instant::now(), growth.allows(sizes.in_use())) {
             self.note(Some(Obstacle::OldRevision));
             self.pause(READER_POLL)?;
         }

@@ -35,7 +35,7 @@ pub(crate) mod view;
 pub(crate) mod write;
 
 pub use answer::Answer;
-pub(crate) use answer_pins::PinTimeouts;
+pub(crate) use answer_pins::GrowthLimit;
 pub use deferred::Deferred;
 pub use event::{Event, EventKind};
 pub use interval::KeyInterval;

@@ -1,8 +1,8 @@
 //! Pins the revisions of responses that are being streamed. The client controls how long streaming takes, so these pins
 //! expire.
 //!
-//! Invariant: a response never blocks a compaction for longer than [`AGE_MAX`], or for more than a few seconds near the
-//! quota.
+//! Invariant: a response never blocks a compaction for longer than [`AGE_MAX`], or after the database has grown past
+//! the compaction's [`GrowthLimit`].
 
 use std::{
     net::SocketAddr,
@@ -20,25 +20,27 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(3 * 60);
 /// growing the database in the meantime.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// How long a compaction waits for a streamed response.
+/// How far the database may grow while a compaction waits for streamed responses: by half of the room that was left
+/// below the quota when the wait began. The other half absorbs the writes that arrive until the compaction has freed
+/// space.
+///
+/// Only growth ends the wait, however full the database is, because a client cannot repeat a delete to get the values
+/// that an aborted response contained.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PinTimeouts {
-    idle: Duration,
-    age: Duration,
+pub(crate) struct GrowthLimit {
+    in_use_max: u64,
 }
 
-impl PinTimeouts {
-    /// Returns the timeouts for a database of `size` bytes. They are short if the database is close to its quota,
-    /// because a few more seconds of growth could then stop the entire cluster from accepting writes.
-    pub(crate) fn of(size: u64, quota: Option<u64>) -> PinTimeouts {
-        let percent = quota.map_or(0, |quota| size.saturating_mul(100) / quota.max(1));
-        let short = Duration::from_secs(1);
-        let (idle, age) = match percent {
-            ..80 => (IDLE_MAX, AGE_MAX),
-            80..90 => (short, AGE_MAX),
-            90.. => (short, 2 * short),
-        };
-        PinTimeouts { idle, age }
+impl GrowthLimit {
+    /// Returns the limit for a wait that begins while `in_use` bytes of the database are in use.
+    pub(crate) fn new(in_use: u64, quota: Option<u64>) -> GrowthLimit {
+        let in_use_max = quota.map_or(u64::MAX, |quota| in_use + quota.saturating_sub(in_use) / 2);
+        GrowthLimit { in_use_max }
+    }
+
+    /// Returns whether the compaction may keep waiting, now that `in_use` bytes are in use.
+    pub(crate) fn allows(self, in_use: u64) -> bool {
+        in_use <= self.in_use_max
     }
 }
 
@@ -68,16 +70,11 @@ impl AnswerPins {
     }
 
     /// Returns whether a compaction must wait for a response at one of these revisions.
-    pub(super) fn holds_any(
-        &self,
-        revisions: Range<i64>,
-        now: Instant,
-        timeouts: PinTimeouts,
-    ) -> bool {
+    pub(super) fn holds_any(&self, revisions: Range<i64>, now: Instant) -> bool {
         self.0.lock().iter().any(|(_, pinned)| {
             revisions.contains(&pinned.at)
-                && now < pinned.advanced + timeouts.idle
-                && now < pinned.began + timeouts.age
+                && now < pinned.advanced + IDLE_MAX
+                && now < pinned.began + AGE_MAX
         })
     }
 
@@ -130,25 +127,25 @@ mod tests {
     #[test]
     fn a_pin_lasts_while_its_answer_advances_but_not_for_ever() {
         let (pins, began) = (Arc::new(AnswerPins::default()), Instant::now());
-        let (pin, usual) = (pins.pin(5, began), PinTimeouts::of(79, Some(100)));
-        assert!(pins.holds_any(0..6, began, usual));
-        assert!(!pins.holds_any(0..5, began, usual) && !pins.holds_any(6..9, began, usual));
-        assert!(!pins.holds_any(0..6, began + IDLE_MAX, usual));
+        let pin = pins.pin(5, began);
+        assert!(pins.holds_any(0..6, began));
+        assert!(!pins.holds_any(0..5, began) && !pins.holds_any(6..9, began));
+        assert!(!pins.holds_any(0..6, began + IDLE_MAX));
         pin.advance(began + IDLE_MAX);
-        assert!(pins.holds_any(0..6, began + IDLE_MAX, usual));
+        assert!(pins.holds_any(0..6, began + IDLE_MAX));
         pin.advance(began + AGE_MAX);
-        assert!(!pins.holds_any(0..6, began + AGE_MAX, usual));
+        assert!(!pins.holds_any(0..6, began + AGE_MAX));
         drop(pin);
-        assert!(!pins.holds_any(0..6, began, usual));
+        assert!(!pins.holds_any(0..6, began));
     }
 
     #[test]
-    fn near_the_quota_a_pause_ends_a_pin_and_then_any_delay() {
-        let (pins, began) = (Arc::new(AnswerPins::default()), Instant::now());
-        let (pin, later) = (pins.pin(5, began), began + Duration::from_secs(5));
-        let holds = |size| pins.holds_any(0..6, later, PinTimeouts::of(size, Some(100)));
-        assert_eq!([79, 80, 90].map(holds), [true, false, false]);
-        pin.advance(later);
-        assert_eq!([79, 80, 90].map(holds), [true, true, false]);
+    fn the_database_may_grow_by_half_of_the_room_below_the_quota() {
+        for (in_use, last_allowed) in [(0, 500), (200, 600), (910, 955), (1000, 1000), (1200, 1200)] {
+            let limit = GrowthLimit::new(in_use, Some(1000));
+            assert!(limit.allows(0) && limit.allows(last_allowed), "{in_use}");
+            assert!(!limit.allows(last_allowed + 1), "{in_use}");
+        }
+        assert!(GrowthLimit::new(1000, None).allows(u64::MAX));
     }
 }

@@ -35,7 +35,8 @@ use crate::{
 /// [`Reader::answer`](crate::Reader::answer) to read them.
 ///
 /// Compaction does not delete those records while this value exists. The protection expires after ten minutes, or after
-/// three minutes in which no chunk is read. Near the quota, it expires within seconds.
+/// three minutes in which no chunk is read. It also expires once new writes have taken half of the room that was
+/// left below the quota when a compaction began to wait for it.
 #[derive(Clone)]
 pub struct Deferred {
     pub(super) response: Response,

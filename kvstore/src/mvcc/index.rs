@@ -18,7 +18,7 @@ use std::{
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
-    answer_pins::{AnswerPin, AnswerPins, PinTimeouts},
+    answer_pins::{AnswerPin, AnswerPins},
     block::Block,
     history::{Generation, PutHead, RowShape},
     interval::KeyInterval,
@@ -225,12 +225,12 @@ impl Index {
 impl Index {
     #[cfg(test)]
     pub(crate) fn raise_floor(&self, at: i64) -> bool {
-        self.raise_floor_at(at, Instant::now(), PinTimeouts::of(0, None))
+        self.raise_floor_at(at, Instant::now(), true)
     }
 
     /// Raises the oldest readable revision to `at`, which allows a compaction at `at` to proceed. Returns `false` if a
-    /// reader has pinned an older revision.
-    pub(crate) fn raise_floor_at(&self, at: i64, now: Instant, timeouts: PinTimeouts) -> bool {
+    /// reader has pinned an older revision. Streamed responses only count while the database `has_room` to grow.
+    pub(crate) fn raise_floor_at(&self, at: i64, now: Instant, has_room: bool) -> bool {
         let pins = self.pins.held.lock();
         if pins
             .first_key_value()
@@ -240,7 +240,7 @@ impl Index {
         }
         // This check cannot miss a streamed response that is just starting. A response creates its pin either while a
         // view already pins the same revision, or before the compaction is scheduled.
-        if self.answers.holds_any(self.floor()..at, now, timeouts) {
+        if has_room && self.answers.holds_any(self.floor()..at, now) {
             return false;
         }
         self.answers.log_passed(self.floor()..at, now);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use kvstore::{
-    FatalError, Obstacle, Reader, StoreConfig,
+    ApplyError, FatalError, Obstacle, Reader, StoreConfig,
     backend::{bolt::BoltBackend, memory::MemoryBackend},
 };
 use testkit::request;
@@ -66,6 +66,38 @@ fn a_defragmentation_waits_for_an_answer_that_holds_a_compaction_back() {
     drop(list);
     assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(())));
     assert!(reader.size() < 200_000, "{}", reader.size());
+}
+
+#[test]
+fn near_the_quota_a_compaction_waits_for_an_answer_until_half_of_the_room_is_used() {
+    const QUOTA: u64 = 5_600_000;
+    let config = StoreConfig {
+        quota_bytes: QUOTA as i64,
+        ..config()
+    };
+    let mut log = Log::with(config, Arc::new(MemoryBackend::default()));
+    overwrite(&mut log);
+    let reader = log.store.reader();
+    let list = reader.defer_range(&request::range("a", "z")).unwrap();
+    let revision = log.put("k", "short");
+    log.compact(revision).unwrap();
+    log.store.flush().unwrap();
+    let end = defragment(&reader);
+    await_obstacle(&reader, Obstacle::OldRevision);
+    let began_at = reader.size_in_use();
+    assert!((QUOTA * 9 / 10..QUOTA).contains(&began_at), "{began_at}");
+    let room = (QUOTA - began_at) as usize;
+
+    log.put("first", &"v".repeat(room / 3));
+    log.store.flush().unwrap();
+    let read = || reader.answer(&list)?.read(1 << 20, &mut Vec::new());
+    assert!(read().is_ok());
+    assert!(end.try_recv().is_err());
+
+    log.put("second", &"v".repeat(room / 3));
+    log.store.flush().unwrap();
+    assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(())));
+    assert_eq!(read(), Err(ApplyError::Compacted));
 }
 
 #[test]

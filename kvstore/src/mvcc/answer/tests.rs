@@ -300,7 +300,7 @@ fn an_answer_fails_as_compacted_once_a_compaction_has_stopped_waiting_for_it() {
             let raised = |view: &super::ReadView<'_>| {
                 Ok(view
                     .index()
-                    .raise_floor_at(3, now, crate::mvcc::PinTimeouts::of(0, None)))
+                    .raise_floor_at(3, now, true))
             };
             deferred
                 .hold
