@@ -127,6 +127,8 @@ pub(crate) struct Driver {
     catch_up: CatchUp,
     /// See [`Transport::continues_snapshots`](crate::Transport::continues_snapshots).
     pub continues_snapshots: bool,
+    /// See [`StateMachine::persists_on_snapshot`](crate::StateMachine::persists_on_snapshot).
+    pub persists_on_snapshot: bool,
     /// Number of the last Ready.
     number: u64,
     /// A commit index that is not written yet. It waits for the next write.
@@ -201,6 +203,7 @@ impl Driver {
             snapshots,
             catch_up: CatchUp::default(),
             continues_snapshots: false,
+            persists_on_snapshot: false,
             number: 0,
             lazy_state: None,
             ballot: Ballot::new(term, vote),

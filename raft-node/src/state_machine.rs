@@ -117,6 +117,14 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Returns whether [`durable_snapshot`](StateMachine::durable_snapshot) covers all applied entries and starts making
+    /// them durable. If so, it is called as soon as a snapshot is due, without waiting for
+    /// [`durable`](StateMachine::durable) to advance. Defaults to false.
+    #[doc(hidden)]
+    fn persists_on_snapshot(&self) -> bool {
+        false
+    }
+
     /// Takes a snapshot of all applied entries to send to another member. Returns the snapshot for the raft message and
     /// the image that the transport sends with it, which must be at the same index. The default implementation returns
     /// an error.

@@ -329,7 +329,13 @@ impl StateMachine for KvStateMachine {
         Ok((image.snapshot().clone(), image))
     }
 
+    fn persists_on_snapshot(&self) -> bool {
+        true
+    }
+
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
+        // The snapshot can only be saved once the database contains its entries.
+        self.store.reader().begin_flush();
         Ok(self.store.snapshot())
     }
 

@@ -218,6 +218,18 @@ fn take_snapshots(mut member: MemberProcess, data: &Path) {
 }
 
 #[test]
+fn snapshots_do_not_wait_for_the_batch_interval() {
+    let split = Split::new();
+    let member = split.start(&["--snapshot-count=5", NO_FLUSH]);
+    for snapshots in 1..=3 {
+        put_keys(&member, 0..6);
+        eventually("another snapshot", || {
+            snap_files(&split.path("data")).len() >= snapshots
+        });
+    }
+}
+
+#[test]
 fn a_member_starts_without_snap_files() {
     let split = Split::used(&[]);
     take_snapshots(split.start(&OFTEN), &split.path("data"));

@@ -183,12 +183,18 @@ impl Driver {
         let is_durable = |snapshot: &mut Box<Snapshot>| snapshot.index() <= durable;
         let covered = self.snapshots.early.take_if(is_durable);
         self.effects.files.extend(covered.map(FileTask::Save));
-        if durable <= taken || self.snapshots.early.is_some() {
+        // The highest index that a snapshot taken now is certain to reach.
+        let available = if self.persists_on_snapshot {
+            self.published
+        } else {
+            durable
+        };
+        if available <= taken || self.snapshots.early.is_some() {
             return;
         }
         let entries = self.published.saturating_sub(taken);
         let due = entries > self.config.snapshot_count
-            || (wanted > taken && durable >= wanted)
+            || (wanted > taken && available >= wanted)
             || (entries > 0 && self.snapshots.bytes > self.config.snapshot_bytes);
         if due && self.snapshots.unsaved < UNSAVED_MAX && self.installing.is_empty() {
             self.snapshots.unsaved += 1;

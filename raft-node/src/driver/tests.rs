@@ -325,6 +325,22 @@ fn a_snapshot_is_asked_for_once_enough_is_durable() {
 }
 
 #[test]
+fn a_state_machine_that_persists_on_snapshot_is_asked_before_its_state_is_durable() {
+    let mut harness = applied(5, |_| {});
+    harness.driver.persists_on_snapshot = true;
+    harness.durable.store(3, Ordering::SeqCst);
+    harness.event(Event::ForceSnapshot { index: 7 });
+    harness.tick();
+    assert!(matches!(harness.tasks[..], [ApplyTask::TakeSnapshot]));
+    harness.event(Event::SnapshotTaken(Some(snapshot(&harness, 7))));
+    harness.tick();
+    assert!(harness.files.is_empty(), "its state could still be lost");
+    harness.durable.store(7, Ordering::SeqCst);
+    harness.tick();
+    assert!(matches!(harness.files[..], [FileTask::Save(_)]));
+}
+
+#[test]
 fn a_snapshot_is_written_once_its_state_is_durable_and_old_files_are_removed_later() {
     let mut harness = applied(8, |config| config.snapshot_count = 10);
     harness.durable.store(4, Ordering::SeqCst);

@@ -258,8 +258,6 @@ async fn update_storage_version(member: &RunningMember) {
 /// Takes a snapshot of everything applied so far. Returns whether it was persisted before the timeout.
 async fn snapshot(member: &RunningMember) -> bool {
     let applied = member.node.status().applied;
-    // A snapshot waits for a database commit, so force one in case `--backend-batch-interval` is long.
-    member.reader.begin_flush();
     member.node.force_snapshot(applied);
     let saved = async {
         while member.node.status().snapshot_index < applied {

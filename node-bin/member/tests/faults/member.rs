@@ -362,6 +362,10 @@ impl StateMachine for Watched {
         self.state_machine.image()
     }
 
+    fn persists_on_snapshot(&self) -> bool {
+        self.state_machine.persists_on_snapshot()
+    }
+
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         self.state_machine.durable_snapshot()
     }
