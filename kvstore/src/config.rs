@@ -43,11 +43,12 @@ pub struct StoreConfig {
     pub min_lease_ttl_s: i64,
     /// Whether lease checkpoints are persisted even if the cluster version is below 3.6.
     pub persist_lease_checkpoints: bool,
-    /// Interval between backend commits (`--backend-batch-interval`), which is also the longest that a change waits to
-    /// be committed. The first change after an idle period waits 100 ms or a tenth of this interval, whichever is
-    /// longer.
+    /// Interval between backend commits under a steady load (`--backend-batch-interval`), which is also the longest
+    /// that a change waits to be committed. After a quiet period, up to four commits follow their first change after a
+    /// tenth of this interval.
     pub flush_interval: Duration,
-    /// A commit starts immediately once the pending changes reach this many bytes.
+    /// A commit starts immediately once the pending changes reach this many bytes, or 1/32 of the quota if that is
+    /// less.
     pub flush_bytes: usize,
     /// A commit starts immediately once this many changes are pending (`--backend-batch-limit`).
     pub flush_rows: usize,

@@ -3,6 +3,7 @@
 //! The apply thread adds its changes to the [`Backlog`], whose size in bytes is bounded. The flush thread commits them
 //! in batches and publishes a new view after each commit. A batch always ends on an entry boundary and records that
 //! [`Position`](crate::position::Position). After a crash, exactly the entries after that position must be reapplied.
+//! [`policy`] decides when a batch is committed.
 //!
 //! Invariant: batches are committed in order, and `durable` only advances to a batch's index after the batch has been
 //! committed. A commit is retried only if the disk was full, which leaves the database unchanged. After any other error
@@ -11,6 +12,7 @@
 mod backlog;
 mod commit;
 mod defragment;
+mod policy;
 mod row_cache;
 
 use std::{
@@ -64,7 +66,7 @@ impl Background {
 
     fn work(&self) -> Result<(), FatalError> {
         let (mut defragmentation, mut rest_until) = (None, Instant::now());
-        while let Some(work) = self.backlog.next(&self.config, rest_until) {
+        while let Some(work) = self.backlog.next(rest_until) {
             match work {
                 Work::Commit(pending) => self.commit(pending)?,
                 Work::Defragment => {

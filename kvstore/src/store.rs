@@ -329,7 +329,7 @@ impl Store {
         }
         let position = (self.position.clone(), self.machine.writer.current);
         let backlog = &self.threads.backlog;
-        backlog.hand_over(&self.config, batch, position, jobs);
+        backlog.hand_over(batch, position, jobs);
         self.handed_over = self.position.index;
         self.pending_bytes = 0;
     }

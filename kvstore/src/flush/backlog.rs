@@ -13,9 +13,9 @@ use std::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use transport_core::{failpoint, raftpb::ConfState};
 
-use super::defragment::Obstacles;
+use super::{defragment::Obstacles, policy::CommitPolicy};
 use crate::{
-    backend::{Batch, Bucket, Fit, Op},
+    backend::{Batch, Fit},
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
@@ -25,11 +25,6 @@ use crate::{
 
 /// Memory overhead of a batched operation, in addition to its key and value.
 const OP_OVERHEAD_BYTES: usize = 128;
-/// Maximum time that a compaction's deletes wait to be committed. It matches etcd's pause between compaction batches.
-const DELETES_INTERVAL: Duration = Duration::from_millis(10);
-/// How long the first change after an idle period waits, so that later changes can share its commit. It matches etcd's
-/// batch interval.
-const CHANGE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of queued compactions. If the queue is full, a new compaction is merged into the last one, which has
 /// the same end result.
 const COMPACTIONS_MAX: usize = 64;
@@ -58,16 +53,10 @@ pub(crate) struct Deletes {
     pub finished: Option<i64>,
 }
 
-#[derive(Default)]
 struct State {
     pending: Pending,
-    /// When the flush thread first saw the pending batch.
-    since: Option<Instant>,
-    /// When the flush thread took the last batch. Commits during startup do not count, so that a new member's first
-    /// keys reach the file as quickly as in etcd. etcd's tests kill the member and expect to find those keys.
-    taken_at: Option<Instant>,
-    /// Whether the pending batch must be committed immediately.
-    urgent: bool,
+    /// Decides when `pending` is committed.
+    policy: CommitPolicy,
     in_flight_bytes: usize,
     /// When the flush thread started its current work, if it is busy.
     working_since: Option<Instant>,
@@ -102,7 +91,6 @@ pub(super) enum Work {
 }
 
 /// Carries changes from the apply and compaction threads to the flush thread.
-#[derive(Default)]
 pub(crate) struct Backlog {
     state: Mutex<State>,
     /// Wakes the flush thread.
@@ -115,38 +103,62 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
+    pub(crate) fn new(config: &StoreConfig) -> Self {
+        let state = State {
+            pending: Pending::default(),
+            policy: CommitPolicy::new(config),
+            in_flight_bytes: 0,
+            working_since: None,
+            configuration: None,
+            taken: 0,
+            committed: 0,
+            compactions: VecDeque::new(),
+            deleted: None,
+            defragmenting: Vec::new(),
+            failed: None,
+        };
+        Backlog {
+            state: Mutex::new(state),
+            work: Condvar::new(),
+            progress: Condvar::new(),
+            closing: AtomicBool::new(false),
+            obstacles: Obstacles::default(),
+        }
+    }
+
     /// Enqueues the changes up to `position`, leaving `batch` and `jobs` empty. Never blocks.
     pub(crate) fn hand_over(
         &self,
-        config: &StoreConfig,
         batch: &mut Batch,
         (position, revision): (Position, i64),
         jobs: &mut Vec<Job>,
     ) {
         let bytes = batch.bytes() + batch.len() * OP_OVERHEAD_BYTES;
+        let now = Instant::now();
         let mut state = self.state.lock();
-        let was_idle = state.pending.position.is_none();
-        let was_full = state.pending.is_full(config);
-        // Commit configuration changes immediately. Snapshots are taken from the last commit, and a new member is
-        // waiting for a snapshot that includes it.
-        let configures = state.configuration != position.conf_state;
-        if configures {
+        let was_due_in = state.policy.due_in(now);
+        state.policy.add(now, batch.len(), bytes);
+        // Both of these need the file. A new member waits for an image that includes it, and a compaction only starts
+        // once it has been committed.
+        if state.configuration != position.conf_state || !jobs.is_empty() {
             state.configuration.clone_from(&position.conf_state);
+            state.policy.request();
         }
         let pending = &mut state.pending;
         pending.batch.ops.append(&mut batch.ops);
         pending.bytes += bytes;
         (pending.position, pending.revision) = (Some(position), revision);
-        // Compactions are urgent too, because clients wait for them.
-        let urgent = configures || !jobs.is_empty();
         pending.jobs.append(jobs);
-        // Wake the flush thread if the backlog was empty, the batch has just become full, or the changes are urgent.
-        // Otherwise its timer wakes it.
-        let filled = !was_full && pending.is_full(config);
-        state.urgent |= urgent;
-        if was_idle || filled || urgent {
+        // Unless the deadline has moved, the flush thread's timer wakes it.
+        if state.policy.due_in(now) != was_due_in {
             self.work.notify_one();
         }
+    }
+
+    /// Asks the flush thread to commit the pending changes immediately.
+    fn request_commit(&self, state: &mut State) {
+        state.policy.request();
+        self.work.notify_one();
     }
 
     /// Blocks while the backlog holds more than `bytes_max`. Returns the time spent waiting, or `None` if it did not
@@ -160,7 +172,7 @@ impl Backlog {
                 return Ok(began.map(|began: Instant| began.elapsed()));
             }
             began.get_or_insert_with(Instant::now);
-            self.work.notify_one();
+            self.request_commit(&mut state);
             self.progress.wait(&mut state);
         }
     }
@@ -170,6 +182,7 @@ impl Backlog {
         let mut state = self.state.lock();
         // At most one such batch is pending, because the compaction thread waits for each one.
         debug_assert!(state.pending.deletes.is_none());
+        state.policy.add(Instant::now(), deletes.batch.len(), 0);
         state.pending.deletes = Some(deletes);
         self.wait_for_commit(state)?;
         self.state.lock().deleted.take().ok_or(FatalError::Closed)
@@ -177,16 +190,13 @@ impl Backlog {
 
     /// Commits everything enqueued so far and waits for the commit to finish.
     pub(crate) fn flush(&self) -> Result<(), FatalError> {
-        let mut state = self.state.lock();
-        state.urgent |= !state.pending.is_empty();
-        self.wait_for_commit(state)
+        self.wait_for_commit(self.state.lock())
     }
 
     /// Like [`flush`](Self::flush), but returns the sequence number of the last batch instead of waiting for it.
     pub(crate) fn begin_flush(&self) -> u64 {
         let mut state = self.state.lock();
-        state.urgent |= !state.pending.is_empty();
-        self.work.notify_one();
+        self.request_commit(&mut state);
         state.last_batch()
     }
 
@@ -201,10 +211,10 @@ impl Backlog {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Waits until all changes that are currently pending or in flight have been committed.
+    /// Requests a commit, and waits until all changes that are currently pending or in flight have been committed.
     fn wait_for_commit(&self, mut state: MutexGuard<'_, State>) -> Result<(), FatalError> {
         let last = state.last_batch();
-        self.work.notify_one();
+        self.request_commit(&mut state);
         while !state.is_committed(last, self.is_closing())? {
             self.progress.wait(&mut state);
         }
@@ -227,7 +237,7 @@ impl Backlog {
             return ended(Err(FatalError::Closed));
         }
         state.defragmenting.push(ended);
-        self.work.notify_one();
+        self.request_commit(&mut state);
     }
 
     /// Returns the number of pending [`Self::defragment`] requests.
@@ -252,7 +262,7 @@ impl Backlog {
     pub(crate) fn close(&self, discard: bool) {
         let mut state = self.state.lock();
         if discard {
-            state.pending = Pending::default();
+            state.take_pending(Instant::now());
         }
         self.closing.store(true, Relaxed);
         self.work.notify_all();
@@ -293,19 +303,18 @@ impl Backlog {
 impl Backlog {
     /// Waits for the flush thread's next work item, or returns `None` if the thread should stop. No defragmentation
     /// step is returned before `rest_until`.
-    pub(super) fn next(&self, config: &StoreConfig, rest_until: Instant) -> Option<Work> {
+    pub(super) fn next(&self, rest_until: Instant) -> Option<Work> {
         let mut state = self.state.lock();
         loop {
             let now = Instant::now();
-            let action = state.decide(now, config, rest_until, self.is_closing());
+            let action = state.decide(now, rest_until, self.is_closing());
             state.working_since =
                 matches!(action, Action::Commit | Action::Defragment).then_some(now);
             match action {
                 Action::Wait(None) => self.work.wait(&mut state),
                 Action::Wait(Some(time)) => drop(self.work.wait_for(&mut state, time)),
                 Action::Commit => {
-                    let pending = mem::take(&mut state.pending);
-                    state.urgent = false;
+                    let pending = state.take_pending(now);
                     state.in_flight_bytes = pending.bytes;
                     state.taken += 1;
                     self.progress.notify_all();
@@ -359,16 +368,6 @@ impl Pending {
     fn is_empty(&self) -> bool {
         self.position.is_none() && self.deletes.is_none()
     }
-
-    fn has_keys(&self) -> bool {
-        let is_key = |op: &Op| matches!(op, Op::Put { bucket, .. } if *bucket == Bucket::Key);
-        self.batch.ops.iter().any(is_key)
-    }
-
-    /// Returns whether the batch has reached a size limit.
-    fn is_full(&self, config: &StoreConfig) -> bool {
-        self.bytes >= config.flush_bytes || self.batch.len() >= config.flush_rows
-    }
 }
 
 impl State {
@@ -393,38 +392,18 @@ impl State {
         Ok(self.committed >= batch)
     }
 
+    fn take_pending(&mut self, now: Instant) -> Pending {
+        self.policy.begin_commit(now);
+        mem::take(&mut self.pending)
+    }
+
     /// Decides what the flush thread does at time `now`.
-    fn decide(
-        &mut self,
-        now: Instant,
-        config: &StoreConfig,
-        rest_until: Instant,
-        closing: bool,
-    ) -> Action {
-        let mut wait = None;
-        if !self.pending.is_empty() {
-            let since = *self.since.get_or_insert(now);
-            let left_of = |time: Duration, from| time.saturating_sub(now.duration_since(from));
-            let interval = config.flush_interval;
-            let left = match self.pending.deletes {
-                // Commit soon, because the compaction thread is blocked until its deletes have been committed.
-                Some(_) => left_of(interval.min(DELETES_INTERVAL), since),
-                None => {
-                    let delay = interval.min(CHANGE_DELAY).max(interval / 10);
-                    let held = self.taken_at.map(|at| left_of(interval, at));
-                    left_of(delay, since).max(held.unwrap_or_default())
-                }
-            };
-            if left.is_zero() || self.pending.is_full(config) || self.urgent || closing {
-                self.since = None;
-                if self.taken_at.is_some() || self.pending.has_keys() {
-                    self.taken_at = Some(now);
-                }
-                return Action::Commit;
-            }
-            wait = Some(left);
-        } else if closing {
-            return Action::Stop;
+    fn decide(&self, now: Instant, rest_until: Instant, closing: bool) -> Action {
+        let mut wait = self.policy.due_in(now);
+        match wait {
+            Some(left) if left.is_zero() || closing => return Action::Commit,
+            None if closing => return Action::Stop,
+            _ => {}
         }
         if !self.defragmenting.is_empty() {
             let rest = rest_until.saturating_duration_since(now);

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn the_database_may_grow_by_half_of_the_room_below_the_quota() {
-        for (in_use, last_allowed) in [(0, 500), (200, 600), (910, 955), (1000, 1000), (1200, 1200)] {
+        for (in_use, last_allowed) in [(0, 500), (200, 600), (910, 955), (1000, 1000), (1200, 1200)]
+        {
             let limit = GrowthLimit::new(in_use, Some(1000));
             assert!(limit.allows(0) && limit.allows(last_allowed), "{in_use}");
             assert!(!limit.allows(last_allowed + 1), "{in_use}");

@@ -11,7 +11,7 @@ use crate::{
     backend::Backend,
     config::StoreConfig,
     error::{OpenError, RestoreError},
-    flush::Background,
+    flush::{Background, Backlog},
     metrics::StoreMetrics,
     position::Position,
 };
@@ -39,7 +39,7 @@ pub(super) fn load(
         config: config.clone(),
         backend,
         keyspace: machine.state.keyspace.clone(),
-        backlog: Arc::default(),
+        backlog: Arc::new(Backlog::new(config)),
         durable: durable.clone(),
         metrics: metrics.clone(),
     })?;

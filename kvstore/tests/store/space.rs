@@ -91,7 +91,7 @@ fn near_the_quota_a_compaction_waits_for_an_answer_until_half_of_the_room_is_use
     log.put("first", &"v".repeat(room / 3));
     log.store.flush().unwrap();
     let read = || reader.answer(&list)?.read(1 << 20, &mut Vec::new());
-    assert!(read().is_ok());
+    assert_eq!(read(), Ok(()));
     assert!(end.try_recv().is_err());
 
     log.put("second", &"v".repeat(room / 3));

@@ -4,7 +4,6 @@ use std::{
     io,
     path::PathBuf,
     sync::{Arc, mpsc},
-    time::Duration,
 };
 
 use kvstore::{
@@ -30,10 +29,6 @@ use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
-
-/// Quotas below this size get a shorter commit interval, because a full uncommitted batch of 8 MiB would be more than 3
-/// % of the quota.
-const SMALL_QUOTA_BYTES: u64 = 256 << 20;
 
 /// Opens the store, and reconciles it with the WAL and the flags. Blocks, because it reads every row once.
 pub(super) fn open(
@@ -215,13 +210,8 @@ fn settings(
     rules(config).configure(&mut store);
     store.slow_apply = config.warning_apply_duration;
     store.recorder = recorder;
-    let quota = Quota::new(store.quota_bytes).limit();
     if let Some(interval) = config.backend_batch_interval {
         store.flush_interval = interval;
-    } else if config.snapshot_count < 1000 || quota.is_some_and(|quota| quota < SMALL_QUOTA_BYTES) {
-        // With frequent snapshots or a small quota, use etcd's shorter commit interval. Snapshots wait for a commit,
-        // and the quota counts only committed data.
-        store.flush_interval = Duration::from_millis(100);
     }
     if let Some(limit) = config.backend_batch_limit {
         store.flush_rows = limit;

@@ -1,74 +1,81 @@
-//! When the flush thread commits, waits and defragments.
+//! Who requests a commit, and what the flush thread does between commits.
 
 use super::*;
 
-/// The times of the commits in the first 25 s, in ms, with changes at these times. One at time 0 has no key.
-fn commits(interval: Option<Duration>, changes: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    let (start, mut config) = (Instant::now(), StoreConfig::new("unused"));
-    config.flush_interval = interval.unwrap_or(config.flush_interval);
-    let (changes, mut state) = (Vec::from_iter(changes), State::default());
-    let commits = (0..25_000).step_by(10).filter(|ms| {
-        if changes.contains(ms) {
-            let bucket = if *ms == 0 { Bucket::Meta } else { Bucket::Key };
-            state.pending.batch.put(bucket, vec![1], vec![1]);
-            state.pending.position = Some(Position::default());
-        }
-        let now = start + Duration::from_millis(*ms);
-        let commits = state.decide(now, &config, start, false) == Action::Commit;
-        state.pending.position.take_if(|_| commits).is_some()
-    });
-    commits.collect()
-}
+const HOUR: Duration = Duration::from_secs(3600);
 
-#[test]
-fn a_commit_follows_a_change_after_100_ms_but_at_most_once_a_second() {
-    assert_eq!(commits(None, [5000, 5050, 8000]), [5100, 8100]);
-    assert_eq!(commits(None, [5000, 5200, 7050]), [5100, 6100, 7150]);
-    assert_eq!(commits(None, [0, 200, 400]), [100, 300, 1300]);
-    let steady = (5000..8000).step_by(200);
-    assert_eq!(commits(None, steady), [5100, 6100, 7100, 8100]);
-}
-
-#[test]
-fn a_given_interval_is_the_time_between_commits() {
-    let (long, short) = (Duration::from_secs(10), Duration::from_millis(20));
-    let steady = (200..15_000).step_by(200);
-    assert_eq!(commits(Some(long), steady), [1200, 11_200, 21_200]);
-    assert_eq!(commits(Some(short), [500, 510, 600]), [520, 620]);
-    assert!(commits(Some(Duration::MAX), [500]).is_empty());
-}
-
-#[test]
-fn a_batch_is_due_after_the_interval_or_when_it_is_full_or_wanted() {
-    let start = Instant::now();
-    let config = StoreConfig {
-        flush_interval: Duration::from_millis(100),
+/// Returns a backlog with one pending change, which only a request can make due within the test.
+fn with_a_change() -> Backlog {
+    let backlog = Backlog::new(&StoreConfig {
+        flush_interval: 10 * HOUR,
         ..StoreConfig::new("unused")
-    };
-    let mut state = State::default();
-    let decide = |state: &mut State, ms, closing| {
-        state.decide(start + Duration::from_millis(ms), &config, start, closing)
-    };
-    let wait = |ms| Action::Wait(Some(Duration::from_millis(ms)));
-    assert_eq!(decide(&mut state, 0, false), Action::Wait(None));
-    state.pending.position = Some(Position::default());
-    assert_eq!(decide(&mut state, 5, false), wait(100));
-    assert_eq!(decide(&mut state, 65, false), wait(40));
-    assert_eq!(decide(&mut state, 105, false), Action::Commit);
-    // The delay of a batch begins when the thread first sees it.
-    assert_eq!(decide(&mut state, 300, false), wait(100));
-    state.pending.deletes = Some(Deletes::default());
-    assert_eq!(decide(&mut state, 305, false), wait(5));
-    state.pending.bytes = config.flush_bytes;
-    assert_eq!(decide(&mut state, 309, false), Action::Commit);
-    state.pending.bytes = 0;
-    state.urgent = true;
-    assert_eq!(decide(&mut state, 310, false), Action::Commit);
-    state.urgent = false;
-    assert_eq!(decide(&mut state, 310, true), Action::Commit);
-    state.pending = Pending::default();
-    assert_eq!(decide(&mut state, 310, true), Action::Stop);
-    // A defragmentation runs while no batch is due.
+    });
+    hand_over(&backlog, Position::default(), Vec::new());
+    assert!(matches!(action(&backlog), Action::Wait(Some(_))));
+    backlog
+}
+
+fn hand_over(backlog: &Backlog, position: Position, mut jobs: Vec<Job>) {
+    backlog.hand_over(&mut Batch::default(), (position, 1), &mut jobs);
+}
+
+fn action(backlog: &Backlog) -> Action {
+    let now = Instant::now();
+    backlog.state.lock().decide(now, now, backlog.is_closing())
+}
+
+#[test]
+fn whoever_needs_the_file_requests_a_commit() {
+    let requests: [fn(&Backlog); 5] = [
+        |backlog| assert_eq!(backlog.begin_flush(), 1),
+        |backlog| backlog.defragment(Box::new(|_| {})),
+        |backlog| backlog.close(false),
+        |backlog| {
+            let position = Position {
+                conf_state: Some(Arc::default()),
+                ..Position::default()
+            };
+            hand_over(backlog, position, Vec::new());
+        },
+        |backlog| {
+            let job = Job {
+                at: 1,
+                previous: 0,
+                hash: false,
+            };
+            hand_over(backlog, Position::default(), vec![job]);
+        },
+    ];
+    for (number, request) in requests.into_iter().enumerate() {
+        let backlog = with_a_change();
+        request(&backlog);
+        assert_eq!(action(&backlog), Action::Commit, "{number}");
+    }
+}
+
+#[test]
+fn the_thread_stops_once_nothing_is_pending() {
+    let backlog = with_a_change();
+    backlog.close(false);
+    let next = || backlog.next(Instant::now());
+    assert!(matches!(next(), Some(Work::Commit(_))));
+    assert!(next().is_none());
+
+    let discarded = with_a_change();
+    discarded.close(true);
+    assert_eq!(action(&discarded), Action::Stop);
+}
+
+#[test]
+fn a_defragmentation_runs_while_no_commit_is_due() {
+    let (backlog, now) = (with_a_change(), Instant::now());
+    let mut state = backlog.state.lock();
     state.defragmenting.push(Box::new(|_| {}));
-    assert_eq!(decide(&mut state, 310, false), Action::Defragment);
+    assert_eq!(state.decide(now, now, false), Action::Defragment);
+    let rest = Duration::from_millis(5);
+    assert_eq!(
+        state.decide(now, now + rest, false),
+        Action::Wait(Some(rest))
+    );
+    assert_eq!(state.decide(now + HOUR, now, false), Action::Commit);
 }

@@ -297,11 +297,7 @@ fn an_answer_fails_as_compacted_once_a_compaction_has_stopped_waiting_for_it() {
         let mut answer: Answer = reader.answer(&deferred).unwrap();
         member.apply(&put).unwrap();
         let raise = |now| {
-            let raised = |view: &super::ReadView<'_>| {
-                Ok(view
-                    .index()
-                    .raise_floor_at(3, now, true))
-            };
+            let raised = |view: &super::ReadView<'_>| Ok(view.index().raise_floor_at(3, now, true));
             deferred
                 .hold
                 .with_view(&Default::default(), raised)
