@@ -17,6 +17,7 @@ use std::{
 
 use bytes::Bytes;
 
+use crate::bolt::VisitFound;
 pub use crate::bolt::{Defragmentation, Fit, Visit};
 
 pub mod bolt;
@@ -202,6 +203,23 @@ pub trait Backend: Send + Sync + 'static {
 pub trait View: Send + Sync {
     /// Returns the value of a row, or `None` if it does not exist.
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, BackendError>;
+
+    /// Looks up `keys`, which must be in ascending order, and visits the rows that exist until `visit` breaks.
+    #[doc(hidden)]
+    fn get_each(
+        &self,
+        bucket: Bucket,
+        keys: &[&[u8]],
+        visit: &mut VisitFound<'_>,
+    ) -> Result<(), BackendError> {
+        for (index, key) in keys.iter().enumerate() {
+            let value = self.get(bucket, key)?;
+            if value.is_some_and(|value| visit(index, &value).is_break()) {
+                break;
+            }
+        }
+        Ok(())
+    }
 
     /// Visits the rows of a range in ascending order until `visit` breaks.
     fn scan(

@@ -22,9 +22,10 @@ use bytes::Bytes;
 
 use super::{
     BoltError,
-    file::PageFile,
+    file::{Fetched, PageFile},
     meta::{Meta, meta},
     node::Node,
+    outline::Outline,
     page::{Header, Page},
     space::Space,
 };
@@ -235,8 +236,8 @@ pub(super) struct Transaction<'a> {
     buffer_page: u64,
     /// Pages that this transaction has removed from the database, as (first page, length).
     removed: Vec<(u64, u64)>,
-    /// New branch pages, which are added to the cache when the transaction commits.
-    branches: Vec<Page>,
+    /// New branches and outlines, which are added to the cache when the transaction commits.
+    to_cache: Vec<Fetched>,
     /// Maximum file length in pages. A write that would exceed it fails as if the disk were full.
     pub ceiling: u64,
     /// If set, leaves get their optimal length even if they then fit into no run of free pages and the file has to
@@ -261,7 +262,7 @@ impl<'a> Transaction<'a> {
             buffer: Vec::new(),
             buffer_page: 0,
             removed: Vec::new(),
-            branches: Vec::new(),
+            to_cache: Vec::new(),
             ceiling: u64::MAX,
             packs_tightly: false,
         }
@@ -326,8 +327,8 @@ impl<'a> Transaction<'a> {
                 Page::parse(number, header, Bytes::copy_from_slice(bytes))
             }
             _ => match self.file.cache.get(number) {
-                Some(page) => Ok(page),
-                None => self.file.load(number, high_water),
+                Some(Fetched::Page(page)) => Ok(page),
+                _ => self.file.load(number, high_water),
             },
         }
     }
@@ -376,7 +377,10 @@ impl<'a> Transaction<'a> {
             let bytes = Bytes::copy_from_slice(&self.buffer[start..]);
             let high_water = self.writer.space.high_water();
             let header = Header::parse(number, &bytes, page_size, high_water)?;
-            self.branches.push(Page::parse(number, header, bytes)?);
+            let branch = Page::parse(number, header, bytes)?;
+            self.to_cache.push(branch.into());
+        } else if let Some(outline) = Outline::of(number, &self.buffer[start..], page_size) {
+            self.to_cache.push(Fetched::Outline(outline));
         }
         Ok(number)
     }
@@ -454,8 +458,8 @@ impl<'a> Transaction<'a> {
         for (page, _) in writer.space.taken() {
             writer.born.insert(*page, self.txid);
         }
-        for branch in self.branches.drain(..) {
-            self.file.cache.insert(branch.number, branch);
+        for node in self.to_cache.drain(..) {
+            self.file.cache.insert(node.keys().number, node);
         }
         let newest = self.txid - 1;
         for (page, pages) in self.removed.drain(..) {

@@ -1,15 +1,19 @@
 //! Reads pages from the open database file, on behalf of both readers and the writer.
 //!
 //! Branch pages are cached. Leaf pages are not, because the row cache in `kvstore` holds the same rows in less memory.
-//! Scans read several neighbouring leaves at once.
+//! A long leaf that has small rows is cached as an [`Outline`], so that those rows can be read on their own. Scans read
+//! several neighbouring leaves at once.
 //!
-//! Invariant: a page stays in the cache only while a transaction can still read it. After that, its page number may be
-//! reused for other content.
+//! Invariant: a page or its outline stays in the cache only while a transaction can still read the page. After that,
+//! its page number may be reused for other content.
 //!
 //! Invariant: every read ends inside a page that the reading transaction can see. Defragmentation may truncate the file
 //! right after the last such page, even if the transaction's high-water mark is greater.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{
+    collections::VecDeque,
+    ops::{Bound, Range},
+};
 
 use bytes::Bytes;
 
@@ -17,22 +21,52 @@ use super::{
     BoltError, damaged,
     disk::Disk,
     meta::read_metas,
+    outline::Outline,
     page::{Header, Page},
 };
 use crate::cache::Cache;
 
 /// Maximum number of pages that a long scan fetches in one read.
-const AHEAD_PAGES_MAX: u64 = 64;
+pub(super) const AHEAD_PAGES_MAX: u64 = 64;
 /// Leaves are fetched in one read if their page numbers differ by at most this much.
 const GAP_PAGES_MAX: u64 = 4;
 /// Maximum tree depth. Even with only two children per branch, a deeper tree would not fit on any disk.
 pub(super) const DEPTH_MAX: usize = 40;
 
+/// A page, or the outline of a leaf whose values have not been read yet.
+#[derive(Clone, Debug)]
+pub(super) enum Fetched {
+    Page(Page),
+    Outline(Outline),
+}
+
+impl Fetched {
+    /// Returns a page with the same number, type and keys. Its values are only meaningful for [`Fetched::Page`].
+    pub(crate) fn keys(&self) -> &Page {
+        match self {
+            Fetched::Page(page) => page,
+            Fetched::Outline(outline) => &outline.index,
+        }
+    }
+}
+
+impl From<Page> for Fetched {
+    fn from(page: Page) -> Self {
+        Fetched::Page(page)
+    }
+}
+
+impl AsRef<[u8]> for Fetched {
+    fn as_ref(&self) -> &[u8] {
+        self.keys().as_ref()
+    }
+}
+
 /// The pages of a database file.
 pub(super) struct PageFile {
     pub disk: Box<dyn Disk>,
     pub page_size: usize,
-    pub cache: Cache<u64, Page>,
+    pub cache: Cache<u64, Fetched>,
 }
 
 impl PageFile {
@@ -48,14 +82,42 @@ impl PageFile {
 
     /// Reads a page, using the cache for branches. `high_water` is the file length in pages as the transaction sees it.
     pub(crate) fn page(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
-        if let Some(page) = self.cache.get(number) {
-            return Ok(page);
+        match self.fetch(number, high_water)? {
+            Fetched::Page(page) => Ok(page),
+            Fetched::Outline(_) => self.load(number, high_water),
+        }
+    }
+
+    /// Like [`Self::page`], but returns the outline of a leaf if it is cached.
+    pub(crate) fn fetch(&self, number: u64, high_water: u64) -> Result<Fetched, BoltError> {
+        if let Some(cached) = self.cache.get(number) {
+            return Ok(cached);
         }
         let page = self.load(number, high_water)?;
-        if !page.is_leaf {
-            self.cache.insert(number, page.clone());
+        if page.is_leaf {
+            self.cache_outline(&page);
+        } else {
+            self.cache.insert(number, page.clone().into());
         }
-        Ok(page)
+        Ok(page.into())
+    }
+
+    /// Caches the outline of a leaf, if it needs one.
+    pub(crate) fn cache_outline(&self, leaf: &Page) {
+        if let Some(outline) = Outline::of(leaf.number, leaf.as_ref(), self.page_size) {
+            self.cache.insert(leaf.number, Fetched::Outline(outline));
+        }
+    }
+
+    /// Reads the values at `places` of an outlined leaf. `places` must be in ascending order.
+    pub(crate) fn values(
+        &self,
+        outline: &Outline,
+        places: &[usize],
+        high_water: u64,
+    ) -> Result<Vec<Bytes>, BoltError> {
+        let load = || self.load(outline.index.number, high_water);
+        outline.values(places, (&*self.disk, self.page_size), load)
     }
 
     /// Reads a page from the disk.
@@ -86,9 +148,35 @@ impl PageFile {
         ahead: u64,
         high_water: u64,
     ) -> Result<VecDeque<Page>, BoltError> {
-        let first = branch.child(places.start);
+        let (first, rest) = (places.start, places.skip(1));
+        self.read_children(branch, first, rest, ahead, high_water, Self::load)
+    }
+
+    /// Like [`Self::load_children`], but for the child at index `first` and those at `rest`, which need not be
+    /// consecutive. Uses the cache for children that are read on their own, which includes every long leaf.
+    pub(crate) fn fetch_children(
+        &self,
+        branch: &Page,
+        first: usize,
+        rest: impl Iterator<Item = usize>,
+        ahead: u64,
+        high_water: u64,
+    ) -> Result<VecDeque<Fetched>, BoltError> {
+        self.read_children(branch, first, rest, ahead, high_water, Self::fetch)
+    }
+
+    fn read_children<T: From<Page>>(
+        &self,
+        branch: &Page,
+        first: usize,
+        rest: impl Iterator<Item = usize>,
+        ahead: u64,
+        high_water: u64,
+        read_one: fn(&Self, u64, u64) -> Result<T, BoltError>,
+    ) -> Result<VecDeque<T>, BoltError> {
+        let first = branch.child(first);
         let mut numbers = vec![first];
-        for place in places.skip(1) {
+        for place in rest {
             let (before, next) = (numbers[numbers.len() - 1], branch.child(place));
             let is_near = next > before && next - before <= GAP_PAGES_MAX;
             if !is_near || next >= (first + ahead).min(high_water) {
@@ -98,7 +186,7 @@ impl PageFile {
         }
         let last = numbers[numbers.len() - 1];
         if numbers.len() == 1 || first < 2 {
-            return Ok([self.load(first, high_water)?].into());
+            return Ok([read_one(self, first, high_water)?].into());
         }
         // Only the first page of the last leaf is known to exist. If that leaf is longer, it is loaded separately below.
         let mut bytes = vec![0; (last + 1 - first) as usize * self.page_size];
@@ -110,9 +198,9 @@ impl PageFile {
             let header = Header::parse(number, &bytes[from..], self.page_size, high_water)?;
             let to = from + header.pages as usize * self.page_size;
             pages.push_back(if to <= bytes.len() {
-                Page::parse(number, header, bytes.slice(from..to))?
+                Page::parse(number, header, bytes.slice(from..to))?.into()
             } else {
-                self.load(number, high_water)?
+                read_one(self, number, high_water)?
             });
         }
         Ok(pages)
@@ -127,24 +215,28 @@ pub(super) struct Leaves<'f> {
     branches: Vec<(Page, usize)>,
     /// Number of branches above a leaf.
     height: usize,
-    ready: VecDeque<Page>,
+    ready: VecDeque<Fetched>,
     ahead: u64,
-    /// Read-ahead stops at the leaf that covers this key.
-    last: Option<&'f [u8]>,
+    /// Leaves whose first key is past this bound are not read.
+    to: Bound<&'f [u8]>,
 }
 
 impl<'f> Leaves<'f> {
-    /// Creates a cursor over the tree rooted at page `root`, starting at the leaf that covers the key `from`. `last` is
-    /// the last key that the caller needs.
+    /// Creates a cursor over the tree rooted at page `root`, starting at the leaf that covers the key `from`. It ends
+    /// with the last leaf that starts within the bound `to`.
     pub(crate) fn new(
         file: &'f PageFile,
         root: u64,
         high_water: u64,
-        (from, last): (Option<&[u8]>, Option<&'f [u8]>),
+        (from, to): (Option<&[u8]>, Bound<&'f [u8]>),
     ) -> Result<Self, BoltError> {
         let mut branches = Vec::new();
-        let mut page = file.page(root, high_water)?;
-        while !page.is_leaf {
+        let mut node = file.fetch(root, high_water)?;
+        let leaf = loop {
+            let page = match node {
+                Fetched::Page(page) if !page.is_leaf => page,
+                leaf => break leaf,
+            };
             if branches.len() == DEPTH_MAX || page.len() == 0 {
                 return Err(damaged(
                     page.number,
@@ -154,27 +246,28 @@ impl<'f> Leaves<'f> {
             let place = from.map_or(0, |key| page.child_of(key));
             let child = page.child(place);
             branches.push((page, place + 1));
-            page = file.page(child, high_water)?;
-        }
+            node = file.fetch(child, high_water)?;
+        };
         Ok(Leaves {
             file,
             high_water,
             height: branches.len(),
             branches,
-            ready: [page].into(),
+            ready: [leaf].into(),
             ahead: 1,
-            last,
+            to,
         })
     }
 
     /// Returns the next leaf.
-    pub(crate) fn next(&mut self) -> Result<Option<Page>, BoltError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Fetched>, BoltError> {
         if let Some(page) = self.ready.pop_front() {
             return Ok(Some(page));
         }
         while let Some(level) = self.branches.len().checked_sub(1) {
             let (branch, next) = &mut self.branches[level];
-            if *next == branch.len() {
+            let end = branch.places(Bound::Unbounded, self.to).end;
+            if *next >= end {
                 self.branches.pop();
                 continue;
             }
@@ -189,14 +282,10 @@ impl<'f> Leaves<'f> {
             }
             // Double the read-ahead each time, so that a short scan reads little more than it needs.
             self.ahead = (self.ahead * 2).min(AHEAD_PAGES_MAX);
-            let end = self
-                .last
-                .map_or(branch.len(), |key| branch.child_of(key) + 1);
-            let leaves =
-                self.file
-                    .load_children(branch, *next..end, self.ahead, self.high_water)?;
+            let (file, rest) = (self.file, *next + 1..end);
+            let leaves = file.fetch_children(branch, *next, rest, self.ahead, self.high_water)?;
             *next += leaves.len();
-            if let Some(page) = leaves.iter().find(|page| !page.is_leaf) {
+            if let Some(page) = leaves.iter().map(Fetched::keys).find(|page| !page.is_leaf) {
                 return Err(damaged(page.number, "a branch in place of a leaf"));
             }
             self.ready = leaves;

@@ -20,9 +20,11 @@ mod file;
 #[doc(hidden)]
 pub mod files;
 mod image;
+mod lookup;
 mod meta;
 mod node;
 mod open;
+mod outline;
 mod page;
 #[doc(hidden)]
 pub mod salvage;
@@ -76,6 +78,10 @@ pub const VALUE_BYTES_MAX: usize = 512 << 20;
 
 /// A scan callback, which receives the key and value of each row.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+
+/// The callback of a multi-key lookup, which receives the index of each key that exists, and its value.
+#[doc(hidden)]
+pub type VisitFound<'a> = dyn FnMut(usize, &[u8]) -> ControlFlow<()> + 'a;
 
 /// An error from reading or writing a database file.
 #[derive(Debug, thiserror::Error)]

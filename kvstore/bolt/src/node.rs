@@ -23,7 +23,7 @@ pub(super) const GAP: usize = 1;
 
 /// Maximum number of pages in a wide (multi-page) leaf. Large rows are packed into wide leaves, because they would
 /// leave much of a single page unused.
-const WIDE_PAGES: usize = 4;
+pub(super) const WIDE_PAGES: usize = 4;
 /// Wide leaves are used if the average row is larger than the page size divided by this number.
 const WIDE_SHARE: usize = 6;
 /// For each row that it holds, a leaf may leave `1 / ROW_WASTE_SHARE` of a page unused. That matches bbolt's average

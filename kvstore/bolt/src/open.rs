@@ -189,6 +189,7 @@ impl<'f> Walk<'f> {
             if *tree.height.get_or_insert(depth) != depth {
                 return wrong("the leaves have different depths");
             }
+            self.file.cache_outline(page);
             return rows_of(page, tree);
         }
         if depth == DEPTH_MAX {

@@ -4,6 +4,8 @@
 //!
 //! Invariant: the elements of a [`Page`] are within its bounds, do not overlap, and are stored in ascending key order.
 
+use std::ops::{Bound, Range};
+
 use bytes::Bytes;
 
 use super::{
@@ -148,15 +150,8 @@ impl Page {
         Ok(self)
     }
 
-    /// Returns an element's key offset, key length and value length. All three are below 2^33.
     fn extent(&self, place: usize) -> (usize, usize, usize) {
-        let at = PAGE_HEADER + place * ELEMENT;
-        let field = |offset| u32_at(&self.bytes, at + offset).unwrap_or_default() as usize;
-        if self.is_leaf {
-            (at + field(4), field(8), field(12))
-        } else {
-            (at + field(0), field(4), 0)
-        }
+        extent(&self.bytes, self.is_leaf, place)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -260,12 +255,53 @@ impl Page {
         Err(from)
     }
 
+    /// Returns the indexes of the elements whose keys are within the bounds.
+    pub(crate) fn places(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
+        let before = |key| self.search(key).unwrap_or_else(|place| place);
+        let after = |key| {
+            self.search(key)
+                .map_or_else(|place| place, |place| place + 1)
+        };
+        let start = match from {
+            Bound::Unbounded => 0,
+            Bound::Included(key) => before(key),
+            Bound::Excluded(key) => after(key),
+        };
+        let end = match to {
+            Bound::Unbounded => self.count,
+            Bound::Included(key) => after(key),
+            Bound::Excluded(key) => before(key),
+        };
+        start..end
+    }
+
     /// Returns the index of the child that covers `key`. Keys that sort before the first child belong to the first
     /// child.
     pub(crate) fn child_of(&self, key: &[u8]) -> usize {
         self.search(key)
             .unwrap_or_else(|place| place.saturating_sub(1))
     }
+}
+
+/// Returns an element's key offset, key length and value length. All three are below 2^33.
+#[inline]
+fn extent(page: &[u8], is_leaf: bool, place: usize) -> (usize, usize, usize) {
+    let at = PAGE_HEADER + place * ELEMENT;
+    let field = |offset| u32_at(page, at + offset).unwrap_or_default() as usize;
+    if is_leaf {
+        (at + field(4), field(8), field(12))
+    } else {
+        (at + field(0), field(4), 0)
+    }
+}
+
+/// Returns the key of each row in the bytes of a valid leaf, and the location of its value.
+pub(super) fn leaf_rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], Range<usize>)> {
+    let count = usize::from(u16_at(leaf, 10).unwrap_or_default());
+    (0..count).map(|place| {
+        let (from, key, value) = extent(leaf, true, place);
+        (&leaf[from..from + key], from + key..from + key + value)
+    })
 }
 
 impl AsRef<[u8]> for Page {

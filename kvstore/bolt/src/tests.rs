@@ -5,6 +5,7 @@ mod damage;
 mod engine;
 mod images;
 mod mixes;
+mod reads;
 mod room;
 mod simulated;
 mod sizes;
@@ -65,7 +66,11 @@ fn write_all(buckets: &Buckets) -> Vec<u8> {
         .map(|(name, rows)| (&name[..], rows.iter().map(put).collect()))
         .collect();
     database.commit(&changes).unwrap();
-    let mut file = image_of(&database.view());
+    without_checksums(image_of(&database.view()))
+}
+
+/// Converts the pages of an image to the form that bbolt writes.
+fn without_checksums(mut file: Vec<u8>) -> Vec<u8> {
     each_page(&mut file, |page| {
         close_gap(page);
         let trailer = page.len() - node::TRAILER;

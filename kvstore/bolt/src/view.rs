@@ -12,13 +12,13 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    BoltError, Visit, damaged,
+    BoltError, Visit, VisitFound, damaged,
     disk::{DatabaseFile, Disk},
-    file::{DEPTH_MAX, Leaves, PageFile},
+    file::{DEPTH_MAX, Fetched, Leaves, PageFile},
     image::Image,
+    lookup::Lookup,
     meta::meta,
     open,
-    page::Page,
     state::{Readers, State},
     tree::Root,
 };
@@ -77,22 +77,57 @@ impl FileView {
         self.state.buckets.iter().map(|bucket| &bucket.name[..])
     }
 
-    /// Returns the value of a row without copying it. The result keeps its entire page in memory.
+    /// Returns the value of a row without copying it. The result may keep its entire page in memory.
     pub fn get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, BoltError> {
-        let page = match self.state.root(bucket) {
+        let leaf = match self.state.root(bucket) {
             None => return Ok(None),
-            Some(Root::Inline(page)) => page.clone(),
+            Some(Root::Inline(page)) => page.clone().into(),
             Some(Root::Tree(root)) => self.leaf_of(*root, key)?,
         };
-        Ok(page.search(key).ok().map(|place| page.shared_value(place)))
+        let Ok(place) = leaf.keys().search(key) else {
+            return Ok(None);
+        };
+        Ok(match &leaf {
+            Fetched::Page(page) => Some(page.shared_value(place)),
+            Fetched::Outline(outline) => {
+                let high_water = self.state.high_water;
+                self.file.values(outline, &[place], high_water)?.pop()
+            }
+        })
     }
 
-    fn leaf_of(&self, root: u64, key: &[u8]) -> Result<Page, BoltError> {
+    /// Looks up `keys`, which must be in ascending order, and visits the rows that exist until `visit` breaks.
+    #[doc(hidden)]
+    pub fn get_each(
+        &self,
+        bucket: &[u8],
+        keys: &[&[u8]],
+        visit: &mut VisitFound<'_>,
+    ) -> Result<(), BoltError> {
+        debug_assert!(keys.is_sorted());
+        let high_water = self.state.high_water;
+        let root = match self.state.root(bucket) {
+            None => return Ok(()),
+            Some(Root::Inline(page)) => page.clone().into(),
+            Some(Root::Tree(root)) => self.file.fetch(*root, high_water)?,
+        };
+        let mut lookup = Lookup {
+            file: &self.file,
+            high_water,
+            keys,
+            visit,
+            height: None,
+        };
+        lookup.below(&root, 0..keys.len(), 0).map(drop)
+    }
+
+    fn leaf_of(&self, root: u64, key: &[u8]) -> Result<Fetched, BoltError> {
         let mut number = root;
         for _ in 0..=DEPTH_MAX {
-            let page = self.file.page(number, self.state.high_water)?;
+            let node = self.file.fetch(number, self.state.high_water)?;
+            let page = node.keys();
             if page.is_leaf {
-                return Ok(page);
+                return Ok(node);
             }
             if page.len() == 0 {
                 return Err(damaged(number, "it is empty"));
@@ -109,24 +144,47 @@ impl FileView {
         (from, to): (Bound<&[u8]>, Bound<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> Result<(), BoltError> {
-        let keys = (key_of(from), key_of(to));
+        let keys = (key_of(from), to);
         let mut leaves = match self.state.root(bucket) {
             None => return Ok(()),
             Some(Root::Inline(page)) => {
-                let _ = visit_leaf(page, from, to, visit);
-                return Ok(());
+                let leaf = page.clone().into();
+                return self.visit_leaf(&leaf, from, to, visit).map(drop);
             }
             Some(Root::Tree(root)) => Leaves::new(&self.file, *root, self.state.high_water, keys)?,
         };
         let mut from = from;
         while let Some(leaf) = leaves.next()? {
-            if visit_leaf(&leaf, from, to, visit).is_break() {
+            if self.visit_leaf(&leaf, from, to, visit)?.is_break() {
                 break;
             }
             // Only the first leaf has rows before the range.
             from = Bound::Unbounded;
         }
         Ok(())
+    }
+
+    /// Visits the rows of a leaf that are in the range, until `visit` breaks.
+    fn visit_leaf(
+        &self,
+        leaf: &Fetched,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<ControlFlow<()>, BoltError> {
+        let mut places = leaf.keys().places(from, to);
+        Ok(match leaf {
+            Fetched::Page(page) => places.try_for_each(|place| {
+                let (key, value) = page.row(place);
+                visit(key, value)
+            }),
+            Fetched::Outline(outline) => {
+                let places: Vec<usize> = places.collect();
+                let values = self.file.values(outline, &places, self.state.high_water)?;
+                let mut rows = places.into_iter().zip(values);
+                rows.try_for_each(|(place, value)| visit(outline.index.key(place), &value))
+            }
+        })
     }
 
     /// Returns the length in bytes of the file image that `read_image` produces.
@@ -163,36 +221,4 @@ fn key_of(bound: Bound<&[u8]>) -> Option<&[u8]> {
         Bound::Unbounded => None,
         Bound::Included(key) | Bound::Excluded(key) => Some(key),
     }
-}
-
-/// Visits the rows of a leaf that are in the range. Breaks after the end of the range, or when `visit` does.
-fn visit_leaf(
-    page: &Page,
-    from: Bound<&[u8]>,
-    to: Bound<&[u8]>,
-    visit: &mut Visit<'_>,
-) -> ControlFlow<()> {
-    let before = |key| page.search(key).unwrap_or_else(|place| place);
-    let behind = |key| {
-        page.search(key)
-            .map_or_else(|place| place, |place| place + 1)
-    };
-    let first = match from {
-        Bound::Unbounded => 0,
-        Bound::Included(key) => before(key),
-        Bound::Excluded(key) => behind(key),
-    };
-    let end = match to {
-        Bound::Unbounded => page.len(),
-        Bound::Included(key) => behind(key),
-        Bound::Excluded(key) => before(key),
-    };
-    for place in first..end {
-        let (key, value) = page.row(place);
-        visit(key, value)?;
-    }
-    if end < page.len() {
-        return ControlFlow::Break(());
-    }
-    ControlFlow::Continue(())
 }

@@ -3,7 +3,9 @@
 use std::{ops::Bound, path::Path, sync::Arc};
 
 use super::{Backend, BackendError, Batch, Bucket, Defragmentation, Fit, Op, View, Visit};
-use crate::bolt::{BoltError, BucketChanges, Change, Database, Edit, FileView, disk::Disk};
+use crate::bolt::{
+    BoltError, BucketChanges, Change, Database, Edit, FileView, VisitFound, disk::Disk,
+};
 
 /// A backend whose database file etcd can also open.
 pub struct BoltBackend(Database);
@@ -99,6 +101,16 @@ impl View for FileView {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, BackendError> {
         let value = FileView::get(self, bucket.name().as_bytes(), key)?;
         Ok(value.map(|value| value.to_vec()))
+    }
+
+    fn get_each(
+        &self,
+        bucket: Bucket,
+        keys: &[&[u8]],
+        visit: &mut VisitFound<'_>,
+    ) -> Result<(), BackendError> {
+        let bucket = bucket.name().as_bytes();
+        Ok(FileView::get_each(self, bucket, keys, visit)?)
     }
 
     fn scan(

@@ -10,7 +10,7 @@
 //! either in its backend view or in a chunk.
 
 use std::{
-    ops::{Bound, ControlFlow, Range},
+    ops::{Bound, ControlFlow},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::*},
@@ -99,6 +99,27 @@ impl ReadState {
         Ok(found.map_err(|error| self.corruption.note(error))?)
     }
 
+    /// Reads the rows at `revisions`, which must be in ascending order, from the backend view. Calls `visit` with the
+    /// index and the value of each row that exists.
+    pub(crate) fn each_stored(
+        &self,
+        revisions: impl Iterator<Item = Revision>,
+        mut visit: impl FnMut(usize, &[u8]) -> Result<(), ApplyError>,
+    ) -> Result<(), ApplyError> {
+        let keys: Vec<_> = revisions.map(Revision::row_key).collect();
+        let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+        let mut outcome = Ok(());
+        let read = self.view.get_each(Bucket::Key, &keys, &mut |index, value| {
+            outcome = visit(index, value);
+            match outcome {
+                Ok(()) => ControlFlow::Continue(()),
+                Err(_) => ControlFlow::Break(()),
+            }
+        });
+        read.map_err(|error| self.corruption.note(error))?;
+        outcome
+    }
+
     /// Decodes the `KeyValue` in the row at `revision`.
     pub(crate) fn decode(&self, revision: Revision, row: Bytes) -> Result<KeyValue, ApplyError> {
         let damaged = |error| format!("row {revision} is damaged: {error}");
@@ -136,19 +157,12 @@ impl ReadState {
         last: i64,
         visit: &mut VisitRow<'_>,
     ) -> Result<(), ApplyError> {
-        self.each_row_of(Revision::new(first, 0)..Revision::after(last), visit)
-    }
-
-    /// Like [`Self::each_row`], but the bounds include a sub revision. Rows in the write buffer are filtered by main
-    /// revision only, so `visit` may also see rows of the first and last main revision that are outside the bounds.
-    pub(crate) fn each_row_of(
-        &self,
-        changes: Range<Revision>,
-        visit: &mut VisitRow<'_>,
-    ) -> Result<(), ApplyError> {
-        let end = changes.end.min(Revision::after(self.flushed));
-        if changes.start < end {
-            let (from, to) = (changes.start.row_key(), end.row_key());
+        let (start, end) = (
+            Revision::new(first, 0),
+            Revision::after(last.min(self.flushed)),
+        );
+        if start < end {
+            let (from, to) = (start.row_key(), end.row_key());
             let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
             let mut outcome = Ok(ControlFlow::Continue(()));
             let scanned = self.view.scan(Bucket::Key, range, &mut |key, value| {
@@ -163,8 +177,7 @@ impl ReadState {
                 return Ok(());
             }
         }
-        let last = changes.end.main - i64::from(changes.end.sub == 0);
-        for row in self.pending_between(changes.start.main, last) {
+        for row in self.pending_between(first, last) {
             if visit(row.key, FoundRow::Shared(&row.value))?.is_break() {
                 break;
             }

@@ -48,11 +48,8 @@ pub(super) const CACHED_READ_ROWS: usize = 64;
 /// Number of keys scanned between cancellation checks ([`Pace`]). Each scanned key counts as `KEY_BYTES` bytes read.
 const KEYS_AT_ONCE: usize = 64;
 pub(super) const KEY_BYTES: usize = 64;
-/// Two rows are fetched in a single backend scan if they are at most this far apart, counting main and sub revisions.
+/// Two rows are fetched in a single backend lookup if they are at most this far apart, counting main and sub revisions.
 const GAP_MAX: i64 = 8;
-/// After skipping this many bytes of unwanted rows, a scan seeks to the next wanted row. Nearby revisions can be far
-/// apart in the backend, because a revision can have any number of rows.
-const SKIPPED_BYTES_MAX: usize = 8 << 10;
 /// Number of rows to read at a time when a key's create revision, version or lease is not available from the index.
 const ROWS_AT_ONCE: usize = 1024;
 
@@ -353,58 +350,49 @@ impl<'k> ReadView<'k> {
         }
         // The backend is ordered by revision, so sorting ensures that each page is read only once.
         missing.sort_unstable();
-        for mut run in missing.chunk_by(|a, b| is_near(a.0, b.0)) {
-            while run.len() > 1 {
-                run = self.each_of_run(run, cached, &mut visit)?;
-            }
+        let stored = missing.partition_point(|(at, _)| at.main <= self.read_state.flushed);
+        let (stored, pending) = missing.split_at(stored);
+        let runs = stored.chunk_by(|a, b| is_near(a.0, b.0));
+        for run in runs.chain(pending.chunks(1)) {
             if let [(revision, place)] = run {
                 visit(*place, FoundRow::Shared(&self.row(*revision, cached)?))?;
+            } else {
+                self.each_of_run(run, cached, &mut visit)?;
             }
         }
         Ok(())
     }
 
-    /// Reads the rows in `run`, whose revisions are close together, with a single scan. At least one row is visited. If
-    /// the scan has to skip too much data, it stops and returns the remaining rows.
-    fn each_of_run<'r>(
+    /// Reads the rows in `run`, whose revisions are close together, with a single backend lookup.
+    fn each_of_run(
         &self,
-        run: &'r [(Revision, usize)],
+        run: &[(Revision, usize)],
         cached: bool,
         visit: &mut VisitPut<'_>,
-    ) -> Result<&'r [(Revision, usize)], ApplyError> {
-        let (Some((first, _)), Some((last, _))) = (run.first(), run.last()) else {
-            return Ok(run);
-        };
+    ) -> Result<(), ApplyError> {
         self.check_may_wait()?;
-        let (mut wanted, mut skipped) = (run, 0);
-        self.read_state.each_row_of(
-            *first..Revision::new(last.main, last.sub + 1),
-            &mut |key, found| {
-                match wanted.split_first() {
-                    Some(((revision, place), rest)) if *revision == key.revision => {
-                        (wanted, skipped) = (rest, 0);
-                        if cached {
-                            let row = found.to_bytes();
-                            self.keyspace.cache.insert(*revision, row.clone());
-                            visit(*place, FoundRow::Shared(&row))?;
-                        } else {
-                            visit(*place, found)?;
-                        }
-                    }
-                    // Pending rows are scanned from the start of the main revision; skip its earlier changes.
-                    _ if key.revision < *first => {}
-                    _ => skipped += found.as_slice().len(),
-                }
-                Ok(match wanted.is_empty() || skipped > SKIPPED_BYTES_MAX {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
-                })
-            },
-        )?;
-        if wanted.len() == run.len() {
-            return Err(missing(*first));
-        }
-        Ok(wanted)
+        let (revisions, mut next) = (run.iter().map(|(revision, _)| *revision), 0);
+        self.read_state.each_stored(revisions, |index, value| {
+            if index != next {
+                return Ok(());
+            }
+            next += 1;
+            let (revision, place) = run[index];
+            if !cached {
+                return visit(place, FoundRow::Borrowed(value));
+            }
+            let row = Bytes::copy_from_slice(value);
+            self.keyspace.cache.insert(revision, row.clone());
+            visit(place, FoundRow::Shared(&row))
+        })?;
+        let Some((revision, _)) = run.get(next) else {
+            return Ok(());
+        };
+        // A row is missing. If that is because its key is corrupt, a scan reports the corruption.
+        let ignore = &mut |_, _: FoundRow<'_>| Ok(ControlFlow::Continue(()));
+        self.read_state
+            .each_row(revision.main - 1, revision.main, ignore)?;
+        Err(missing(*revision))
     }
 
     fn fetch(&self, revision: Revision, cached: bool) -> Result<KeyValue, ApplyError> {

@@ -142,6 +142,28 @@ fn a_key_that_a_transaction_wrote_in_any_order_costs_about_one_leaf() {
 }
 
 #[test]
+fn a_list_of_small_values_does_not_read_the_large_values_between_them() {
+    // More keys than a list may have to use the row cache.
+    const RECORDS: usize = 70;
+    for payload in [5000, 20_000, 150_000, 250_000] {
+        let (log, read) = cold_store_after(|log| {
+            for n in 0..RECORDS {
+                let record = op(put(&format!("k{n:04}"), &"r".repeat(100)));
+                let mut puts = vec![record, op(put(&format!("p{n}"), &"p".repeat(payload)))];
+                puts.rotate_left(n / 10 % 2);
+                run_txn(log, request::txn(puts));
+            }
+        });
+        let reader = log.store.reader();
+        let sent = finish(answer(&reader, &all()), Vec::new()).unwrap();
+        let for_each_key = read.load(SeqCst) / RECORDS;
+        assert!(for_each_key < 10_000, "{payload}: {for_each_key}");
+        let whole = reader.range(&all()).unwrap();
+        assert!(whole.kvs.len() == RECORDS && sent == whole.encode_to_vec());
+    }
+}
+
+#[test]
 fn a_transaction_that_reads_everything_many_times_holds_little() {
     let (log, read) = cold_store();
     let reader = log.store.reader();

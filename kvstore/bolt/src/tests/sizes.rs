@@ -1,4 +1,5 @@
-//! With any mix of lengths, rows need about as few pages as with bbolt, and a defragmentation only gains.
+//! With any mix of lengths, rows need about as few pages as with bbolt, and a defragmentation only gains. The tight
+//! packing does not make small rows expensive to read.
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
@@ -7,6 +8,7 @@ use super::{
     image_of,
     mixes::Mix,
     open,
+    reads::{CountingDisk, assert_reads_are_proportional},
 };
 use crate::{Database, Defragmentation, ELEMENT, PAGE_HEADER, disk::MemoryDisk};
 
@@ -62,7 +64,7 @@ fn any_mix_is_stored_and_defragmented_as_tightly_as_by_bbolt() {
     let seeds = std::env::var("SEEDS").map_or(30, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (mix, database) = (Mix::draw(&mut random), empty());
+        let (mix, (disk, database)) = (Mix::draw(&mut random), CountingDisk::open(Vec::new()));
         let what = format!("seed {seed}, {mix:?}");
         let (mut all, mut bytes) = (Vec::new(), 0);
         while bytes < LOADED && all.len() < 20_000 {
@@ -77,6 +79,7 @@ fn any_mix_is_stored_and_defragmented_as_tightly_as_by_bbolt() {
         let lengths =
             |all: &[(u32, usize)]| Vec::from_iter(all.iter().map(|row| row.1)).into_iter();
         assert_near_bbolt(database.size_in_use(), lengths(&all), &what);
+        assert_reads_are_proportional((&disk, &database), &all, &what);
 
         // The later rounds find the holes of the earlier ones.
         for _ in 0..2 {
@@ -90,6 +93,7 @@ fn any_mix_is_stored_and_defragmented_as_tightly_as_by_bbolt() {
             assert_near_bbolt(database.size(), lengths(&all), &what);
             defragment(&database, Defragmentation::default(), &what);
         }
+        assert_reads_are_proportional((&disk, &database), &all, &what);
     }
 }
 

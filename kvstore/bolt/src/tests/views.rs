@@ -22,7 +22,7 @@ fn any_row(random: &mut SmallRng, key: u32) -> (u32, usize) {
     (key, VALUE_BYTES[random.random_range(0..VALUE_BYTES.len())])
 }
 
-/// Reads a view in every way: a full scan, a partial scan, a lookup, and sometimes its image.
+/// Reads a view in every way: a full scan, a partial scan, lookups, and sometimes its image.
 fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     assert!(rows(view) == *expected);
 
@@ -38,6 +38,16 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     scanned.unwrap();
     assert!(found == expected[first..=last]);
     assert!(view.get(b"key", from).unwrap().unwrap() == *value);
+
+    let wanted: Vec<_> = expected[first..].iter().step_by(2).collect();
+    let keys: Vec<&[u8]> = wanted.iter().map(|(key, _)| &key[..]).collect();
+    let mut matched = 0;
+    let listed = view.get_each(b"key", &keys, &mut |index, value| {
+        matched += usize::from(wanted[index].1 == value);
+        ControlFlow::Continue(())
+    });
+    listed.unwrap();
+    assert_eq!(matched, wanted.len());
 
     if random.random_ratio(1, 8) {
         assert!(rows(&open(&image_of(view)).unwrap()) == *expected);
