@@ -108,11 +108,14 @@ pub enum BackupError {
     Save(#[from] OfflineError),
     #[error(
         "histories {earlier} and {later} disagree at entry {index}: {difference}. If the cluster was restored or \
-         recreated with the same ID, both may be intact: move the histories from before that to another URL. Otherwise a \
-         member's data is corrupt: copy both histories to a safe place and compare their exports, then replace the \
-         corrupt member and remove its history from this URL"
+         recreated with the same ID, both may be intact. In that case, move everything below {older_url}/ to another \
+         backup URL, where it can still be exported. Do the same for each history that `backup list` shows from before \
+         that event, and run the command again. Otherwise a member's data is corrupt: copy both histories to a safe place \
+         and compare their exports, then replace the corrupt member and remove its history from this URL"
     )]
     Mismatch {
+        /// The location of whichever of the two histories was started first.
+        older_url: String,
         earlier: String,
         later: String,
         index: u64,

@@ -306,6 +306,17 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
         assert!(error.contains("disagree at entry"), "{error}");
     }
     assert_eq!(backup.histories(), histories);
+
+    // Follow the error's advice for a restored cluster.
+    let error = backup.run("backup prune", "--keep 0").unwrap_err();
+    let advice = format!("move everything below {}/{}/ ", backup.url, histories[1]);
+    assert!(error.contains(&advice), "{error}");
+    let root = backup.dir.path();
+    for old in &histories[..2] {
+        fs::rename(root.join("bucket").join(old), root.join(old)).unwrap();
+    }
+    backup.run("backup verify", "").unwrap();
+    backup.run("backup prune", "--keep 0 --yes").unwrap();
 }
 
 #[test]

@@ -11,19 +11,28 @@
 //! - If they do not overlap, the earlier history is replayed up to the later one's first base. The entries in between
 //!   may come from any history.
 //! - If no history has all of the entries in between, only the keys are compared, at the earlier history's last
-//!   revision. That is only possible if there was no compaction in between.
+//!   revision. If that revision was compacted in between, only the keys that have not changed since then are compared.
 //!
 //! Invariant: two histories are reported as matching only after their data has actually been compared.
 
-use std::cmp::Reverse;
+use std::{
+    cmp::{Reverse, min_by_key},
+    collections::HashSet,
+    hash::{DefaultHasher, Hasher},
+};
 
-use kvstore::{ApplyError, FatalError};
+use kvstore::{ApplyError, FatalError, KeyValueHash, Reader, pb::etcdserverpb::RangeRequest};
+use prost::Message;
 
 use super::{
     Archive, History,
     join::{Chain, Link},
 };
 use crate::{error::BackupError, info::Info, name::HistoryId};
+
+/// Approximate number of bytes of keys and values that are read at a time.
+const PAGE_BYTES: usize = 4 << 20;
+const PAGE_KEYS: i64 = 10_000;
 
 /// The comparison of two histories of one cluster.
 #[derive(Debug)]
@@ -43,6 +52,9 @@ pub enum Agreement {
     SameState(Vec<u64>),
     /// Entries are missing between the two histories, but both have the same keys at this revision.
     SameKeys(i64),
+    /// Entries are missing between the two histories, and include a compaction. The later history has this many keys
+    /// that have not changed since the end of the earlier one, and all of them match. The number is not zero.
+    SameUnchangedKeys(usize),
     /// They contradict each other. The error is a [`BackupError::Mismatch`].
     Mismatch(BackupError),
     /// They could not be compared, for this reason.
@@ -66,6 +78,8 @@ impl<'a> Described<'a> {
 /// Two histories that both have a base.
 #[derive(Clone, Copy)]
 struct Pair<'a> {
+    /// The backup's URL.
+    url: &'a str,
     earlier: Described<'a>,
     later: Described<'a>,
     /// Index of the later history's first base.
@@ -74,7 +88,9 @@ struct Pair<'a> {
 
 impl Pair<'_> {
     fn mismatch(self, index: u64, difference: String) -> Agreement {
+        let older = min_by_key(self.earlier, self.later, |own| own.info.began_ms);
         Agreement::Mismatch(BackupError::Mismatch {
+            older_url: format!("{}/{}", self.url, older.history.id),
             earlier: self.earlier.history.id.to_string(),
             later: self.later.history.id.to_string(),
             index,
@@ -148,6 +164,7 @@ impl Archive {
                         continue;
                     }
                     let pair = Pair {
+                        url: &self.url,
                         earlier,
                         later,
                         start,
@@ -229,17 +246,11 @@ impl Archive {
 
     /// Compares the keys of two histories that have a gap between them, starting at entry `missing`. Like etcd's
     /// corruption check, this compares HashKV results at the same revision and the same compaction revision.
+    ///
+    /// A compaction in the gap rules that out. However, each key that the later history inherited unchanged must still
+    /// be identical in the earlier one.
     fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<Agreement, BackupError> {
-        let end = pair.earlier.history.end();
-        let hash_at = |own: Described<'_>, index| {
-            let state = self.replay_chain(&vec![(own.link(), index)], index, i64::MAX)?;
-            match state.store.reader().hash_kv(end.revision) {
-                Ok((hash, _)) => Ok(Some(hash)),
-                Err(ApplyError::Compacted) => Ok(None),
-                Err(error) => Err(BackupError::from(FatalError::Read(error.to_string()))),
-            }
-        };
-        let (base, _) = pair.later.history.bases[0];
+        let (end, (base, _)) = (pair.earlier.history.end(), pair.later.history.bases[0]);
         if base.revision < end.revision {
             let difference = format!(
                 "the revision goes back from {} to {}",
@@ -247,19 +258,65 @@ impl Archive {
             );
             return Ok(pair.mismatch(base.index, difference));
         }
-        let hashes = hash_at(pair.earlier, end.index)?.zip(hash_at(pair.later, base.index)?);
-        Ok(
-            match hashes.filter(|(a, b)| a.compact_revision == b.compact_revision) {
-                Some((a, b)) if a.hash == b.hash => Agreement::SameKeys(end.revision),
-                Some(_) => pair.mismatch(
-                    end.index,
-                    format!("the keys differ at revision {}", end.revision),
-                ),
-                None => Agreement::Unknown(format!(
-                    "no history has entry {missing}, and the keys were compacted in between"
-                )),
-            },
-        )
+        let keys_of = |own: Described<'_>, index| {
+            let state = self.replay_chain(&vec![(own.link(), index)], index, i64::MAX)?;
+            let keys = Keys::read(&state.store.reader(), end.revision);
+            keys.map_err(|error| BackupError::from(FatalError::Read(error.to_string())))
+        };
+        let earlier = keys_of(pair.earlier, end.index)?;
+        let later = keys_of(pair.later, base.index)?;
+        let hashes = earlier.hash.zip(later.hash);
+        let hashes = hashes.filter(|(a, b)| a.compact_revision == b.compact_revision);
+        let differs = hashes.as_ref().is_some_and(|(a, b)| a.hash != b.hash);
+        Ok(if differs || !later.records.is_subset(&earlier.records) {
+            let difference = format!("the keys differ at revision {}", end.revision);
+            pair.mismatch(end.index, difference)
+        } else if hashes.is_some() {
+            Agreement::SameKeys(end.revision)
+        } else if later.records.is_empty() {
+            Agreement::Unknown(format!(
+                "no history has entry {missing}, and all keys were changed and compacted in between"
+            ))
+        } else {
+            Agreement::SameUnchangedKeys(later.records.len())
+        })
+    }
+}
+
+/// What a database still knows about its keys at an earlier revision.
+struct Keys {
+    /// The HashKV result at that revision, unless it was compacted.
+    hash: Option<KeyValueHash>,
+    /// A hash of each current key-value record that has not changed since that revision.
+    records: HashSet<u64>,
+}
+
+impl Keys {
+    fn read(reader: &Reader, revision: i64) -> Result<Keys, ApplyError> {
+        let hash = match reader.hash_kv(revision) {
+            Ok((hash, _)) => Some(hash),
+            Err(ApplyError::Compacted) => None,
+            Err(error) => return Err(error),
+        };
+        let mut request = RangeRequest {
+            key: vec![0].into(),
+            range_end: vec![0].into(),
+            limit: PAGE_KEYS,
+            ..RangeRequest::default()
+        };
+        let mut records = HashSet::new();
+        loop {
+            let page = reader.range_part_within(&request, PAGE_BYTES)?.kvs;
+            let Some(last) = page.last() else {
+                return Ok(Keys { hash, records });
+            };
+            request.key = [&last.key[..], &[0]].concat().into();
+            for record in page.iter().filter(|own| own.mod_revision <= revision) {
+                let mut hasher = DefaultHasher::new();
+                hasher.write(&record.encode_to_vec());
+                records.insert(hasher.finish());
+            }
+        }
     }
 }
 

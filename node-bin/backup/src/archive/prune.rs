@@ -6,6 +6,8 @@
 //!   deletion.
 //! - Nothing is deleted from a cluster whose histories contradict each other, because the older one may be the only
 //!   good copy.
+//! - If two histories cannot be compared, the final state of the older one is retained, for the same reason. That costs
+//!   one base and its segments, and does not keep anything else from being deleted.
 //! - An entire history is deleted only if its sender has provably stopped writing to it. A sender never reads the
 //!   bucket, so it would not notice the deletion and would keep reporting its data as backed up. Timestamps are not
 //!   proof, because clocks can be wrong.
@@ -143,13 +145,31 @@ impl Archive {
             staying.push(candidate);
         }
         staying.append(&mut leaving);
-        self.check_agreement(&staying, &removals)?;
+        let uncompared = self.check_agreement(&staying, &removals)?;
+        for own in (staying.iter()).filter(|own| uncompared.contains(&own.history.id)) {
+            let id = own.history.id;
+            if let Some(removal) =
+                (removals.iter_mut()).find(|its| its.history == id && its.is_whole)
+            {
+                *removal = own.removal(false);
+                self.warn(&format!(
+                    "keeping the final state of history {id}, because it could not be compared and may be the only good \
+                     copy. Once you have checked the cluster's data, delete {}/{id}/ manually",
+                    self.url
+                ));
+            }
+        }
+        removals.retain(|removal| !removal.objects.is_empty());
         Ok(removals)
     }
 
-    /// Fails if two histories disagree in any cluster from which objects are about to be deleted. Warns about histories
-    /// that cannot be compared.
-    fn check_agreement(&self, all: &[Candidate], removals: &[Removal]) -> Result<(), BackupError> {
+    /// Fails if two histories disagree in any cluster from which objects are about to be deleted. For each pair of
+    /// histories that cannot be compared, prints a warning and returns the one that was started first.
+    fn check_agreement(
+        &self,
+        all: &[Candidate],
+        removals: &[Removal],
+    ) -> Result<BTreeSet<HistoryId>, BackupError> {
         let is_pruned = |own: &&Candidate| {
             removals
                 .iter()
@@ -164,6 +184,7 @@ impl Archive {
             .iter()
             .filter(|own| clusters.contains(&own.info.cluster_id));
         let affected = affected.map(|Candidate { history, info, .. }| Described { history, info });
+        let mut uncompared = BTreeSet::new();
         for Comparison {
             earlier,
             later,
@@ -175,13 +196,23 @@ impl Archive {
                 Agreement::SameKeys(_) => self.warn(&format!(
                     "only the keys of histories {earlier} and {later} were compared, because entries are missing between them"
                 )),
-                Agreement::Mismatch(error) => return Err(error),
-                Agreement::Unknown(reason) => self.warn(&format!(
-                    "histories {earlier} and {later} could not be compared: {reason}"
+                Agreement::SameUnchangedKeys(keys) => self.warn(&format!(
+                    "only {keys} unchanged keys of histories {earlier} and {later} were compared, because entries are \
+                     missing between them and include a compaction"
                 )),
+                Agreement::Mismatch(error) => return Err(error),
+                Agreement::Unknown(reason) => {
+                    self.warn(&format!(
+                        "histories {earlier} and {later} could not be compared: {reason}"
+                    ));
+                    // Go by time, because the indexes start over after a restore.
+                    let pair = (all.iter()).filter(|own| [earlier, later].contains(&own.history.id));
+                    let older = pair.min_by_key(|own| own.info.began_ms);
+                    uncompared.extend(older.map(|own| own.history.id));
+                }
             }
         }
-        Ok(())
+        Ok(uncompared)
     }
 
     /// Whether a verified, retained history supersedes `old`. That history must also show that the member that wrote

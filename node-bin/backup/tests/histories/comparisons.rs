@@ -3,14 +3,14 @@
 use std::{cell::RefCell, fs, rc::Rc};
 
 use kvstore::{Request, pb::etcdserverpb::AuthUserAddRequest};
-use node_backup::{Agreement, BackupError, Name, Progress};
+use node_backup::{Agreement, BackupError, Name, Progress, Target};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use testkit::request;
 use transport_core::raftpb::EntryType;
 
 use crate::{
     replay::step,
-    rig::{Folder, Member, RULES},
+    rig::{Folder, Member, RULES, export},
 };
 
 /// A cutoff that is after every history.
@@ -126,8 +126,13 @@ async fn segments_without_a_base_connect_two_histories() {
 }
 
 #[tokio::test]
-async fn keys_are_compared_across_missing_entries_unless_they_were_compacted() {
-    for (value, is_compacted) in [("1000", false), ("9000", false), ("1000", true)] {
+async fn keys_are_compared_across_missing_entries_and_a_compaction() {
+    for (value, is_compacted) in [
+        ("1000", false),
+        ("9000", false),
+        ("1000", true),
+        ("9000", true),
+    ] {
         let folder = Folder::new(false);
         let mut member = restarted_with(&folder, value).await;
         member.put("never sent");
@@ -135,12 +140,12 @@ async fn keys_are_compared_across_missing_entries_unless_they_were_compacted() {
             compact(&mut member);
         }
         member.send_history(&folder, 1).await;
-        if is_compacted {
-            assert!(matches!(agreements(&folder)[..], [Agreement::Unknown(_)]));
-            assert!(
-                warnings_of_prune(&folder)
-                    .contains("could not be compared: no history has entry 5")
-            );
+        if value == "1000" && is_compacted {
+            assert!(matches!(
+                agreements(&folder)[..],
+                [Agreement::SameUnchangedKeys(2)]
+            ));
+            assert!(warnings_of_prune(&folder).contains("only 2 unchanged keys"));
         } else if value == "1000" {
             assert!(matches!(agreements(&folder)[..], [Agreement::SameKeys(3)]));
             assert!(warnings_of_prune(&folder).contains("only the keys"));
@@ -148,6 +153,39 @@ async fn keys_are_compared_across_missing_entries_unless_they_were_compacted() {
             assert_mismatch(&folder, 4);
             assert_prune_stops(&folder);
         }
+    }
+}
+
+#[tokio::test]
+async fn the_final_state_of_an_uncompared_history_stays_and_the_rest_is_pruned() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.send_history(&folder, 1).await;
+    member.start(&folder);
+    member.covered().await;
+    member.next_base(&folder).await;
+    member.put("k0");
+    member.stop().await;
+    let (uncompared, state) = (folder.newest().id, member.now());
+    // No key survives the gap unchanged.
+    member.put("k0");
+    compact(&mut member);
+    for _ in 0..2 {
+        member.send_history(&folder, 1).await;
+    }
+    let warnings = warnings_of_prune(&folder);
+    assert!(
+        warnings.contains(&format!("keeping the final state of history {uncompared}")),
+        "{warnings}"
+    );
+    let archive = folder.archive();
+    for _ in 0..2 {
+        for removal in archive.plan_removals(FUTURE).unwrap() {
+            archive.remove(&removal).unwrap();
+        }
+        assert_eq!(archive.histories().unwrap().len(), 2);
+        let kept = archive.history(uncompared).unwrap();
+        assert_eq!(kept.bases.len(), 1);
+        assert_eq!(export(&archive, &kept, Target::End).unwrap(), state);
     }
 }
 
@@ -254,7 +292,7 @@ async fn a_healthy_member_never_contradicts_itself() {
         for agreement in agreements(&folder) {
             match agreement {
                 Agreement::SameState(_) => states += 1,
-                Agreement::SameKeys(_) => keys += 1,
+                Agreement::SameKeys(_) | Agreement::SameUnchangedKeys(_) => keys += 1,
                 Agreement::Unknown(reason) => assert!(reason.contains("compacted"), "{reason}"),
                 Agreement::Mismatch(error) => panic!("seed {seed}: {error}"),
             }

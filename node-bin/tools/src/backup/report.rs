@@ -144,6 +144,13 @@ fn compared(id: HistoryId, comparison: &Comparison) -> Report {
             ),
             json!({"result": "same keys", "revision": revision}),
         ),
+        Agreement::SameUnchangedKeys(keys) => (
+            format!(
+                "Its unchanged keys ({keys}) match history {other}. Entries are missing between the two and include a \
+                 compaction, so nothing else was compared.\n"
+            ),
+            json!({"result": "same unchanged keys", "keys": keys}),
+        ),
         Agreement::Mismatch(error) => (
             format!("In addition, {error}.\n"),
             json!({"result": "mismatch", "reason": error.to_string()}),
