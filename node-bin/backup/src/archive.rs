@@ -9,6 +9,7 @@ mod export;
 mod history;
 mod join;
 mod log;
+mod output;
 mod prune;
 mod replay;
 mod requests;

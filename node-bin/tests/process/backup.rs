@@ -2,8 +2,10 @@
 
 use std::{
     fs,
+    io::Write,
     net::TcpListener,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use kvstore::pb::etcdserverpb::{AuthEnableRequest, HashKvRequest, HashKvResponse, StatusRequest};
@@ -286,5 +288,57 @@ fn a_user_with_the_role_root_may_save_a_snapshot() {
     ] {
         output_of(&[&save[..], user].concat());
         fs::remove_file(&to).unwrap();
+    }
+}
+
+#[test]
+fn an_interrupted_restore_leaves_no_data_and_an_ignored_signal_stays_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    // The restore waits for more data for as long as this pipe is open.
+    let pipe = dir.path().join("pipe");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let data = dir.path().join("data");
+    let interrupt = |prelude: &str, signal: Signal| {
+        let mut writer = fs::File::options()
+            .read(true)
+            .write(true)
+            .open(&pipe)
+            .unwrap();
+        writer.write_all(b"secret").unwrap();
+        let mut restore = Command::new("sh")
+            .args(["-c", &format!("{prelude} exec \"$@\""), "sh"])
+            .arg(program("").get_program())
+            .args([
+                "etcdutl",
+                "snapshot",
+                "restore",
+                text(&pipe),
+                "--skip-hash-check",
+            ])
+            .args(["--data-dir", text(&data)])
+            .spawn()
+            .unwrap();
+        eventually("copied", || {
+            fs::read(data.join("member.part/snap/db")).is_ok_and(|bytes| bytes == b"secret")
+        });
+        // SIGTERM follows, because the test itself may have been started with the first signal ignored.
+        for signal in [signal, Signal::TERM] {
+            kill_process(Pid::from_child(&restore), signal).unwrap();
+        }
+        let status = restore.wait().unwrap();
+        assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "{signal:?}");
+        status.code()
+    };
+    for signal in [Signal::HUP, Signal::INT, Signal::TERM] {
+        assert!(interrupt("", signal) > Some(128));
+    }
+    if cfg!(target_os = "linux") {
+        assert_eq!(interrupt("trap '' HUP;", Signal::HUP), Some(143));
     }
 }

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod cleanup;
 mod client;
 mod defragment;
 mod doctor;

@@ -30,7 +30,7 @@ use raft_node::{
 };
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
-use super::{path, progress, warn};
+use super::{cleanup::Cleanup, path, progress, warn};
 
 /// The value of `--bump-revision` in the restore commands that the tools suggest. A cluster needs more than a week at
 /// 1000 writes per second to create this many revisions.
@@ -66,6 +66,9 @@ pub(crate) enum RestoreError {
     /// The WAL cannot be created.
     #[error(transparent)]
     Log(#[from] DurableLogError),
+    /// The signal handlers cannot be installed.
+    #[error("cannot install signal handlers: {0}")]
+    Signals(io::Error),
     /// An operation on a directory failed.
     #[error("cannot {doing} {}: {source}", path.display())]
     Directory {
@@ -144,15 +147,21 @@ impl Restore {
         let target = Target::new(data_dir, path(&self.wal_dir))?;
         let (file, data_dir) = (self.filename.display(), target.data_dir.display());
         tracing::info!(path = %file, %data_dir, "restoring snapshot");
+        let unfinished = target.clone();
+        let cleanup =
+            Cleanup::on_signal(move || unfinished.remove()).map_err(RestoreError::Signals)?;
         let made = make_member(&self.filename, &target, &self.name, members, options);
-        made.and_then(|()| target.finish())
-            .inspect_err(|_| target.remove())?;
+        cleanup.finish(|| {
+            made.and_then(|()| target.finish())
+                .inspect_err(|_| target.remove())
+        })?;
         tracing::info!(path = %file, %data_dir, "restored snapshot");
         Ok(())
     }
 }
 
 /// The directories of the new member.
+#[derive(Clone)]
 struct Target {
     data_dir: PathBuf,
     /// The dedicated WAL directory, if requested.
@@ -186,7 +195,7 @@ impl Target {
             .map_err(directory("sync", &self.data_dir))
     }
 
-    /// Deletes the files of a failed restore.
+    /// Deletes the files of a failed or interrupted restore.
     fn remove(&self) {
         // The directories may not exist yet. Keep the WAL directory itself, which may be a mount point or a symlink.
         let _ = fs::remove_dir_all(self.unfinished());

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use kvstore::pb::etcdserverpb::AlarmMember;
 
-use super::{Archive, History, Progress, Target, replay::Replay};
+use super::{Archive, History, Progress, Target, output::save, replay::Replay};
 use crate::error::BackupError;
 
 /// Describes an exported snapshot.
@@ -38,7 +38,7 @@ impl Archive {
         ));
         let mut done = |bytes| (self.progress)(Progress::Done(bytes));
         Ok(Exported {
-            bytes: state.store.save(path, &mut done)?,
+            bytes: save(&mut state.store, path, &mut done)?,
             index: state.index(),
             revision: reader.revision(),
             alarms: reader.alarms(),

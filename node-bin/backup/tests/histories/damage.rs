@@ -170,3 +170,35 @@ fn an_object_has_one_name() {
         assert_eq!(Name::parse(&segment.replace(right, wrong)), None, "{wrong}");
     }
 }
+
+/// What is in a directory during a command is what `kill -9` would leave there.
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn decrypted_data_has_no_file_name_until_an_export_is_complete() {
+    use std::{cell::Cell, os::unix::fs::MetadataExt, rc::Rc};
+
+    use node_backup::Progress;
+
+    let (folder, dir) = (Folder::new(true), tempfile::tempdir().unwrap());
+    sent(&folder).await.send_history(&folder, 1).await;
+    let (mut archive, history) = (folder.archive(), folder.newest());
+    let (watched, is_writing) = (dir.path().to_owned(), Cell::new(false));
+    let writes = Rc::new(Cell::new(0));
+    let counted = writes.clone();
+    archive.scratch = dir.path().into();
+    archive.progress = Box::new(move |progress| {
+        assert_eq!(fs::read_dir(&watched).unwrap().count(), 0);
+        match progress {
+            Progress::Step(name, _) => is_writing.set(name.starts_with("writing")),
+            _ => counted.set(counted.get() + usize::from(is_writing.get())),
+        }
+    });
+    archive.verify(&history).unwrap();
+    archive.plan_removals(u64::MAX).unwrap();
+    (archive.log(&history, 0, &mut |_| ControlFlow::Continue(()))).unwrap();
+    let path = dir.path().join("out.db");
+    let exported = archive.export(&history, Target::End, &path).unwrap();
+    assert!(writes.get() > 0);
+    let file = fs::metadata(&path).unwrap();
+    assert_eq!((file.len(), file.mode() & 0o777), (exported.bytes, 0o600));
+}

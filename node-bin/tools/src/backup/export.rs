@@ -1,12 +1,13 @@
 //! `backup export`: writes a snapshot file and prints instructions for using it.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use clap::Args;
-use kvstore::pb::etcdserverpb::AlarmType;
+use kvstore::{bolt::files::beside, pb::etcdserverpb::AlarmType};
 use node_backup::{Archive, BackupError, HistoryId, Target};
 use serde_json::json;
 
@@ -14,7 +15,7 @@ use super::{
     report::Report,
     times::{ago, past, shown},
 };
-use crate::{ToolError, output, quotes::for_shell, restore::BUMP};
+use crate::{ToolError, cleanup::Cleanup, output, quotes::for_shell, restore::BUMP};
 
 #[derive(Args)]
 pub(crate) struct Export {
@@ -50,6 +51,10 @@ impl Export {
         let all = archive.some_histories()?;
         let history = all.iter().find(|history| history.id == self.history);
         let history = history.ok_or_else(|| BackupError::NoHistory(self.history.to_string()))?;
+        // The export uses this name only on file systems that cannot create a file without one.
+        let unfinished = beside(&self.filename, ".part");
+        let cleanup = Cleanup::on_signal(move || drop(fs::remove_file(unfinished)));
+        let _cleanup = cleanup.map_err(|error| ToolError::Start(error.to_string()))?;
         let state = archive.export(history, target, &self.filename)?;
         let (end, mut warnings) = (history.end(), Vec::new());
         if self.at > Some(end.time_ms) {

@@ -1,6 +1,10 @@
 //! `doctor --backup`: performs a trial restore of a snapshot file and compares the result with the cluster.
 
-use std::path::Path;
+use std::{
+    fs, io,
+    os::fd::AsRawFd,
+    path::{Path, PathBuf},
+};
 
 use kvstore::{
     KeyValueHash,
@@ -18,6 +22,7 @@ use super::{
 };
 use crate::{
     ToolError,
+    cleanup::Cleanup,
     client::{Connection, SHORT},
     password::Input,
 };
@@ -30,8 +35,8 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
             "cannot restore for a trial: {error}; set TMPDIR to a writable directory with enough space"
         ))
     };
-    let dir = tempfile::tempdir().map_err(|error| no_place(&error))?;
-    let (status, hash) = match restore(file, &dir.path().join("db")) {
+    let restored = with_temporary_file(|copy| restore(file, copy));
+    let (status, hash) = match restored.map_err(|error| no_place(&error))? {
         Ok(restored) => restored,
         Err(OfflineError::Io { path, source, .. }) if path != file => {
             return Err(no_place(&source));
@@ -47,7 +52,6 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
             });
         }
     };
-    drop(dir);
 
     let revision = hash.revision;
     let current = client.call(StatusRequest {}).await;
@@ -130,6 +134,20 @@ fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, 
     }
 }
 
+/// Runs `work` with the path of an empty file in `TMPDIR`, which an interruption does not leave behind.
+fn with_temporary_file<T>(work: impl FnOnce(&Path) -> T) -> io::Result<T> {
+    let (file, name) = tempfile::NamedTempFile::new()?.into_parts();
+    // On Linux, this path still opens the file after it has been unlinked.
+    let unnamed = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    if unnamed.exists() {
+        name.close()?;
+        return Ok(work(&unnamed));
+    }
+    let path = name.to_path_buf();
+    let _cleanup = Cleanup::on_signal(move || drop(fs::remove_file(path)))?;
+    Ok(work(&name))
+}
+
 /// Verifies the checksum, restores the database, and reads every key in it.
 fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
     let begin = SnapshotMetadata::default();
@@ -140,6 +158,14 @@ fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), Off
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_trial_copy_has_no_name() {
+        use std::os::unix::fs::MetadataExt;
+        let links = with_temporary_file(|path| fs::metadata(path).unwrap().nlink());
+        assert_eq!(links.unwrap(), 0);
+    }
 
     #[test]
     fn a_majority_decides_if_the_members_differ() {
