@@ -14,10 +14,12 @@
 //!   history. A bucket outage only delays the current history.
 //! - A segment is uploaded every 5 s, when it reaches 4 MiB, and on graceful shutdown. Killing the member loses the
 //!   last few seconds, and stopping it during an outage loses the queue. `log` and `verify` warn about such gaps.
-//! - A member with existing data copies its database for a base at startup, even if the bucket is down. The entries
-//!   that the member missed while it was stopped then follow a base, so they can be exported.
-//! - Further bases are uploaded when a history starts, after 6 hours, after an outage, and when the segments since the
-//!   last base are larger than the database. They are uploaded at most once every 10 minutes. After a snapshot from the
+//! - The database is copied for a history's first base as soon as that history starts, even if the bucket is down. A
+//!   member with existing data does so at startup, so that the entries it missed while it was stopped follow a base. A
+//!   new member does so once it has applied its first entries or a snapshot.
+//! - Further bases are uploaded after 6 hours, after an outage, and when the segments since the last base are larger
+//!   than the database.
+//! - Once the member has caught up, the database is copied at most once every 10 minutes. After a snapshot from the
 //!   leader or a queue overflow, no point between that event and the next base can be exported.
 
 mod bases;
@@ -43,7 +45,7 @@ use kvstore::{Image, Reader, SharedRecorder, Store};
 use node_telemetry::metrics::declared::{BACKUP_COVERED, BACKUP_QUEUE};
 use parking_lot::Mutex;
 use tokio::{
-    sync::SetOnce,
+    sync::Notify,
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -171,9 +173,8 @@ pub struct Sender {
     queue: Arc<Queue>,
     /// The first contiguous run of entries after startup, and an image of the database before those entries.
     start: (Run, Option<Image>),
-    /// The history that holds the first run of entries. `None` if that run ended before the history could be created in
-    /// the bucket.
-    first_history: SetOnce<Option<Sent>>,
+    /// Notified when a history has been created in the bucket.
+    history_began: Notify,
     coverage: Mutex<Coverage>,
     failures: Arc<Failures>,
     threads: TaskTracker,
@@ -192,7 +193,7 @@ impl Sender {
             destination: Arc::new(destination),
             reader: store.reader(),
             start: (queue.run(), bases::image_at_start(store)),
-            first_history: SetOnce::new(),
+            history_began: Notify::new(),
             queue: Arc::new(queue),
             coverage: Mutex::new(Coverage::new(BACKUP_COVERED.gauge(recorder, &[]))),
             failures,
@@ -287,8 +288,6 @@ impl Sender {
     /// Uploads one history after another, until the queue is closed and empty.
     async fn send_histories(&self) {
         let mut sent = self.begin_history(self.start.0).await;
-        // Set only here, so it cannot fail.
-        let _ = self.first_history.set(sent);
         loop {
             if let Some(sent) = sent
                 && self.send_segments(sent).await.is_some()
@@ -306,7 +305,9 @@ impl Sender {
         let create = move |to: &Destination| to.begin(history, &info);
         self.store(run, Name::Info(history), create).await?;
         tracing::info!(%history, url = self.destination.url, "began a backup history");
-        Some((self.coverage.lock()).began(history, began_ms, run, self.now_ms()))
+        let sent = (self.coverage.lock()).began(history, began_ms, run, self.now_ms());
+        self.history_began.notify_one();
+        Some(sent)
     }
 
     /// Uploads the segments of `run`. Returns `None` when `run` ends, and `Some` when the queue is closed and empty.

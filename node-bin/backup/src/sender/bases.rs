@@ -2,22 +2,27 @@
 //!
 //! The database image is first copied to a local file. An open image prevents the database from reusing pages, so it
 //! must not be held while waiting for a slow bucket.
+//!
+//! Invariant: the copy for a history's first base never waits for the bucket. The entries that are queued during an
+//! outage therefore follow a base, and can be exported later.
 
 use std::{
     io::{self, ErrorKind, Read},
     path::Path,
+    pin::pin,
     sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
 use kvstore::{
-    Image, Reader, Store, bolt::disk::Disk, pb::etcdserverpb::AlarmType, salvage::check_copy,
+    Image, ImageError, Reader, Store, bolt::disk::Disk, pb::etcdserverpb::AlarmType,
+    salvage::check_copy,
 };
 use ring::digest::{Context, SHA256};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost};
+use super::{INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost, queue::Run};
 use crate::{
     name::{BaseName, Name},
     scratch::{Checksum, Scratch},
@@ -43,107 +48,215 @@ struct LocalBase {
     checksum: Checksum,
 }
 
-/// Records when the database was last copied, and the total size of the history's segments at that time.
+/// Describes the last copy of the database.
 #[derive(Clone, Copy)]
 struct Copied {
     time: Instant,
+    /// The total size of the history's segments at that time.
     bytes: u64,
-    /// Minimum time until the next copy.
-    pause: Duration,
+    /// The earliest time for the next copy.
+    next: Instant,
+}
+
+/// An image that is to be stored as a base.
+struct Due {
+    image: Image,
+    run: Run,
+    /// Whether the history of `run` has no base yet.
+    is_first: bool,
+    /// Whether the image was taken at startup.
+    is_start: bool,
+    /// The number of confirmations that had failed before the image was taken.
+    doubts: u64,
+}
+
+/// What the earlier bases of this process mean for the next one.
+#[derive(Default)]
+struct Schedule {
+    last: Option<Copied>,
+    /// The number of confirmations that had failed when the last stored base was taken. Those failures may have hidden
+    /// a loss of objects, but that base makes up for any such loss.
+    settled: u64,
 }
 
 /// Returns an image of the database before `store` applies any further entries, if that image is usable as a base. A
-/// new member has no such image.
+/// new member has no such image, so its first base is taken as soon as it has applied an entry or a snapshot.
 pub(super) fn image_at_start(store: &Store) -> Option<Image> {
     let image = store.image().ok()?;
     (image.index() == store.applied().0 && !is_corrupt(&store.reader())).then_some(image)
 }
 
 impl Sender {
-    /// Uploads bases until the member stops. `first` is the image of the database at startup.
-    pub(super) async fn send_bases(&self, first: Option<Image>) {
-        let last = match first {
-            Some(image) => self.send_first_base(image).await,
-            None => None,
-        };
-        let later = self.send_later_bases(last);
-        self.draining.run_until_cancelled(later).await;
-    }
-
-    /// Copies the image taken at startup without waiting for a quorum or for the bucket, and uploads it. This ensures
-    /// that a base precedes the entries that the member missed while it was down.
-    async fn send_first_base(&self, image: Image) -> Option<Copied> {
-        // The next attempt will report the error.
-        self.check_room().await.ok()?;
-        let time = Instant::now();
-        let base = self.copy(image).await?;
-        let sent = (*self.first_history.wait().await)?;
-        self.upload(sent, base).await.then_some(Copied {
-            time,
-            bytes: 0,
-            // A snapshot from the leader often follows startup, and the resulting history needs a base immediately.
-            pause: Duration::ZERO,
-        })
-    }
-
-    /// Uploads a new base whenever one is due. Never returns.
-    async fn send_later_bases(&self, mut last: Option<Copied>) {
-        // The number of confirmations that had failed when the last stored base was taken. Those failures may have
-        // hidden a loss of objects, but that base makes up for any such loss.
-        let mut settled = 0;
-        loop {
-            sleep(self.scaled(POLL)).await;
-            let Some(sent) = self.coverage.lock().current() else {
-                continue;
+    /// Uploads bases until the member stops. `start` is the image of the database at startup, which precedes the entries
+    /// that the member missed while it was down.
+    pub(super) async fn send_bases(&self, start: Option<Image>) {
+        let mut schedule = Schedule::default();
+        if let Some(image) = start {
+            let due = Due {
+                image,
+                run: self.start.0,
+                is_first: true,
+                is_start: true,
+                doubts: 0,
             };
-            let is_due = last.is_none_or(|Copied { time, bytes, pause }| {
-                let has_outgrown = sent.bytes.saturating_sub(bytes) > self.reader.size();
-                let is_old = time.elapsed() >= self.scaled(AGE_MAX);
-                let is_in_doubt = sent.doubts > settled;
-                let is_needed = !sent.has_base || is_in_doubt || has_outgrown || is_old;
-                is_needed && time.elapsed() >= self.scaled(pause)
-            });
-            if !is_due || sent.run != self.queue.run() {
-                continue;
-            }
-            let doubts = self.destination.doubts.load(Relaxed);
-            let image = match self.image().await {
-                // There must be no gap between the base and the history's first entries.
-                Ok(image) if image.index() < sent.run.after => continue,
-                Ok(image) => image,
-                Err((reason, error)) => {
-                    self.failures
-                        .report(reason, &format!("the next base waits: {error}"));
-                    sleep(self.scaled(INTERVAL)).await;
-                    continue;
-                }
-            };
-            last = Some(Copied {
-                time: Instant::now(),
-                bytes: sent.bytes,
-                pause: PAUSE,
-            });
-            if let Some(base) = self.copy(image).await
-                && self.upload(sent, base).await
-            {
-                settled = doubts;
+            self.send_base(due, &mut schedule).await;
+        }
+        while let Some(due) = (self.draining.run_until_cancelled(self.next_due(&schedule))).await {
+            // At shutdown, only a base without which the segments are useless is worth waiting for.
+            if due.is_first {
+                self.send_base(due, &mut schedule).await;
+            } else {
+                let send = self.send_base(due, &mut schedule);
+                self.draining.run_until_cancelled(send).await;
             }
         }
     }
 
-    /// Returns an image that includes all published entries, if a base can be taken now.
-    async fn image(&self) -> Result<Image, (Reason, String)> {
+    /// Waits until a base is due and its image is available.
+    async fn next_due(&self, schedule: &Schedule) -> Due {
+        loop {
+            let run = self.queue.run();
+            let sent = self.coverage.lock().history_of(run);
+            let is_first = sent.is_none_or(|sent| !sent.has_base);
+            let is_due = schedule.last.is_none_or(|last| {
+                let is_stale = sent.is_some_and(|sent| self.is_stale(sent, last, schedule.settled));
+                (is_first || is_stale) && Instant::now() >= last.next
+            });
+            if !is_due || !self.queue.has_applied() {
+                self.next_event().await;
+                continue;
+            }
+            let doubts = self.destination.doubts.load(Relaxed);
+            match self.image(run, is_first).await {
+                _ if self.queue.run() != run => {}
+                Ok(image) => {
+                    return Due {
+                        image,
+                        run,
+                        is_first,
+                        is_start: false,
+                        doubts,
+                    };
+                }
+                Err((reason, error)) => {
+                    self.failures
+                        .report(reason, &format!("the next base waits: {error}"));
+                    sleep(self.scaled(INTERVAL)).await;
+                }
+            }
+        }
+    }
+
+    /// Whether a history that already has a base needs another one.
+    fn is_stale(&self, sent: Sent, last: Copied, settled: u64) -> bool {
+        let has_outgrown = sent.bytes.saturating_sub(last.bytes) > self.reader.size();
+        let is_old = last.time.elapsed() >= self.scaled(AGE_MAX);
+        let is_in_doubt = sent.doubts > settled;
+        self.coverage.lock().has_caught_up() && (is_in_doubt || has_outgrown || is_old)
+    }
+
+    /// Waits until a run or a history starts, or until it is time to check the other conditions again.
+    async fn next_event(&self) {
+        tokio::select! {
+            () = self.queue.started() => {}
+            () = self.history_began.notified() => {}
+            () = sleep(self.scaled(POLL)) => {}
+        }
+    }
+
+    /// Copies an image, and uploads it once the bucket has a history for it.
+    async fn send_base(&self, due: Due, schedule: &mut Schedule) {
+        let (
+            time,
+            Due {
+                image,
+                run,
+                is_start,
+                doubts,
+                ..
+            },
+        ) = (Instant::now(), due);
+        // Other images are only taken if there is room. The next attempt will report the error.
+        if is_start && self.check_room().await.is_err() {
+            return;
+        }
+        let (bytes, has_caught_up) = {
+            let coverage = self.coverage.lock();
+            let bytes = coverage.history_of(run).map_or(0, |sent| sent.bytes);
+            (bytes, coverage.has_caught_up())
+        };
+        // Watch for the history during the copy, because the next one may have replaced it by the end.
+        let (mut copy, mut history) = (
+            pin!(self.copy(image)),
+            pin!(self.history_for(run, is_start)),
+        );
+        let (base, sent) = tokio::select! {
+            sent = &mut history => (copy.await, sent),
+            base = &mut copy => match base {
+                Some(base) => (Some(base), history.await),
+                None => (None, None),
+            },
+        };
+        // A starting member often receives a snapshot from the leader, and the resulting history needs a base
+        // immediately.
+        let is_starting = is_start || (!has_caught_up && base.is_some());
+        let next = if is_starting {
+            time
+        } else {
+            time + self.scaled(PAUSE)
+        };
+        schedule.last = Some(Copied { time, bytes, next });
+        if let Some((base, sent)) = base.zip(sent)
+            && self.upload(sent, base, next).await
+        {
+            schedule.settled = doubts;
+        }
+    }
+
+    /// Waits until a base may be uploaded to the history of `run`. Returns `None` if `run` ends first.
+    ///
+    /// Except for the image taken at startup, this also waits until the member has caught up with the cluster. Before
+    /// that, one snapshot from the leader may follow another, and each would cause an upload.
+    async fn history_for(&self, run: Run, is_start: bool) -> Option<Sent> {
+        loop {
+            let (sent, has_caught_up) = {
+                let coverage = self.coverage.lock();
+                (coverage.history_of(run), coverage.has_caught_up())
+            };
+            let is_ready = is_start || has_caught_up || self.draining.is_cancelled();
+            if (is_ready && sent.is_some()) || self.queue.run() != run {
+                return sent.filter(|_| is_ready);
+            }
+            self.next_event().await;
+        }
+    }
+
+    /// Returns an image for the history of `run`, if a base can be taken now. A first base is as early as possible, so
+    /// that the most entries follow it. A later one includes all published entries.
+    async fn image(&self, run: Run, is_first: bool) -> Result<Image, (Reason, String)> {
         if is_corrupt(&self.reader) {
             return Err((Reason::Database, "the alarm CORRUPT is on".into()));
         }
         let room = self.check_room().await;
         room.map_err(|error| (Reason::Disk, error.to_string()))?;
-        let commit = self.reader.begin_flush();
         let committed = timeout(COMMIT_DEADLINE, async {
-            while !commit.is_done().map_err(|error| error.to_string())? {
-                sleep(COMMIT_POLL).await;
+            let mut needs_commit = !is_first;
+            loop {
+                if needs_commit {
+                    let commit = self.reader.begin_flush();
+                    sleep(COMMIT_POLL).await;
+                    while !commit.is_done().map_err(|error| error.to_string())? {
+                        sleep(COMMIT_POLL).await;
+                    }
+                }
+                match self.reader.image() {
+                    // There must be no gap between the base and the history's first entries.
+                    Ok(image) if image.index() < run.after => {}
+                    Err(ImageError::Empty) => {}
+                    image => return image.map_err(|error| error.to_string()),
+                }
+                needs_commit = true;
             }
-            self.reader.image().map_err(|error| error.to_string())
         });
         let image = committed.await;
         let image = image.unwrap_or_else(|_| Err("the database does not commit".into()));
@@ -171,8 +284,9 @@ impl Sender {
     }
 
     /// Uploads a base and returns whether it was stored. Keeps trying after the history has ended, because a base is a
-    /// usable backup by itself.
-    async fn upload(&self, sent: Sent, mut base: LocalBase) -> bool {
+    /// usable backup by itself. From `next_copy` on, however, a base that its history can do without gives way to the
+    /// first base of the next history.
+    async fn upload(&self, sent: Sent, mut base: LocalBase, next_copy: Instant) -> bool {
         let mut pause = INTERVAL;
         loop {
             let name = Name::Base(sent.history, base.name);
@@ -201,7 +315,12 @@ impl Sender {
             if is_hopeless {
                 return false;
             }
-            sleep(self.scaled(pause)).await;
+            let retry = Instant::now() + self.scaled(pause);
+            while timeout_at(retry, self.next_event()).await.is_ok() && Instant::now() < retry {
+                if sent.has_base && self.queue.run() != sent.run && Instant::now() >= next_copy {
+                    return false;
+                }
+            }
             pause = PAUSE.min(2 * pause);
             // Use a new name, because the failed attempt may have been stored and a multipart upload would overwrite
             // it.

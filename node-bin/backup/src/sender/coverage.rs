@@ -64,11 +64,19 @@ impl Coverage {
         }
     }
 
-    /// Returns the history to which the next base should be added. Returns `None` until the first read index has been
-    /// obtained, because a starting member may be about to receive a snapshot from the leader. The snapshot would start
-    /// a new history, whose first base would then be delayed by the minimum interval between bases.
+    /// Returns the newest history, or `None` until the first read index has been obtained.
     pub(super) fn current(&self) -> Option<Sent> {
         self.current.filter(|_| self.has_caught_up)
+    }
+
+    /// Returns the newest history if it holds the entries of `run`.
+    pub(super) fn history_of(&self, run: Run) -> Option<Sent> {
+        self.current.filter(|sent| sent.run == run)
+    }
+
+    /// Whether the member has obtained a read index since it started.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.has_caught_up
     }
 
     pub(super) fn began(

@@ -41,6 +41,7 @@ pub(super) enum Next {
 pub struct Queue {
     state: Mutex<State>,
     changed: Notify,
+    started: Notify,
     clock: fn() -> SystemTime,
     bytes: Gauge,
     failures: Arc<Failures>,
@@ -69,6 +70,7 @@ impl Queue {
         let queue = Queue {
             state: Mutex::default(),
             changed: Notify::new(),
+            started: Notify::new(),
             clock,
             bytes,
             failures,
@@ -86,6 +88,9 @@ impl Queue {
             self.begin_run(state, entry.index);
             let error = "entries come faster than the bucket takes them; they are dropped, and a new history begins";
             return self.failures.report(Reason::Overflow, &error);
+        }
+        if state.last == 0 {
+            self.started.notify_one();
         }
         let open = state
             .segments
@@ -130,6 +135,17 @@ impl Queue {
         state.segments.clear();
         self.bytes.set(0.0);
         self.changed.notify_one();
+        self.started.notify_one();
+    }
+
+    /// Waits until a run starts, or a new member applies its first entry. Only one task may call this.
+    pub(super) async fn started(&self) {
+        self.started.notified().await;
+    }
+
+    /// Whether the member has ever applied an entry or a snapshot.
+    pub(super) fn has_applied(&self) -> bool {
+        self.state.lock().last > 0
     }
 
     pub(super) fn run(&self) -> Run {

@@ -5,7 +5,7 @@ use std::{cell::Cell, fs, rc::Rc};
 use kvstore::{Request, pb::etcdserverpb::LeaseGrantRequest, salvage::ApplyRules};
 use node_backup::{BackupError, History, Name, Progress, Target, Verdict};
 use testkit::request;
-use transport_core::raftpb::EntryType;
+use transport_core::raftpb::{ConfChangeType, EntryType};
 
 use crate::rig::{Folder, Member, NOW_MS, RULES, export, until};
 
@@ -46,6 +46,41 @@ async fn the_first_base_has_the_state_of_the_start_although_the_bucket_is_down()
     member.stop().await;
     assert_eq!(folder.newest().bases[0].0.index, 2);
     assert_each_logged_state_exports(&folder, &member);
+}
+
+#[tokio::test]
+async fn a_history_that_starts_while_the_bucket_is_down_can_be_exported_for_that_time() {
+    for (has_data, gets_snapshot) in [(false, false), (false, true), (true, true)] {
+        let (folder, mut member) = (Folder::new(false), Member::blank(1, RULES, 0));
+        let aside = folder.key().with_file_name("aside");
+        fs::rename(folder.path(""), &aside).unwrap();
+        if has_data {
+            member.change(ConfChangeType::AddNode, 2);
+        }
+        member.start(&folder);
+        until("failing", || member.failures("bucket") > 0.0).await;
+        if gets_snapshot {
+            member.install(|member| member.change(ConfChangeType::AddNode, 1));
+        } else {
+            member.change(ConfChangeType::AddNode, 1);
+        }
+        let (start, copies) = (member.now().0, 1.0 + f64::from(u8::from(has_data)));
+        until("copied", || member.copies() >= copies).await;
+        member.put("key");
+        member.request("", Request::DeleteRange(request::delete("a", "z")));
+        fs::rename(&aside, folder.path("")).unwrap();
+        member.covered().await;
+        assert_eq!(member.failures("database"), 0.0);
+        member.stop().await;
+        for index in start..=member.now().0 {
+            let exported = export(
+                &folder.archive(),
+                &folder.newest(),
+                Target::Before(index + 1),
+            );
+            assert_eq!(exported.unwrap(), member.after(index));
+        }
+    }
 }
 
 #[tokio::test]

@@ -168,6 +168,7 @@ pub(crate) struct Member {
     pub store: Store,
     id: u64,
     rules: ApplyRules,
+    store_metrics: PrometheusHandle,
     /// The state after each entry that was recorded, by index.
     pub states: Vec<(u64, String)>,
     /// Divides the intervals of its sender.
@@ -186,21 +187,30 @@ struct Sending {
 impl Member {
     /// Member `id` of a cluster with the members 1 and 2.
     pub(crate) fn new(id: u64, rules: ApplyRules, quota_bytes: i64) -> Member {
+        let mut member = Member::blank(id, rules, quota_bytes);
+        member.change(ConfChangeType::AddNode, 1);
+        member.change(ConfChangeType::AddNode, 2);
+        member
+    }
+
+    /// A member that has not applied any entry.
+    pub(crate) fn blank(id: u64, rules: ApplyRules, quota_bytes: i64) -> Member {
         let mut config = StoreConfig::new("member");
         rules.configure(&mut config);
         config.quota_bytes = quota_bytes;
-        let mut member = Member {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let store_metrics = recorder.handle();
+        config.recorder = SharedRecorder::new(recorder);
+        Member {
             store: open(MemoryDisk::default(), config),
             id,
             rules,
+            store_metrics,
             states: Vec::new(),
             speed: 2000,
             applied: Arc::default(),
             sending: None,
-        };
-        member.change(ConfChangeType::AddNode, 1);
-        member.change(ConfChangeType::AddNode, 2);
-        member
+        }
     }
 
     /// Starts a sender.
@@ -263,6 +273,15 @@ impl Member {
             self.covered().await;
         }
         self.stop().await;
+    }
+
+    /// Applies entries that the sender does not see, as when a snapshot from the leader replaces them.
+    pub(crate) fn install(&mut self, entries: impl FnOnce(&mut Member)) {
+        let sending = self.sending.take().unwrap();
+        entries(self);
+        self.store.flush().unwrap();
+        sending.queue.skip_to(self.store.applied().0);
+        self.sending = Some(sending);
     }
 
     pub(crate) fn put(&mut self, key: &str) {
@@ -342,6 +361,12 @@ impl Member {
     pub(crate) fn metric(&self, name: &str) -> f64 {
         let text = self.sending.as_ref().unwrap().metrics.render();
         scrape::value(&text, &format!("node_bin_backup_{name}"))
+    }
+
+    /// The number of database images that have been read and released.
+    pub(crate) fn copies(&self) -> f64 {
+        let name = "etcd_disk_backend_snapshot_duration_seconds_count";
+        scrape::value(&self.store_metrics.render(), name)
     }
 
     pub(crate) fn failures(&self, reason: &str) -> f64 {
