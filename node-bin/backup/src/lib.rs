@@ -3,6 +3,7 @@
 
 mod archive;
 mod bucket;
+mod delta;
 mod envelope;
 mod error;
 mod info;
@@ -20,7 +21,7 @@ pub use self::{
     envelope::{Identities, unseal},
     error::BackupError,
     info::Info,
-    name::{BaseName, HistoryId, Name, SegmentName, unix_ms},
+    name::{BaseName, HistoryId, Name, Parent, SegmentName, unix_ms},
     segment::{Record, records},
     sender::{Destination, Queue, Sender, SenderOptions},
 };

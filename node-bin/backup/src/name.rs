@@ -3,6 +3,7 @@
 //! ```text
 //! HISTORY/info
 //! HISTORY/base/INDEX-REVISION-TIME
+//! HISTORY/base/INDEX-REVISION-TIME.HISTORY-INDEX-TIME.delta
 //! HISTORY/log/FIRST-LAST-REVISION-TIME
 //! ```
 //!
@@ -39,6 +40,40 @@ pub struct BaseName {
     pub revision: i64,
     /// When the database was copied, in Unix milliseconds.
     pub time_ms: u64,
+    /// If this base is a delta, the full base that it must be applied to.
+    pub parent: Option<Parent>,
+}
+
+/// Identifies the full base that a delta depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Parent {
+    /// The history that holds the base.
+    pub history: HistoryId,
+    /// The base's index.
+    pub index: u64,
+    /// The base's time, in Unix milliseconds.
+    pub time_ms: u64,
+}
+
+impl Parent {
+    /// Refers to this base of `history`.
+    pub fn of(history: HistoryId, base: BaseName) -> Parent {
+        let BaseName { index, time_ms, .. } = base;
+        Parent {
+            history,
+            index,
+            time_ms,
+        }
+    }
+
+    fn parse(text: &str) -> Option<Parent> {
+        let mut parts = text.strip_suffix(".delta")?.splitn(3, '-');
+        Some(Parent {
+            history: parts.next()?.parse().ok()?,
+            index: parts.next()?.parse().ok()?,
+            time_ms: parts.next()?.parse().ok()?,
+        })
+    }
 }
 
 /// Identifies the entries stored in a segment.
@@ -69,6 +104,7 @@ impl Name {
         let (history, rest) = text.split_once('/')?;
         let history = history.parse().ok()?;
         let (kind, numbers) = rest.split_once('/').unwrap_or((rest, "0"));
+        let (numbers, parent) = numbers.split_once('.').unwrap_or((numbers, ""));
         // The numbers must be below 2^63, so that the index of the next entry cannot overflow.
         let numbers = numbers.split('-').map(|number| number.parse().ok());
         let numbers: Vec<i64> = numbers.collect::<Option<_>>()?;
@@ -82,6 +118,7 @@ impl Name {
                         index,
                         revision,
                         time_ms,
+                        parent: Parent::parse(parent),
                     },
                 )
             }
@@ -113,11 +150,20 @@ impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Name::Info(id) => write!(f, "{id}/info"),
-            Name::Base(id, base) => write!(
-                f,
-                "{id}/base/{:020}-{:020}-{}",
-                base.index, base.revision, base.time_ms
-            ),
+            Name::Base(id, base) => {
+                write!(
+                    f,
+                    "{id}/base/{:020}-{:020}-{}",
+                    base.index, base.revision, base.time_ms
+                )?;
+                base.parent.map_or(Ok(()), |parent| {
+                    write!(
+                        f,
+                        ".{}-{:020}-{}.delta",
+                        parent.history, parent.index, parent.time_ms
+                    )
+                })
+            }
             Name::Segment(id, segment) => write!(
                 f,
                 "{id}/log/{:020}-{:020}-{:020}-{}",

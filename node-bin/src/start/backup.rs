@@ -36,6 +36,7 @@ pub(super) fn sender(
     let options = SenderOptions {
         info: Info::new(cluster_id, id, &config.name, rules(config)),
         scratch: config.snap_dir(),
+        records: config.member_dir(),
         speed: config.upkeep_speed,
         clock: SystemTime::now,
         recorder: recorder.clone(),

@@ -1,5 +1,6 @@
 //! Tests of `--backup-url` and of the commands `backup`, with member processes.
 
+mod crash_loop;
 mod minio;
 mod s3;
 

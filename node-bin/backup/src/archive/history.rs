@@ -70,6 +70,7 @@ impl History {
             index,
             revision,
             time_ms,
+            parent: None,
         }
     }
 

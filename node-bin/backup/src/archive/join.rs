@@ -161,6 +161,7 @@ mod tests {
                 index,
                 revision,
                 time_ms,
+                parent: None,
             });
             let segment = entries.map(|(first, last)| SegmentName {
                 first,

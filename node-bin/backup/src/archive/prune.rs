@@ -8,11 +8,15 @@
 //!   good copy.
 //! - If two histories cannot be compared, the final state of the older one is retained, for the same reason. That costs
 //!   one base and its segments, and does not keep anything else from being deleted.
+//! - A base is deleted only after all of its deltas.
 //! - An entire history is deleted only if its sender has provably stopped writing to it. A sender never reads the
 //!   bucket, so it would not notice the deletion and would keep reporting its data as backed up. Timestamps are not
 //!   proof, because clocks can be wrong.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use transport_core::MemberId;
 
@@ -23,7 +27,7 @@ use super::{
 use crate::{
     error::BackupError,
     info::Info,
-    name::{BaseName, HistoryId, Name},
+    name::{BaseName, HistoryId, Name, Parent},
 };
 
 /// The objects that can be deleted from one history.
@@ -88,6 +92,32 @@ impl Candidate {
             history: *id,
             is_whole,
             objects: bases.chain(segments).chain(info).collect(),
+        }
+    }
+}
+
+/// Shrinks each removal that would delete a base while a delta of it still exists. The removals are carried out in order.
+fn keep_parents(all: &mut [Candidate], removals: &mut [Removal]) {
+    let mut deltas = BTreeMap::new();
+    for Candidate { history, .. } in &*all {
+        let bases = history.bases.iter();
+        deltas.extend(bases.filter_map(|(base, _)| Some(((history.id, *base), base.parent?))));
+    }
+    for removal in removals {
+        let is_needed = |(base, _): &(BaseName, u64)| {
+            let own = Parent::of(removal.history, *base);
+            deltas.values().any(|parent| *parent == own)
+        };
+        if let Some(own) = all.iter_mut().find(|own| own.history.id == removal.history)
+            && let Some(needed) = own.history.bases.iter().position(is_needed)
+        {
+            own.anchor = own.anchor.min(Some(needed));
+            *removal = own.removal(false);
+        }
+        for (name, _) in &removal.objects {
+            if let Name::Base(history, base) = name {
+                deltas.remove(&(*history, *base));
+            }
         }
     }
 }
@@ -159,6 +189,7 @@ impl Archive {
                 ));
             }
         }
+        keep_parents(&mut staying, &mut removals);
         removals.retain(|removal| !removal.objects.is_empty());
         Ok(removals)
     }

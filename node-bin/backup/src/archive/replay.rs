@@ -12,8 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Archive, History, Progress};
 use crate::{
+    delta::Decoder,
     error::BackupError,
-    name::{BaseName, HistoryId, Name},
+    name::{BaseName, HistoryId, Name, Parent},
     scratch::{Checksum, Scratch},
 };
 
@@ -79,18 +80,12 @@ impl Archive {
         (base, bytes): (BaseName, u64),
     ) -> Result<Replay, BackupError> {
         let name = Name::Base(history, base);
-        (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
-        let local = |source| BackupError::Scratch {
-            dir: self.scratch.clone(),
-            source,
-        };
+        let local = |source| self.scratch_failed(source);
         let file = Scratch::create(&self.scratch, CancellationToken::new()).map_err(local)?;
-        let mut length = 0;
-        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
-            file.write(length, piece).map_err(local)?;
-            length += piece.len() as u64;
-            Ok(())
-        })?;
+        let length = match base.parent {
+            None => self.download_full(name, bytes, &file)?,
+            Some(parent) => self.download_delta(name, bytes, parent, &file)?,
+        };
         let mut checksum = Checksum::default();
         let length = length
             .checked_sub(checksum.len() as u64)
@@ -108,6 +103,57 @@ impl Archive {
             ));
         }
         Ok(state)
+    }
+
+    /// Writes the snapshot in a full base to `file`, and returns its length.
+    fn download_full(&self, name: Name, bytes: u64, file: &Scratch) -> Result<u64, BackupError> {
+        (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
+        let mut length = 0;
+        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
+            (file.write(length, piece)).map_err(|error| self.scratch_failed(error))?;
+            length += piece.len() as u64;
+            Ok(())
+        })?;
+        Ok(length)
+    }
+
+    /// Writes the snapshot that a delta and its parent describe to `file`, and returns its length.
+    fn download_delta(
+        &self,
+        name: Name,
+        bytes: u64,
+        parent: Parent,
+        file: &Scratch,
+    ) -> Result<u64, BackupError> {
+        let history = parent.history;
+        let mut bases = self
+            .list(Some(history))?
+            .into_iter()
+            .flat_map(|own| own.bases);
+        let found =
+            bases.find(|(base, _)| base.parent.is_none() && Parent::of(history, *base) == parent);
+        let (full, full_bytes) = found.ok_or_else(|| {
+            let reason = format!(
+                "it is a delta of the base at entry {} of history {history}, which is missing; put that history back, or \
+                 remove this one",
+                parent.index
+            );
+            BackupError::damaged(name, reason)
+        })?;
+        let length = self.download_full(Name::Base(history, full), full_bytes, file)?;
+        (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
+        let mut decoder = Decoder::new(name, length);
+        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
+            decoder.decode(piece, |at, chunk| {
+                (file.write(at, chunk)).map_err(|error| self.scratch_failed(error))
+            })
+        })?;
+        Ok(decoder.end)
+    }
+
+    fn scratch_failed(&self, source: io::Error) -> BackupError {
+        let dir = self.scratch.clone();
+        BackupError::Scratch { dir, source }
     }
 
     /// Applies entries up to index `until`, stopping before any that would exceed `revision_max`.

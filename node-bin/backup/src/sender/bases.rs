@@ -7,26 +7,21 @@
 //! outage therefore follow a base, and can be exported later.
 
 use std::{
-    io::{self, ErrorKind, Read},
+    io::{self, ErrorKind},
     path::Path,
     pin::pin,
     sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
-use kvstore::{
-    Image, ImageError, Reader, Store, bolt::disk::Disk, pb::etcdserverpb::AlarmType,
-    salvage::check_copy,
-};
-use ring::digest::{Context, SHA256};
+use kvstore::{Image, ImageError, Reader, Store, pb::etcdserverpb::AlarmType};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 
-use super::{INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost, queue::Run};
-use crate::{
-    name::{BaseName, Name},
-    scratch::{Checksum, Scratch},
+use super::{
+    INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost, local_base::LocalBase,
+    parent::Record, queue::Run,
 };
+use crate::name::{BaseName, Name, Parent};
 
 /// Interval after which a new base is due, which keeps replays short and lets `prune` delete old objects.
 const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
@@ -35,18 +30,8 @@ const PAUSE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_secs(1);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
-const COPY_BYTES: usize = 1 << 20;
-/// The local copy is synced each time this many bytes have been written. That limits the number of dirty pages, because
-/// a large writeback would delay WAL fsyncs on the same disk.
-const SYNC_BYTES: u64 = 16 << 20;
-
-/// A verified copy of the database.
-#[derive(Clone)]
-struct LocalBase {
-    name: BaseName,
-    file: Scratch,
-    checksum: Checksum,
-}
+/// If three histories get their first base within this time, the member is considered to be in a crash loop.
+const LOOP_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Describes the last copy of the database.
 #[derive(Clone, Copy)]
@@ -56,6 +41,9 @@ struct Copied {
     bytes: u64,
     /// The earliest time for the next copy.
     next: Instant,
+    /// Whether the copy was discarded because its run ended before the bucket had a history for it. Such a copy must
+    /// not delay the backup once the bucket is back.
+    is_discarded: bool,
 }
 
 /// An image that is to be stored as a base.
@@ -77,6 +65,9 @@ struct Schedule {
     /// The number of confirmations that had failed when the last stored base was taken. Those failures may have hidden
     /// a loss of objects, but that base makes up for any such loss.
     settled: u64,
+    /// Whether the last stored base is a delta. A full base follows if the member stays up, so that the history no
+    /// longer depends on another one.
+    is_delta: bool,
 }
 
 /// Returns an image of the database before `store` applies any further entries, if that image is usable as a base. A
@@ -120,7 +111,9 @@ impl Sender {
             let is_first = sent.is_none_or(|sent| !sent.has_base);
             let is_due = schedule.last.is_none_or(|last| {
                 let is_stale = sent.is_some_and(|sent| self.is_stale(sent, last, schedule.settled));
-                (is_first || is_stale) && Instant::now() >= last.next
+                let has_stayed_up = schedule.is_delta && last.time.elapsed() >= self.scaled(PAUSE);
+                let may_copy = Instant::now() >= last.next || (last.is_discarded && sent.is_some());
+                (is_first || is_stale || has_stayed_up) && may_copy
             });
             if !is_due || !self.queue.has_applied() {
                 self.next_event().await;
@@ -166,16 +159,14 @@ impl Sender {
 
     /// Copies an image, and uploads it once the bucket has a history for it.
     async fn send_base(&self, due: Due, schedule: &mut Schedule) {
-        let (
-            time,
-            Due {
-                image,
-                run,
-                is_start,
-                doubts,
-                ..
-            },
-        ) = (Instant::now(), due);
+        let Due {
+            image,
+            run,
+            is_start,
+            doubts,
+            ..
+        } = due;
+        let time = Instant::now();
         // Other images are only taken if there is room. The next attempt will report the error.
         if is_start && self.check_room().await.is_err() {
             return;
@@ -205,12 +196,53 @@ impl Sender {
         } else {
             time + self.scaled(PAUSE)
         };
-        schedule.last = Some(Copied { time, bytes, next });
-        if let Some((base, sent)) = base.zip(sent)
-            && self.upload(sent, base, next).await
-        {
-            schedule.settled = doubts;
+        schedule.last = Some(Copied {
+            time,
+            bytes,
+            next,
+            is_discarded: base.is_some() && sent.is_none(),
+        });
+        let Some((base, sent)) = base.zip(sent) else {
+            return;
+        };
+        let base = self.delta_of(sent, &base).await.unwrap_or(base);
+        let is_delta = base.name.parent.is_some();
+        if self.upload(sent, base, next).await {
+            (schedule.settled, schedule.is_delta) = (doubts, is_delta);
         }
+    }
+
+    /// Returns a history's first base as a delta, if the member is in a crash loop and the bucket still holds its last
+    /// full base. The limits mirror the schedule of full bases, so a crash loop uploads no more of them than a running
+    /// member does.
+    async fn delta_of(&self, sent: Sent, base: &LocalBase) -> Option<LocalBase> {
+        // A bucket that overwrites objects cannot confirm that the parent's history exists.
+        if sent.has_base || self.destination.overwrites.load(Relaxed) {
+            return None;
+        }
+        let (files, now_ms, window) =
+            (self.parent.clone(), self.now_ms(), self.scaled(LOOP_WINDOW));
+        let parent =
+            self.blocking(move || Ok(files.note_start(now_ms, window).then(|| files.load())));
+        let parent = parent.await.ok().flatten().flatten()?;
+        let age = Duration::from_millis(now_ms.checked_sub(parent.base.time_ms)?);
+        let delta = base.delta_of(&parent);
+        let age_max = if delta.is_mostly_changed() {
+            PAUSE
+        } else {
+            AGE_MAX
+        };
+        if age >= self.scaled(age_max) {
+            return None;
+        }
+        let (files, to, info) = (
+            self.parent.clone(),
+            self.destination.clone(),
+            self.info(parent.began_ms),
+        );
+        let confirmed =
+            self.blocking(move || files.confirm(|| to.confirm(parent.base.history, &info)));
+        confirmed.await.ok().map(|_| delta)
     }
 
     /// Waits until a base may be uploaded to the history of `run`. Returns `None` if `run` ends first.
@@ -272,7 +304,7 @@ impl Sender {
     async fn copy(&self, image: Image) -> Option<LocalBase> {
         let (dir, abort) = (self.options.scratch.clone(), self.destination.abort.clone());
         let time_ms = self.now_ms();
-        let copied = self.blocking(move || copy(image, time_ms, &dir, abort));
+        let copied = self.blocking(move || LocalBase::copy(image, time_ms, &dir, abort));
         let report = |error: &io::Error| {
             let reason = match error.kind() {
                 ErrorKind::InvalidData => Reason::Database,
@@ -291,23 +323,33 @@ impl Sender {
         loop {
             let name = Name::Base(sent.history, base.name);
             let (to, local) = (self.destination.clone(), base.clone());
-            let info = self.info(sent.began_ms);
+            let (files, info) = (self.parent.clone(), self.info(sent.began_ms));
             let uploaded = self.blocking(move || {
-                to.confirm(sent.history, &info)?;
-                to.sink.create(name, &mut |object| {
-                    let mut snapshot = local
-                        .file
-                        .checked(local.checksum)
-                        .chain(&local.checksum[..]);
-                    to.recipients.seal(name, &mut snapshot, object)
-                })
+                files.supersede(sent.history);
+                let confirmed = files.confirm(|| to.confirm(sent.history, &info))?;
+                (to.sink).create(name, &mut |object| to.recipients.seal(name, &mut local.content(), object))?;
+                if local.name.parent.is_none() {
+                    let record = Record {
+                        base: Parent::of(sent.history, local.name),
+                        began_ms: sent.began_ms,
+                        digests: local.digests.to_vec(),
+                    };
+                    if let Err(error) = files.store(&record, confirmed) {
+                        tracing::warn!(%error, "cannot record the backup base, so the next start uploads a full one");
+                    }
+                }
+                Ok(())
             });
             let Err(error) = uploaded.await else {
                 let BaseName {
                     index, revision, ..
                 } = base.name;
                 self.coverage.lock().stored_base(sent.history, index);
-                tracing::info!(history = %sent.history, index, revision, "stored a backup base");
+                let parent = base
+                    .name
+                    .parent
+                    .map(|parent| tracing::field::display(parent.history));
+                tracing::info!(history = %sent.history, index, revision, parent, "stored a backup base");
                 return true;
             };
             let is_hopeless = is_lost(&error) || error.kind() == ErrorKind::InvalidData;
@@ -346,33 +388,4 @@ fn check_room(dir: &Path, needed: u64) -> io::Result<()> {
         return Err(io::Error::other(error));
     }
     Ok(())
-}
-
-fn copy(image: Image, time_ms: u64, dir: &Path, abort: CancellationToken) -> io::Result<LocalBase> {
-    let file = Scratch::create(dir, abort)?;
-    let (mut buffer, mut sum) = (vec![0; COPY_BYTES], Context::new(&SHA256));
-    for at in (0..image.bytes()).step_by(COPY_BYTES) {
-        let bytes = image.read(at, &mut buffer)?;
-        sum.update(&buffer[..bytes]);
-        file.write(at, &buffer[..bytes])?;
-        if at > 0 && at.is_multiple_of(SYNC_BYTES) {
-            file.write_back()?;
-        }
-    }
-    let index = image.index();
-    drop(image);
-    let revision = check_copy(file.clone());
-    let revision = revision.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-    let mut checksum = Checksum::default();
-    checksum.copy_from_slice(sum.finish().as_ref());
-    let name = BaseName {
-        index,
-        revision,
-        time_ms,
-    };
-    Ok(LocalBase {
-        name,
-        file,
-        checksum,
-    })
 }

@@ -158,6 +158,16 @@ fn an_object_has_one_name() {
     let segment =
         "00000000000000ab/log/00000000000000000002-00000000000000000003-00000000000000000001-5";
     assert_eq!(Name::parse(segment).unwrap().to_string(), segment);
+    let base = "00000000000000ab/base/00000000000000000002-00000000000000000001-5";
+    let delta = format!("{base}.00000000000000cd-00000000000000000001-4.delta");
+    assert_eq!(Name::parse(&delta).unwrap().to_string(), delta);
+    for wrong in [
+        format!("{base}."),
+        format!("{base}.delta"),
+        format!("{delta}.part"),
+    ] {
+        assert_eq!(Name::parse(&wrong), None, "{wrong}");
+    }
     let changes = [
         ("ab/", "AB/"),
         ("-5", "-05"),

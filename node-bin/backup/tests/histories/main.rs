@@ -1,6 +1,7 @@
 //! A real store and a sender write histories to a folder, and the tests read them back.
 
 mod comparisons;
+mod crash_loop;
 mod damage;
 mod fixture;
 mod prune;

@@ -173,6 +173,8 @@ pub(crate) struct Member {
     pub states: Vec<(u64, String)>,
     /// Divides the intervals of its sender.
     pub speed: u32,
+    /// Whether its sender finds the records of earlier senders for the same folder, and can therefore upload deltas.
+    pub keeps_records: bool,
     applied: Arc<AtomicU64>,
     sending: Option<Sending>,
 }
@@ -182,6 +184,7 @@ struct Sending {
     metrics: PrometheusHandle,
     stop: CancellationToken,
     task: JoinHandle<()>,
+    _records: TempDir,
 }
 
 impl Member {
@@ -208,6 +211,7 @@ impl Member {
             store_metrics,
             states: Vec::new(),
             speed: 2000,
+            keeps_records: false,
             applied: Arc::default(),
             sending: None,
         }
@@ -226,7 +230,14 @@ impl Member {
         self.store.flush().unwrap();
         let recorder = PrometheusBuilder::new().build_recorder();
         let metrics = recorder.handle();
+        let fresh = tempfile::tempdir().unwrap();
+        let records = if self.keeps_records {
+            scratch
+        } else {
+            fresh.path()
+        };
         let options = SenderOptions {
+            records: records.into(),
             info: Info::new(ClusterId(7), MemberId(self.id), "m", self.rules),
             scratch: scratch.into(),
             speed: self.speed,
@@ -246,6 +257,7 @@ impl Member {
             metrics,
             stop,
             task,
+            _records: fresh,
         });
     }
 

@@ -122,6 +122,23 @@ async fn a_base_follows_when_a_failed_confirmation_has_hidden_a_loss() {
 }
 
 #[tokio::test]
+async fn a_copy_that_was_discarded_in_an_outage_does_not_delay_the_next_base() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    // The pause between two copies is longer than a test waits.
+    member.speed = 5;
+    member.start(&folder);
+    member.covered().await;
+    let aside = folder.key().with_file_name("aside");
+    fs::rename(folder.path(""), &aside).unwrap();
+    member.install(|member| member.put("first snapshot"));
+    until("copied", || member.copies() >= 2.0).await;
+    member.install(|member| member.put("second snapshot"));
+    fs::rename(&aside, folder.path("")).unwrap();
+    member.covered().await;
+    assert_eq!(exported(&folder), member.now());
+}
+
+#[tokio::test]
 async fn a_full_queue_is_dropped_and_a_new_history_follows() {
     let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
     member.start(&folder);
