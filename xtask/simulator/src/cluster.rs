@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::{
     channel::Receiver,
-    disk::{Disks, Drive, Health, empty_bucket, empty_disks},
+    disk::{Disks, Drive, Health, create_bucket, empty_disks},
     history::{Harm, Sign},
     journal::Journal,
     ledger::FILE_ERROR,
@@ -121,7 +121,7 @@ impl Cluster {
         };
         let machine = Machine {
             disks: empty_disks(),
-            bucket: self.settings.backup.then(empty_bucket),
+            bucket: (self.settings.backup).then(|| FaultDisk::new(rand::random())),
             member: None,
             initial: initial.into_iter().map(with_url).collect(),
             url: url(number),
@@ -132,10 +132,34 @@ impl Cluster {
             is_leaving: false,
             was_slow: false,
         };
+        let is_new = !state.machines.contains_key(&number);
         state.machines.entry(number).or_insert(machine);
         drop(state);
+        if is_new {
+            self.provide_bucket(number);
+        }
         self.record_machines();
         self.update();
+    }
+
+    /// Creates a new machine's backup directory, after the plan's outage if there is one.
+    fn provide_bucket(self: &Arc<Self>, number: usize) {
+        let cluster = self.clone();
+        let create = move || {
+            let state = cluster.state.lock();
+            let machine = state.machines.get(&number);
+            machine
+                .iter()
+                .flat_map(|machine| &machine.bucket)
+                .for_each(create_bucket);
+        };
+        let Some(outage_ms) = self.settings.bucket_outage_ms else {
+            return create();
+        };
+        tokio::spawn(async move {
+            sleep(Duration::from_millis(outage_ms)).await;
+            create();
+        });
     }
 
     /// Notes that the other members know a member by its second URL.

@@ -322,14 +322,12 @@ pub fn empty_disks() -> Disks {
     [Volume::Data, Volume::Log].map(|_| FaultDisk::new(rand::random()))
 }
 
-/// A disk with an empty folder for a continuous backup.
-pub fn empty_bucket() -> FaultDisk {
-    let disk = FaultDisk::new(rand::random());
+/// Creates the directory for a continuous backup on its disk.
+pub fn create_bucket(disk: &FaultDisk) {
     let made = disk
         .create_dir(BUCKET_MOUNT.as_ref())
         .and_then(|()| disk.sync_dir("/".as_ref()));
     made.expect("a disk without a plan does not fail");
-    disk
 }
 
 /// The number of the disk that has a path.

@@ -1,14 +1,15 @@
 //! Reads the continuous backup of each machine after a run, and after a power loss of its disk.
 //!
-//! With `--backup`, a seed has its usual plan, and each member sends a backup to a further disk of its machine. That
-//! disk shares the delays, hangs and power losses of the data disk. It is never full or wiped. After the run it loses
-//! power once more, and then:
+//! With `--backup`, each member sends a backup to a further disk of its machine. That disk shares the delays, hangs and
+//! power losses of the data disk. It is never full or wiped. Some plans also have a bucket outage when a machine first
+//! starts, or a crash loop, in which members upload deltas. After the run the disk loses power once more, and then:
 //!
 //! - every history with a base must verify;
 //! - the state before a random entry of each is exported, and must have the keys of the model at that revision. A third
 //!   of the histories lose their first base before. Their states must still export if no entry is missing between two
 //!   bases;
-//! - the last state must have every write. That of one member is also restored and served.
+//! - the last state must have every write. That of one member is also restored and served;
+//! - after an outage, an initial member must have a base from the start of that outage.
 //!
 //! S3, encryption and the metric of the coverage are not simulated.
 
@@ -24,7 +25,7 @@ use kvstore::{
     Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk,
     pb::etcdserverpb::RangeResponse,
 };
-use node_backup::{Archive, BackupError, Exported, History, Name, Target};
+use node_backup::{Archive, BackupError, Exported, History, Name, Parent, Target};
 use tokio::time::{sleep, timeout};
 use transport_http::net::TcpConnector;
 
@@ -43,6 +44,8 @@ use crate::{
 
 /// Longest time until a member has a base: the pause between two, on a slow clock.
 const BASE_MAX: Duration = Duration::from_secs(40);
+/// A base that is this much older than its history was taken without waiting for the bucket.
+const EARLY_MS: u64 = 1000;
 const CACHE_BYTES: usize = 1 << 20;
 const RULE: &str = "backup: it cannot be exported";
 
@@ -63,6 +66,7 @@ pub async fn examine(cluster: &Arc<Cluster>) {
     let _ = client.log_in().await;
     let _ = client.call(read_all()).await;
     sleep(BASE_MAX).await;
+    let mut covers_outage = false;
     for (at, member) in cluster.numbers().into_iter().enumerate() {
         let disks = empty_disks();
         let drive = Drive::new(disks.clone()).with_bucket(cluster.crash_bucket(member));
@@ -72,7 +76,7 @@ pub async fn examine(cluster: &Arc<Cluster>) {
         });
         let exports = timeout(RECOVERY_MAX, ended.receive()).await;
         tool.kill();
-        let mut exports = match exports
+        let (mut exports, has_early_base) = match exports
             .ok()
             .flatten()
             .unwrap_or(Err("the export does not end".into()))
@@ -80,6 +84,7 @@ pub async fn examine(cluster: &Arc<Cluster>) {
             Ok(exports) => exports,
             Err(why) => return cluster.journal.trouble(RULE, format!("n{member}: {why}")),
         };
+        covers_outage |= has_early_base && member < cluster.settings.members;
         // A restore allocates a whole WAL segment, which takes as long as half a run.
         if at == 0 {
             let file = disks[Volume::Data as usize].content(&exports[0].path);
@@ -96,6 +101,23 @@ pub async fn examine(cluster: &Arc<Cluster>) {
             });
         }
     }
+    if covers_outage {
+        cluster.journal.open().count("bases from an outage");
+    } else if must_cover_outage(cluster) {
+        let why = "no initial member has a base from before its bucket was there";
+        cluster.journal.trouble(RULE, why.into());
+    }
+}
+
+/// Whether the run began with a bucket outage, and nothing else kept the first leader from storing its first base.
+fn must_cover_outage(cluster: &Cluster) -> bool {
+    let numbers = cluster.numbers();
+    let all_remain = (0..cluster.settings.members).all(|number| numbers.contains(&number));
+    cluster.settings.bucket_outage_ms.is_some_and(|outage_ms| {
+        let (stored, pages) = (Duration::from_millis(2 * outage_ms), cluster.journal.open());
+        let was_calm = (pages.history.faults.iter()).all(|(time, _)| time.start >= stored);
+        all_remain && was_calm && outage_ms > 2 * EARLY_MS
+    })
 }
 
 /// All keys of a snapshot file.
@@ -105,8 +127,8 @@ fn read(path: &Path) -> Result<RangeResponse, Box<dyn Error>> {
     Ok(store.reader().range(&read_all())?)
 }
 
-/// The last state of all comes first.
-fn export_all(written: i64) -> Result<Vec<Export>, BackupError> {
+/// The last state of all comes first. Also returns whether a base was taken during a bucket outage.
+fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
     let url = format!("file://{BUCKET_MOUNT}");
     let mut archive = Archive::open(&url, &|_| None, Arc::new(TcpConnector::default()))?;
     archive.scratch = "/".into();
@@ -136,10 +158,15 @@ fn export_all(written: i64) -> Result<Vec<Export>, BackupError> {
     let newest = newest.ok_or_else(|| BackupError::NoBase("of any name".into()))?;
     let mut exports = vec![export(newest, Target::End, "end", "exports")?];
     exports[0].known = written;
+    let bases = histories.iter().flat_map(|history| &history.bases);
+    let parents: Vec<_> = bases.filter_map(|(base, _)| base.parent).collect();
+    let mut has_early_base = false;
     for history in with_base {
         archive.verify(history)?;
-        if rand::random_ratio(1, 3) {
-            let name = Name::Base(history.id, history.bases[0].0);
+        let (first, _) = history.bases[0];
+        has_early_base |= first.time_ms + EARLY_MS < archive.info(history)?.began_ms;
+        if rand::random_ratio(1, 3) && !parents.contains(&Parent::of(history.id, first)) {
+            let name = Name::Base(history.id, first);
             // If it stays, the history needs no other one.
             let _ = fs::remove_file(format!("{BUCKET_MOUNT}/{name}"));
         }
@@ -157,6 +184,7 @@ fn export_all(written: i64) -> Result<Vec<Export>, BackupError> {
         let member = member_of(history);
         let own = Vec::from_iter(histories.iter().filter(|other| member_of(other) == member));
         let kind = match history.bases.first() {
+            Some((base, _)) if base.index < index && base.parent.is_some() => "delta exports",
             Some((base, _)) if base.index < index => "exports",
             _ if is_between_bases(history, &own, index - 1) => "joined exports",
             _ => continue,
@@ -168,7 +196,7 @@ fn export_all(written: i64) -> Result<Vec<Export>, BackupError> {
             kind,
         )?);
     }
-    Ok(exports)
+    Ok((exports, has_early_base))
 }
 
 /// Whether no entry is missing from a base before `history` to the next base after `index`. `all` are those of its member.

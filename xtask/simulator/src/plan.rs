@@ -54,6 +54,9 @@ pub struct Settings {
     /// Whether each member sends a continuous backup to a further disk of its machine.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub backup: bool,
+    /// For how long the backup directory of each new machine is missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket_outage_ms: Option<u64>,
 }
 
 /// A fault or a client, with its time.

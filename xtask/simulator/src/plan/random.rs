@@ -26,6 +26,8 @@ const LONG_FAULT_MS: u64 = 30_000;
 const SETTLED_MS: u64 = 11_000;
 /// Requests for keys in a run. Clients try until so many are answered.
 const REQUESTS: u32 = 1000;
+/// How long a new machine has no bucket, in the plans that have such an outage.
+const BUCKET_OUTAGE_MS: u64 = 3000;
 const FULL: [Fault; 2] = [Fault::FullDisk, Fault::UsedQuota];
 
 // Cues: lines in the log of a member at moments when a fault is most dangerous.
@@ -72,10 +74,40 @@ impl Plan {
         draft.finish(seed, members)
     }
 
-    /// The plan of a seed, with a continuous backup at each member.
+    /// The plan of a seed, with a continuous backup at each member. Half of the plans start with a bucket outage, and a
+    /// third have a crash loop.
     pub fn of_backup(seed: u64) -> Plan {
         let mut plan = Plan::of(seed);
         plan.settings.backup = true;
+        if seed.is_multiple_of(2) {
+            plan.settings.bucket_outage_ms = Some(BUCKET_OUTAGE_MS);
+            // The first bases are only checked if no fault can have prevented them.
+            for step in &mut plan.steps {
+                if matches!(step.what, What::Fault(_)) && step.at_ms < 2 * BUCKET_OUTAGE_MS {
+                    step.at_ms += 2 * BUCKET_OUTAGE_MS;
+                }
+            }
+        }
+        if seed.is_multiple_of(3) {
+            let mut draft = Draft::new(!seed);
+            let (first_ms, fault) = (
+                SETTLED_MS + draft.time() / 2,
+                draft.one_of(&[Fault::Kill, Fault::PowerLoss]),
+            );
+            for crash in 0..4 {
+                let members = plan.settings.members;
+                draft.strike(
+                    first_ms + 4000 * crash,
+                    100,
+                    Strike {
+                        members,
+                        ..alone(fault)
+                    },
+                );
+            }
+            plan.steps.append(&mut draft.steps);
+        }
+        plan.steps.sort_by_key(|step| step.at_ms);
         plan
     }
 }
@@ -146,6 +178,7 @@ impl Draft {
             heals: false,
             mistakes: false,
             backup: false,
+            bucket_outage_ms: None,
         }
     }
 
