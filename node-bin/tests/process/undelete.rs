@@ -2,9 +2,12 @@
 
 use std::{
     cell::Cell,
-    fs, io,
+    fs,
+    io::{self, Read, Write},
+    net::{Ipv4Addr, Shutdown, TcpListener, TcpStream},
     process::{Child, Command, Output, Stdio},
     sync::{Arc, Mutex, mpsc},
+    thread,
 };
 
 use kvstore::pb::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
@@ -191,6 +194,59 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
     assert_fails(&refused, "permission denied");
     member.etcdctl("auth disable --user root:root");
     assert_eq!(state(&member), ["a/1=old", "a/2=old", "foreign="]);
+}
+
+/// Relays connections to a member, but like etcd's gRPC proxy, never passes on a progress request.
+fn without_progress_requests(member: Ports) -> Ports {
+    /// A gRPC message that consists of an empty field 3, which is `progress_request`.
+    const REQUEST: &[u8] = b"\0\0\0\0\x02\x1a\0";
+    const UNKNOWN_FIELD: u8 = 15 << 3 | 2;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let client = listener.local_addr().unwrap().port();
+    let copy = |from: &TcpStream, to: &TcpStream| {
+        let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        thread::spawn(move || {
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok(read @ 1..) = from.read(&mut buffer) {
+                let bytes = &mut buffer[..read];
+                while let Some(at) = bytes.windows(REQUEST.len()).position(|it| it == REQUEST) {
+                    bytes[at + 5] = UNKNOWN_FIELD;
+                }
+                let _ = to.write_all(bytes);
+            }
+            let _ = to.shutdown(Shutdown::Write);
+        });
+    };
+    thread::spawn(move || {
+        for tool in listener.incoming().flatten() {
+            let server = TcpStream::connect((Ipv4Addr::LOCALHOST, member.client)).unwrap();
+            copy(&tool, &server);
+            copy(&server, &tool);
+        }
+    });
+    Ports { client, ..member }
+}
+
+#[test]
+fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
+    let member = MemberProcess::fresh(&[]);
+    let revision = deleted(&member, ["a/1", "a/2", "b"]);
+    deleted(&member, ["other"]);
+    for (ports, warns) in [
+        (member.ports, false),
+        (without_progress_requests(member.ports), true),
+    ] {
+        let mut tool = etcdctl(ports, "undelete --prefix a/ -w json");
+        let ended = tool.output().unwrap();
+        let errors = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!(errors.contains("progress requests"), warns, "{errors}");
+        let found: Value = serde_json::from_slice(&ended.stdout).unwrap();
+        let [deletion] = &found["deletions"].as_array().unwrap()[..] else {
+            panic!("{found}");
+        };
+        assert_eq!(deletion["first_revision"], revision + 1);
+        assert_eq!(deletion["count"], 2);
+    }
 }
 
 #[test]

@@ -55,11 +55,15 @@ pub(crate) fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T
     })
 }
 
+/// Prints a line to standard error. A failure is ignored, so that the work continues even if the terminal is gone.
+pub(crate) fn note(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
 /// Prints the name of a step to standard error and runs it. `work` reports its progress in bytes, out of an estimated
 /// total of `bytes`.
 pub(crate) fn step<T>(name: &str, bytes: u64, work: impl FnOnce(&mut dyn FnMut(u64)) -> T) -> T {
-    // Keep working even if the terminal is gone.
-    let _ = writeln!(io::stderr(), "{name}");
+    note(name);
     let bar = bar(bytes);
     let outcome = work(&mut |done| bar.inc(done));
     bar.finish_and_clear();

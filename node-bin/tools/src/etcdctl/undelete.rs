@@ -15,6 +15,7 @@
 mod batches;
 mod command_line;
 mod deletions;
+mod history;
 mod refusal;
 mod report;
 mod search;
