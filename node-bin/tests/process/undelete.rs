@@ -196,6 +196,27 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
     assert_eq!(state(&member), ["a/1=old", "a/2=old", "foreign="]);
 }
 
+#[test]
+fn one_printed_command_undoes_all_steps_of_a_script() {
+    let member = MemberProcess::fresh(&[]);
+    for step in 10..40 {
+        member.put(&format!("{step}/a"), OLD).unwrap();
+        member.put(&format!("{step}/b"), OLD).unwrap();
+    }
+    let before = state(&member);
+    for step in 10..40 {
+        let delete = request::delete(format!("{step}/"), format!("{step}0"));
+        member.call(delete).unwrap();
+    }
+    let found = member.etcdctl("undelete --prefix=");
+    let mut lines = found.lines();
+    let burst = lines.find(|line| line.starts_with("Revisions 62 to 91 deleted 60 keys"));
+    let command = burst.and(lines.next()).expect(&found);
+    let ended = Command::new("sh").args(["-c", command]).output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    assert_eq!(state(&member), before);
+}
+
 /// Relays connections to a member, but like etcd's gRPC proxy, never passes on a progress request.
 fn without_progress_requests(member: Ports) -> Ports {
     /// A gRPC message that consists of an empty field 3, which is `progress_request`.

@@ -14,8 +14,13 @@ const LARGEST_MAX: usize = 3;
 const REVISIONS_MAX: usize = 1 << 20;
 /// Maximum gap between two deletions in the same series, in revisions.
 const GAP_MAX: i64 = 100;
+/// Maximum gaps between two steps of a burst, in revisions. The history has no timestamps, and the gaps that a script
+/// leaves depend on how much other clients write, so bursts are detected at several scales.
+const BURST_GAPS: [i64; 3] = [GAP_MAX, 1000, 10_000];
+/// Minimum number of revisions in a burst.
+const BURST_STEPS_MIN: usize = 3;
 
-/// The keys deleted by one revision, or by a series of revisions that each deleted one key.
+/// The keys deleted by one revision, or by several revisions that are close together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Deletion {
     pub first_revision: i64,
@@ -63,11 +68,12 @@ impl Deletions {
         }
     }
 
-    /// Returns the most recent and the largest deletions since revision `after`, newest last. Also returns the number
-    /// of deletions that were left out.
+    /// Returns the most recent and the largest deletions and bursts since revision `after`, newest last. Also returns
+    /// the number of deletions that were left out.
     pub(super) fn last(self, after: i64) -> (Vec<Deletion>, usize) {
         let all = self.by_revision.into_values();
         let mut all: Vec<_> = all.filter(|it| it.first_revision > after).collect();
+        let bursts = bursts(&all);
         if all.len() > LISTED_MAX {
             // Do not merge the latest deletion into a series, because it is the one that the user most likely wants to
             // undo.
@@ -81,11 +87,38 @@ impl Deletions {
         all.retain(is_larger);
         all.sort_by_key(|it| it.keys);
         let mut listed = all.split_off(all.len().saturating_sub(LARGEST_MAX));
-        listed.sort_by_key(|it| it.last_revision);
         let unlisted = older - listed.len();
         listed.extend(last);
+        for burst in bursts {
+            // Entries that start at the same revision have the same command.
+            let stands_for_it = |it: &Deletion| {
+                it.first_revision == burst.first_revision && it.keys * 2 > burst.keys
+            };
+            if !listed.iter().any(stands_for_it) {
+                listed.push(burst);
+            }
+        }
+        listed.sort_by_key(|it| (it.last_revision, it.first_revision));
         (listed, unlisted)
     }
+}
+
+/// Returns the largest and the most recent burst at each scale. Unlike a series, a burst includes every deletion
+/// between its first and its last revision, so its command undoes all steps of a script, whatever each step deleted.
+fn bursts(deletions: &[Deletion]) -> Vec<Deletion> {
+    let mut found = Vec::new();
+    for gap in BURST_GAPS {
+        let runs = deletions.chunk_by(move |a, b| b.first_revision - a.last_revision <= gap);
+        let bursts = runs.filter(|steps| steps.len() >= BURST_STEPS_MIN);
+        let mut bursts = bursts.map(|steps| Deletion {
+            last_revision: steps[steps.len() - 1].last_revision,
+            keys: steps.iter().map(|step| step.keys).sum(),
+            ..steps[0].clone()
+        });
+        found.extend(bursts.clone().max_by_key(|burst| burst.keys));
+        found.extend(bursts.next_back());
+    }
+    found
 }
 
 /// Merges single-key deletions that occur close together into a series. For example, Kubernetes deletes the objects of
@@ -181,7 +214,35 @@ mod tests {
                 .chain((1..50).map(|at| at * 1000)),
         );
         let spans = history.spans(0);
-        assert_eq!(spans.len(), LISTED_MAX + 2);
         assert_eq!(spans[..3], [(5, 5, 3), (6, 6, 2), (40_000, 40_000, 1)]);
+    }
+
+    #[test]
+    fn a_script_that_deletes_several_keys_per_step_is_listed_as_a_whole() {
+        for gap in [1, 300, 5000] {
+            let mut history = Deletions::default();
+            let steps = (0..50).map(|step| 100_000 + step * gap);
+            history.delete_at([7]);
+            history.delete_at(steps.flat_map(|revision| [revision; 3]));
+            history.delete_at((1..20).map(|later| later * 1_000_000));
+            let spans = history.spans(0);
+            let burst = (100_000, 100_000 + 49 * gap, 150);
+            let count = spans.iter().filter(|span| **span == burst).count();
+            assert_eq!(count, 1, "{spans:?}");
+            assert_eq!(spans.last(), Some(&(19_000_000, 19_000_000, 1)));
+        }
+    }
+
+    #[test]
+    fn a_script_that_updates_each_key_before_deleting_it_is_listed_as_a_whole() {
+        let mut history = Deletions::default();
+        history.delete_at([5; 100].into_iter().chain([6, 7]));
+        for revision in (50_000..50_060).step_by(2) {
+            history.event(EventType::Put, "marked", revision, 0);
+            history.event(EventType::Delete, "marked", revision + 1, 0);
+        }
+        let spans = history.spans(0);
+        let end = [(50_001, 50_059, 30), (50_059, 50_059, 1)];
+        assert!(spans.ends_with(&end), "{spans:?}");
     }
 }
