@@ -2,9 +2,10 @@
 
 use std::{
     cell::Cell,
-    fs,
+    env, fs,
     io::{self, Read, Write},
     net::{Ipv4Addr, Shutdown, TcpListener, TcpStream},
+    path::Path,
     process::{Child, Command, Output, Stdio},
     sync::{Arc, Mutex, mpsc},
     thread,
@@ -372,6 +373,15 @@ fn disturbed(
     line: &str,
     meanwhile: impl FnOnce(&Child) -> Answer,
 ) -> Output {
+    disturbed_with_tmpdir(member, line, &env::temp_dir(), meanwhile)
+}
+
+fn disturbed_with_tmpdir(
+    member: &MemberProcess,
+    line: &str,
+    tmpdir: &Path,
+    meanwhile: impl FnOnce(&Child) -> Answer,
+) -> Output {
     let ((hold, held), (release, released)) = (mpsc::channel(), mpsc::channel());
     let first = Arc::new(Mutex::new(Some((hold, released))));
     let relay = Relay::start(0, member.ports.client, move |_| {
@@ -394,6 +404,7 @@ fn disturbed(
         ..member.ports
     };
     let mut tool = etcdctl(ports, &format!("undelete --prefix= --yes -w json {line}"));
+    tool.env("TMPDIR", tmpdir);
     let tool = tool.stdout(Stdio::piped()).stderr(Stdio::piped());
     let (tool, release) = (tool.spawn().unwrap(), release);
     held.recv_timeout(DEADLINE).unwrap();
@@ -468,4 +479,28 @@ fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
     assert_fails(&ended, "interrupted");
     undelete(&member, &format!("--prefix= --yes {line}"));
     assert_eq!(state(&member), ["a=old", "b=old", "c=old"]);
+}
+
+#[test]
+fn no_signal_leaves_the_copied_values_behind() {
+    let (member, dir) = (MemberProcess::fresh(&[]), tempfile::tempdir().unwrap());
+    let files = || fs::read_dir(&dir).unwrap().count();
+    for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
+        let key = signal.as_raw().to_string();
+        let line = format!("--rev {}", deleted(&member, [key]));
+        let ended = disturbed_with_tmpdir(&member, &line, dir.path(), |tool| {
+            // The values are in a file in that directory, but the file has no name.
+            if cfg!(target_os = "linux") {
+                let open = fs::read_dir(format!("/proc/{}/fd", tool.id())).unwrap();
+                let mut paths = open.flatten().flat_map(|fd| fs::read_link(fd.path()));
+                let dir = dir.path().canonicalize().unwrap();
+                assert!(paths.any(|path| path.starts_with(&dir)));
+            }
+            assert_eq!(files(), 0);
+            kill_process(Pid::from_child(tool), signal).unwrap();
+            Answer::IsLost
+        });
+        assert!(!ended.status.success(), "{ended:?}");
+        assert_eq!(files(), 0);
+    }
 }
