@@ -102,6 +102,29 @@ impl SnapshotReader {
         Ok(living.into_iter().map(listed).collect())
     }
 
+    /// Visits the retained versions of one key with their revisions, oldest first. A deletion has no record.
+    pub fn each_version(
+        &self,
+        key: &[u8],
+        mut visit: impl FnMut(i64, Option<&KeyValue>),
+    ) -> Result<(), OfflineError> {
+        let view: &dyn View = &self.view;
+        let mut undecodable = None;
+        let scanned = view.each_row(Bucket::Key, WHOLE, |row_key, row| {
+            if let (Some(at), Some(head)) = (RowKey::parse(row_key), RowHead::parse(row))
+                && head.key == key
+            {
+                match KeyValue::decode(row) {
+                    Ok(record) => visit(at.revision.main, (!at.tombstone).then_some(&record)),
+                    Err(_) => undecodable = Some(self.damaged_row(Bucket::Key, row_key)),
+                }
+            }
+            Ok::<_, BackendError>(())
+        });
+        scanned.map_err(about(&self.path))?;
+        undecodable.map_or(Ok(()), Err)
+    }
+
     /// Reads the full record for a key returned by [`keys`](Self::keys).
     pub fn record(&self, key: &ListedKey) -> Result<KeyValue, OfflineError> {
         let at = key.written.row_key();
