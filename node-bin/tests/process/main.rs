@@ -50,6 +50,7 @@ mod tls;
 mod tool;
 mod traces;
 mod undelete;
+mod undelete_kubernetes;
 mod unix_sockets;
 mod unwell;
 mod users;

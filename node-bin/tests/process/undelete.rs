@@ -324,6 +324,24 @@ fn nothing_is_written_if_the_keys_would_exceed_the_quota() {
 }
 
 #[test]
+fn force_overrides_an_estimate_that_is_too_high() {
+    let member = MemberProcess::fresh(&["--quota-backend-bytes=3000000"]);
+    // Two such values are just too large for a page, which is the worst case for etcd.
+    for batch in 0..5 {
+        let put = |number| request::put(format!("{batch}{number:02}"), [0; 2100]);
+        member.call(request::txn((0..100).map(put))).unwrap();
+    }
+    let line = format!("--prefix= --rev {} --yes", deleted(&member, ["last"]));
+    // The size of the database counts only committed writes, and this commits.
+    member.etcdctl("defrag");
+    assert_fails(&run(&member, &line), "add --force");
+    let done = undelete(&member, &format!("{line} --force"));
+    assert_eq!(done, json!({"create": 501}));
+    member.etcdctl("defrag");
+    member.put("another client", "v").unwrap();
+}
+
+#[test]
 fn a_file_must_be_whole_and_its_leases_must_be_the_clusters() {
     let [member, other] = [(); 2].map(|()| MemberProcess::fresh(&[]));
     let dir = tempfile::tempdir().unwrap();

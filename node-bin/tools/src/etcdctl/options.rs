@@ -23,8 +23,8 @@ options! {
     /// A boolean option.
     Switch:
     AutoCompact = "auto-compact", AutoDefrag = "auto-defrag", Cluster = "cluster", CountOnly = "count-only",
-    DestInsecureTransport = "dest-insecure-transport", Detail = "detail", FromKey = "from-key", Hex = "hex",
-    IgnoreLease = "ignore-lease", IgnoreValue = "ignore-value", InsecureDiscovery = "insecure-discovery",
+    DestInsecureTransport = "dest-insecure-transport", Detail = "detail", Force = "force", FromKey = "from-key",
+    Hex = "hex", IgnoreLease = "ignore-lease", IgnoreValue = "ignore-value", InsecureDiscovery = "insecure-discovery",
     Interactive = "interactive", Keys = "keys", KeysOnly = "keys-only", Learner = "learner", Listen = "listen",
     NoDestPrefix = "no-dest-prefix", NoPassword = "no-password", Once = "once", Overwrite = "overwrite",
     Physical = "physical", Prefix = "prefix", PrevKv = "prev-kv", PrintValueOnly = "print-value-only",
@@ -43,7 +43,8 @@ options! {
     Text:
     Consistency = "consistency", DataDir = "data-dir", DestCacert = "dest-cacert", DestCert = "dest-cert",
     DestKey = "dest-key", DestPassword = "dest-password", DestPrefix = "dest-prefix", DestUser = "dest-user",
-    DiscoverySrv = "discovery-srv", DiscoverySrvName = "discovery-srv-name", From = "from", Lease = "lease",
+    DiscoverySrv = "discovery-srv", DiscoverySrvName = "discovery-srv-name", From = "from",
+    KubernetesNamespace = "kubernetes-namespace", KubernetesPrefix = "kubernetes-prefix", Lease = "lease",
     Load = "load", NewUserPassword = "new-user-password", Order = "order", PeerUrls = "peer-urls", Prefix = "prefix",
     SortBy = "sort-by", Timeout = "timeout", WriteOut = "write-out",
 }

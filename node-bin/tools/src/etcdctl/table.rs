@@ -291,11 +291,14 @@ pub(crate) const COMMANDS: &[Entry] = &[
             switch(Switch::Range, "Delete a range immediately, instead of warning and waiting two seconds"),
         ]),
     entry("undelete", NONE, &[Simple, Json], wait!(undelete::undelete),
-        "Restores deleted keys. Without --rev or --from, lists the most recent deletions", &[
+        "Restores deleted keys. With only --prefix, lists the most recent deletions", &[
             list(List::Prefix, "Restore keys with this prefix; may be repeated"),
+            text(Text::KubernetesNamespace, "", "Restore this Kubernetes namespace and its objects, as they were before its deletion"),
+            text(Text::KubernetesPrefix, "/registry", "The --etcd-prefix of the Kubernetes API server"),
             number(Number::Rev, "0", "Restore the keys as of this revision, usually the one just before the deletion"),
             text(Text::From, "", "Read the keys from this snapshot file instead of the cluster's history"),
             switch(Switch::Overwrite, "Also revert keys whose values have changed"),
+            switch(Switch::Force, "Skip the checks for space, a running kube-controller-manager, and changed objects that are encrypted"),
             switch(Switch::Yes, "Write the keys; without this option, they are only listed"),
         ]),
     entry("txn", NONE, MOST, wait!(txn::txn),

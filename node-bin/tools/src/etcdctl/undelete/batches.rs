@@ -4,13 +4,12 @@
 //! Clients cannot query a member's transaction limits, so a rejected batch is halved and the batch size grows again
 //! after each success. Halving also isolates any key that is too large or changes constantly.
 //!
-//! Invariant: a batch starts only after the outcome (the verdict) of every earlier key is known.
+//! Invariants:
+//! - A batch starts only after the outcome (the verdict) of every earlier key is known.
+//! - A Kubernetes object is the only write of its transaction. Kubernetes uses the revision as the `resourceVersion`,
+//!   so a watch that resumes after one object would miss the others that share its revision.
 
-use std::{
-    collections::BTreeSet,
-    io::{self, Write},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
@@ -30,24 +29,30 @@ use node_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::{
+    kubernetes::layout::Registry,
     refusal::{explained, is_too_large, may_pass},
     source::{KEYS_MAX, RecordError, Source, read},
-    space::stored_bytes,
+    space::Size,
     verdict::{Rules, Verdict},
 };
 use crate::{
     client::is_status,
     etcdctl::{Failure, Outcome},
+    progress::note,
+    quotes::quoted,
 };
 
 /// Maximum total size of the keys and values in a multi-key batch. `--max-request-bytes` defaults to 1.5 MiB.
 const BYTES_MAX: usize = 1 << 20;
 /// Delay before retrying a batch after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of consecutive attempts to write one key that other clients keep modifying.
+const CONFLICTS_MAX: usize = 20;
 
 pub(super) struct Batches<'a> {
     pub cluster: &'a Client,
     pub source: &'a Source,
+    pub registry: &'a Registry,
     pub rules: Rules,
     pub is_dry_run: bool,
     /// How long to retry a batch after transient errors.
@@ -58,7 +63,9 @@ pub(super) struct Batches<'a> {
 /// The result of one attempt at a batch.
 enum Attempt {
     /// The verdicts for the first keys of the batch (at least one key), and the database space that their writes use.
-    Done(Vec<Verdict>, u64),
+    Done(Vec<Verdict>, Size),
+    /// Nothing was written, because a key was modified after it had been read.
+    Conflict,
     /// Nothing was written. If the batch has only one key, this is its verdict.
     Refused(Verdict),
 }
@@ -70,23 +77,34 @@ impl Batches<'_> {
         &self,
         keys: &[ListedKey],
         verdicts: &mut Vec<Verdict>,
-    ) -> Outcome<u64> {
-        let (mut size, mut total_bytes) = (KEYS_MAX, 0);
+    ) -> Outcome<Size> {
+        let (mut size, mut total, mut conflicts) = (KEYS_MAX, Size::default(), 0);
         while verdicts.len() < keys.len() {
             let rest = &keys[verdicts.len()..];
             let batch = &rest[..size.min(rest.len())];
             match self.attempt_with_retries(verdicts.len(), batch).await? {
-                Attempt::Done(done, bytes) => {
-                    total_bytes += bytes;
+                Attempt::Done(done, written) => {
+                    total += written;
+                    conflicts = 0;
                     size = KEYS_MAX.min(done.len() + done.len() / 4 + 1);
                     verdicts.extend(done);
                 }
                 Attempt::Refused(verdict) if batch.len() == 1 => verdicts.push(verdict),
-                Attempt::Refused(_) => size = batch.len() / 2,
+                // Decide again: the key may be gone now, or may still be marked for deletion.
+                Attempt::Conflict if batch.len() == 1 => {
+                    conflicts += 1;
+                    if conflicts == CONFLICTS_MAX {
+                        let key = quoted(&batch[0].key);
+                        let text =
+                            format!("another client keeps modifying {key}; stop that client");
+                        return Err(Failure::new(1, text));
+                    }
+                }
+                Attempt::Refused(_) | Attempt::Conflict => size = batch.len() / 2,
             }
             self.bar.set_position(verdicts.len() as u64);
         }
-        Ok(total_bytes)
+        Ok(total)
     }
 
     /// Attempts a batch, retrying after transient errors. A transaction that got no response may have been applied, or
@@ -108,9 +126,8 @@ impl Batches<'_> {
             if !has_warned {
                 let text =
                     "trying again. Keys that were written without an answer count as unchanged";
-                // Keep working even if the terminal is gone.
-                let warn = || writeln!(io::stderr(), "Warning: {error}; {text}");
-                let _ = self.bar.suspend(warn);
+                self.bar
+                    .suspend(|| note(&format!("Warning: {error}; {text}")));
                 has_warned = true;
             }
             sleep(RETRY_PAUSE).await;
@@ -128,22 +145,31 @@ impl Batches<'_> {
         let leases = written.map(|(old, _)| old.lease).filter(|id| *id != 0);
         let leases: BTreeSet<i64> = leases.collect();
         let ended = self.ended(&leases).await?;
-        let (mut txn, mut bytes) = (TxnRequest::default(), 0);
-        for ((old, present), verdict) in pairs().zip(&mut verdicts) {
-            if verdict.writes() && ended.contains(&old.lease) {
-                *verdict = Verdict::LeaseEnded;
-            } else if verdict.writes() {
-                txn.compare.push(guard(old, present));
-                txn.success.push(put(old));
-                bytes += stored_bytes(old);
+        let (mut txn, mut size) = (TxnRequest::default(), Size::default());
+        let mut has_object = false;
+        for (at, (old, present)) in pairs().enumerate() {
+            if !verdicts[at].writes() {
+                continue;
             }
+            if ended.contains(&old.lease) {
+                verdicts[at] = Verdict::LeaseEnded;
+                continue;
+            }
+            has_object |= self.registry.contains(&old.key);
+            if has_object && !txn.success.is_empty() && !self.is_dry_run {
+                verdicts.truncate(at);
+                break;
+            }
+            txn.compare.push(guard(old, present));
+            txn.success.push(put(old));
+            size += Size::of(old);
         }
         if self.is_dry_run || txn.success.is_empty() {
-            return Ok(Attempt::Done(verdicts, bytes));
+            return Ok(Attempt::Done(verdicts, size));
         }
         Ok(match self.cluster.call(txn).await {
-            Ok(response) if response.succeeded => Attempt::Done(verdicts, bytes),
-            Ok(_) => Attempt::Refused(Verdict::Changed),
+            Ok(response) if response.succeeded => Attempt::Done(verdicts, size),
+            Ok(_) => Attempt::Conflict,
             Err(error) if is_status(&error, ApplyError::LeaseNotFound) => {
                 Attempt::Refused(Verdict::LeaseEnded)
             }

@@ -2,21 +2,28 @@
 //!
 //! Invariant: the command includes the user's connection options, but never a password or token.
 
-use std::{env, os::unix::ffi::OsStrExt, path::Path};
+use std::{
+    env,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
 use clap::parser::ValueSource;
 
 use crate::{
     client::all_options,
-    etcdctl::{Arguments, options::Switch},
+    etcdctl::{
+        Arguments,
+        options::{Switch, Text},
+    },
     quotes::for_shell,
 };
 
 const SECRETS: [&str; 2] = ["password", "auth-jwt-token"];
 
-/// Builds the command that restores the keys from a revision.
-pub(super) fn command_line(given: &Arguments, prefixes: &[Bytes], revision: i64) -> String {
+/// Builds an `undelete` command for these prefixes, or for the user's namespace. It has no source and is a dry run.
+pub(super) fn command_line(given: &Arguments, prefixes: &[Bytes]) -> String {
     // The `etcdctl` in the user's PATH may be upstream's, which has no `undelete`.
     let program = env::args_os().next().unwrap_or_default();
     let mut words = vec![word(program.as_bytes())];
@@ -26,10 +33,25 @@ pub(super) fn command_line(given: &Arguments, prefixes: &[Bytes], revision: i64)
     words.extend(connection(given));
     words.push("undelete".into());
     words.extend(prefixes.iter().map(|it| format!("--prefix {}", word(it))));
+    for option in [Text::KubernetesNamespace, Text::KubernetesPrefix] {
+        if given.matches.value_source(option.name()) == Some(ValueSource::CommandLine) {
+            let value = word(given.option(option).as_bytes());
+            words.push(format!("--{} {value}", option.name()));
+        }
+    }
     if given.is(Switch::Overwrite) {
         words.push("--overwrite".into());
     }
-    format!("{} --rev {revision} --yes", words.join(" "))
+    words.join(" ")
+}
+
+/// Builds the start of a `backup` command, using the same installation as this command.
+pub(super) fn backup_command() -> String {
+    let mut program = PathBuf::from(env::args_os().next().unwrap_or_default());
+    if program.ends_with("etcdctl") {
+        program.set_file_name("etcdutl");
+    }
+    format!("{} backup", word(program.as_os_str().as_bytes()))
 }
 
 /// Returns the global options from the command line. Environment variables are omitted, since the shell still has them.
@@ -54,7 +76,7 @@ fn connection(given: &Arguments) -> Vec<String> {
 }
 
 /// Quotes arbitrary bytes as one shell word. Anything but printable ASCII needs the `$'…'` syntax of bash and zsh.
-fn word(bytes: &[u8]) -> String {
+pub(super) fn word(bytes: &[u8]) -> String {
     let is_printable = |byte: &u8| (b' '..=b'~').contains(byte);
     match bytes {
         [] => "''".into(),

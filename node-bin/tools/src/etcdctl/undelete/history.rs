@@ -97,9 +97,9 @@ async fn ignores_progress_requests(cluster: &Client, ranges: &[KeyRange], newest
                     return pending().await;
                 }
             }
-            _ = silence(cluster, key) => {
+            waited = silence(cluster, key) => {
                 watch.report_progress();
-                requests += 1;
+                requests += usize::from(waited.is_ok());
             }
         }
     }

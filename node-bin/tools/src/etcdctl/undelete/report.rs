@@ -1,6 +1,6 @@
 //! Prints what `undelete` has done, or would do.
 //!
-//! A dry run lists every key that differs from the source. A real run lists only the keys that the cluster rejected.
+//! A dry run lists every key that differs from the source. A real run lists only the keys that need attention.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kvstore::offline::ListedKey;
@@ -14,11 +14,13 @@ use crate::{
 
 /// Each verdict with its name, and its line in the summary.
 #[rustfmt::skip]
-const VERDICTS: [(Verdict, &str, &str); 9] = [
+const VERDICTS: [(Verdict, &str, &str); 11] = [
     (Verdict::Create, "create", "created"),
     (Verdict::Overwrite, "overwrite", "set back"),
+    (Verdict::Unmark, "unmark", "set back to before they were marked for deletion"),
     (Verdict::Unchanged, "unchanged", "unchanged"),
     (Verdict::Changed, "changed", "kept with a newer value; --overwrite sets back what changed before the command"),
+    (Verdict::Unreadable, "unreadable", "kept with a newer value that is unreadable and may be marked for deletion"),
     (Verdict::LeaseEnded, "lease_ended", "left out: the lease has ended"),
     (Verdict::Lock, "lock", "left out: a lock or a candidacy must not come back"),
     (Verdict::Held, "held", "kept: another lease holds the key now"),
@@ -33,8 +35,9 @@ pub(super) struct Report<'a> {
     pub revision: i64,
     /// The estimated database space used by all writes.
     pub bytes: u64,
-    /// Why the writes would not fit into the quota.
-    pub shortage: Option<&'a str>,
+    pub exceeds_quota: bool,
+    /// Why a run with `--yes` would write nothing.
+    pub refusal: Option<&'a str>,
     pub is_dry_run: bool,
 }
 
@@ -57,8 +60,8 @@ impl Report<'_> {
         }
         if self.count(Verdict::Unchanged) == self.keys.len() {
             text += "No key is missing. A deletion needs the revision or a file from before it.\n";
-        } else if let Some(shortage) = self.shortage {
-            text += &format!("Nothing was written. --yes would fail, because {shortage}.\n");
+        } else if let Some(refusal) = self.refusal {
+            text += &format!("Nothing was written. --yes would fail, because {refusal}.\n");
         } else if self.is_dry_run {
             if self.bytes > 0 {
                 let size = output::bytes(self.bytes);
@@ -82,7 +85,7 @@ impl Report<'_> {
             self.is_dry_run,
             self.keys.len(),
             self.bytes,
-            self.shortage.is_some(),
+            self.exceeds_quota,
             counts.join(",")
         ))?;
         for (at, (key, name)) in self.listed().enumerate() {
@@ -101,7 +104,7 @@ impl Report<'_> {
         let all = self.keys.iter().zip(self.verdicts);
         let listed = all.filter(|(_, verdict)| match verdict {
             Verdict::Unchanged => false,
-            Verdict::TooLarge | Verdict::Denied => true,
+            Verdict::TooLarge | Verdict::Denied | Verdict::Unreadable => true,
             _ => self.is_dry_run,
         });
         listed.filter_map(|(listed, verdict)| {

@@ -9,19 +9,22 @@ use super::{
     command_line::command_line,
     deletions::{Deletion, Deletions},
     history,
+    kubernetes::layout::Registry,
     report::{counted, shown},
 };
 use crate::etcdctl::{Context, Format, Outcome, print};
 
-/// The key prefix of Kubernetes objects.
-const KUBERNETES: &[u8] = b"/registry/";
-
-pub(super) async fn search(cx: &Context, prefixes: &[Bytes], newest: i64) -> Outcome {
+pub(super) async fn search(
+    cx: &Context,
+    prefixes: &[Bytes],
+    registry: &Registry,
+    newest: i64,
+) -> Outcome {
     let ranges: Vec<_> = prefixes.iter().map(|begin| prefix(begin)).collect();
     let (deletions, oldest) = history::read(cx, &ranges, newest, Deletions::add).await?;
     let (deletions, unlisted) = deletions.last(oldest);
-    let command =
-        |deletion: &Deletion| command_line(&cx.given, prefixes, deletion.first_revision - 1);
+    let undelete = command_line(&cx.given, prefixes);
+    let command = |it: &Deletion| format!("{undelete} --rev {} --yes", it.first_revision - 1);
     if cx.format == Format::Json {
         let objects = deletions.iter().map(|deletion| {
             json!({
@@ -53,8 +56,9 @@ pub(super) async fn search(cx: &Context, prefixes: &[Bytes], newest: i64) -> Out
             "\nEach command creates all absent keys of its revision. Without --yes, it only lists them.\n"
         }
     };
-    if (deletions.iter()).any(|deletion| deletion.example.starts_with(KUBERNETES)) {
-        text += "Kubernetes deletes an object again if it has a deletionTimestamp. Use a revision from before that was set.\n";
+    if (deletions.iter()).any(|deletion| registry.contains(&deletion.example)) {
+        text += "Kubernetes deletes an object again if it has a deletionTimestamp. Use a revision from before that was set.\n\
+                 To restore a whole namespace, use --kubernetes-namespace NAME instead of --prefix.\n";
     }
     print(text)
 }

@@ -81,20 +81,30 @@ impl Source {
         *revision
     }
 
-    /// Lists the keys under these disjoint prefixes in creation order. Fails if there are none.
-    pub(super) async fn keys(&self, prefixes: &[Bytes]) -> Outcome<Vec<ListedKey>> {
+    /// Selects another revision, which the source must contain.
+    pub(super) fn set_revision(&mut self, new: i64) {
+        let (Source::History(_, revision, _) | Source::File(_, revision)) = self;
+        *revision = new;
+    }
+
+    /// Lists the wanted keys under these disjoint prefixes in creation order. Fails if there are none.
+    pub(super) async fn keys(
+        &self,
+        prefixes: &[Bytes],
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Outcome<Vec<ListedKey>> {
         let _spinner = progress::spinner("listing the keys");
         let mut keys = Vec::new();
         match self {
             Source::History(cluster, revision, _) => {
                 for begin in prefixes {
-                    let listed = list(cluster, begin, *revision, &mut keys).await;
+                    let listed = list(cluster, begin, *revision, &is_wanted, &mut keys).await;
                     listed.map_err(explained)?;
                 }
             }
             Source::File(file, revision) => {
-                let is_wanted = |key: &[u8]| prefixes.iter().any(|begin| key.starts_with(begin));
-                let listed = file.keys(*revision, is_wanted);
+                let has_prefix = |key: &[u8]| prefixes.iter().any(|begin| key.starts_with(begin));
+                let listed = file.keys(*revision, |key| has_prefix(key) && is_wanted(key));
                 keys = listed.map_err(|error| Failure::new(1, error.to_string()))?;
             }
         }
@@ -154,11 +164,12 @@ impl Source {
     }
 }
 
-/// Appends the keys under a prefix, reading them page by page.
+/// Appends the wanted keys under a prefix, reading them page by page.
 async fn list(
     cluster: &Client,
     begin: &[u8],
     revision: i64,
+    is_wanted: impl Fn(&[u8]) -> bool,
     keys: &mut Vec<ListedKey>,
 ) -> Result<(), Error> {
     let (key, range_end) = prefix(begin);
@@ -180,8 +191,9 @@ async fn list(
             }
             page => page?,
         };
+        let wanted = page.kvs.iter().filter(|record| is_wanted(&record.key));
         // Copy the key, because a slice would keep the whole response in memory.
-        keys.extend(page.kvs.iter().map(|record| ListedKey {
+        keys.extend(wanted.map(|record| ListedKey {
             key: record.key[..].into(),
             created: record.create_revision,
             written: Revision::new(record.mod_revision, 0),

@@ -2,6 +2,8 @@
 
 use kvstore::pb::mvccpb::KeyValue;
 
+use super::kubernetes::object::is_marked_for_deletion;
+
 /// Minimum number of hexadecimal digits for a lease ID to count as long. A key is unlikely to end in such an ID by
 /// coincidence.
 const LONG_ID_DIGITS: usize = 8;
@@ -11,10 +13,15 @@ const LONG_ID_DIGITS: usize = 8;
 pub(super) enum Verdict {
     Create,
     Overwrite,
+    /// The Kubernetes object still exists, but has been marked for deletion since. It is overwritten.
+    Unmark,
     /// The key exists and has the same value as in the source.
     Unchanged,
     /// The key has a different value, which is kept.
     Changed,
+    /// The Kubernetes object has a different value, which is kept. The value is encrypted or in an unknown format, so
+    /// the object may be marked for deletion.
+    Unreadable,
     LeaseEnded,
     /// The key belongs to a lock or an election. Its owner has released it, and another client may hold the lock now.
     Lock,
@@ -28,7 +35,7 @@ pub(super) enum Verdict {
 
 impl Verdict {
     pub(super) fn writes(self) -> bool {
-        matches!(self, Verdict::Create | Verdict::Overwrite)
+        matches!(self, Verdict::Create | Verdict::Overwrite | Verdict::Unmark)
     }
 }
 
@@ -38,6 +45,9 @@ pub(super) struct Rules {
     /// With `--overwrite`, the revision at which the command started. Values written later are never overwritten,
     /// because the user could not have known about them.
     pub overwrites_up_to: Option<i64>,
+    /// Whether to overwrite Kubernetes objects that are marked for deletion. Even a recent write to such an object is
+    /// not worth keeping, because Kubernetes is about to delete it.
+    pub unmarks: bool,
 }
 
 impl Rules {
@@ -45,14 +55,32 @@ impl Rules {
     pub(super) fn verdict(self, old: &KeyValue, present: Option<&KeyValue>) -> Verdict {
         match present {
             Some(present) if present.value == old.value => Verdict::Unchanged,
-            Some(present) if Some(present.mod_revision) > self.overwrites_up_to => Verdict::Changed,
+            Some(present) if self.is_newly_marked(old, present) => Verdict::Unmark,
+            Some(present) if Some(present.mod_revision) > self.overwrites_up_to => {
+                // An object that was created again was not part of the deletion.
+                let has_survived = self.unmarks && present.create_revision == old.create_revision;
+                if has_survived && is_marked_for_deletion(&present.value).is_none() {
+                    Verdict::Unreadable
+                } else {
+                    Verdict::Changed
+                }
+            }
             _ if is_lock(old) => Verdict::Lock,
-            // Overwriting the key would detach it from its current lease, which determines its lifetime.
-            Some(present) if present.lease != 0 && present.lease != old.lease => Verdict::Held,
+            Some(present) if is_held(old, present) => Verdict::Held,
             Some(_) => Verdict::Overwrite,
             None => Verdict::Create,
         }
     }
+
+    fn is_newly_marked(self, old: &KeyValue, present: &KeyValue) -> bool {
+        let is_marked = |record: &KeyValue| is_marked_for_deletion(&record.value) == Some(true);
+        self.unmarks && is_marked(present) && !is_marked(old) && !is_held(old, present)
+    }
+}
+
+/// Whether overwriting the key would detach it from its current lease, which determines its lifetime.
+fn is_held(old: &KeyValue, present: &KeyValue) -> bool {
+    present.lease != 0 && present.lease != old.lease
 }
 
 /// Whether a key ends in its lease ID, as lock keys do (etcd: client/v3/concurrency, `%s/%x`). A short ID counts only
@@ -88,8 +116,13 @@ mod tests {
             (Some(("new", 11)), Changed, Changed),
         ] {
             let present = present.map(|(value, revision)| record("k", value, 0, revision));
-            let verdict =
-                |overwrites_up_to| Rules { overwrites_up_to }.verdict(&old, present.as_ref());
+            let verdict = |overwrites_up_to| {
+                Rules {
+                    overwrites_up_to,
+                    unmarks: false,
+                }
+                .verdict(&old, present.as_ref())
+            };
             assert_eq!(
                 [None, Some(10)].map(verdict),
                 [without, with],
@@ -102,6 +135,7 @@ mod tests {
     fn a_key_that_another_lease_holds_is_never_overwritten() {
         let rules = Rules {
             overwrites_up_to: Some(10),
+            unmarks: false,
         };
         for (old_lease, lease, expected) in [
             (1, 2, Held),
@@ -117,6 +151,40 @@ mod tests {
                 rules.verdict(&old, Some(&present)),
                 expected,
                 "{old_lease}, {lease}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_objects_that_were_marked_since_are_overwritten_by_default() {
+        const ACTIVE: &str = r#"{"metadata":{}}"#;
+        const UPDATED: &str = r#"{"metadata":{"generation":2}}"#;
+        const MARKED: &str = r#"{"metadata":{"deletionTimestamp":"1"}}"#;
+        const MARKED_LATER: &str = r#"{"metadata":{"deletionTimestamp":"2"}}"#;
+        for (old, present, create_revision, expected) in [
+            (ACTIVE, MARKED, 0, Unmark),
+            (ACTIVE, MARKED, 4, Unmark),
+            (ACTIVE, UPDATED, 0, Changed),
+            (MARKED, MARKED_LATER, 0, Changed),
+            ("k8s:enc:1", "k8s:enc:2", 0, Unreadable),
+            ("k8s:enc:1", "k8s:enc:2", 4, Changed),
+        ] {
+            let old = record("k", old, 0, 2);
+            let present = KeyValue {
+                create_revision,
+                ..record("k", present, 0, 5)
+            };
+            let verdict = |unmarks| {
+                Rules {
+                    overwrites_up_to: None,
+                    unmarks,
+                }
+                .verdict(&old, Some(&present))
+            };
+            assert_eq!(
+                [true, false].map(verdict),
+                [expected, Changed],
+                "{present:?}"
             );
         }
     }

@@ -24,17 +24,13 @@ manual 'etcdctl undelete --prefix /config/ --from'
 prints '^1$' etcdctl get /config/a
 
 # Kubernetes marks a namespace as terminating, deletes its objects, and then deletes the namespace.
-etcdctl put /registry/namespaces/shop Active
+etcdctl put /registry/namespaces/shop '{"metadata":{}}'
 etcdctl put /registry/pods/shop/web pod
-etcdctl put /registry/namespaces/shop Terminating
+etcdctl put /registry/namespaces/shop '{"metadata":{"deletionTimestamp":"2026-12-29T06:12:07Z"}}'
 etcdctl del /registry/pods/shop/web
-before=$(revision)
 etcdctl del /registry/namespaces/shop
 manual 'etcdctl snapshot save now.db'
-prints "--rev $before" manual 'etcdctl undelete --prefix /registry/namespaces/shop'
-manual 'rev=112' 112 "$before"
-manual 'while etcdctl get'
-manual 'kinds='
-manual 'etcdctl undelete --prefix /registry/namespaces/shop $kinds' '$rev' '$rev --yes'
-prints '^Active$' etcdctl get /registry/namespaces/shop
+prints '2 would be created' manual 'etcdctl undelete --kubernetes-namespace shop'
+manual 'etcdctl undelete --kubernetes-namespace shop --yes'
+prints '"metadata":..}$' etcdctl get /registry/namespaces/shop
 prints '^pod$' etcdctl get /registry/pods/shop/web

@@ -1,0 +1,317 @@
+//! Tests of `etcdctl undelete` on keys that are written as Kubernetes writes them. `cargo xtask soak kubernetes` runs
+//! the same command against a real API server and controller manager.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::Path,
+    process::{Command, Output, Stdio},
+};
+
+use testkit::request;
+
+use crate::{
+    member::{MemberProcess, eventually},
+    tool::etcdctl,
+};
+
+const ACTIVE: &str = r#"{"metadata":{}}"#;
+const UPDATED: &str = r#"{"metadata":{"generation":2}}"#;
+const MARKED: &str = r#"{"metadata":{"deletionTimestamp":"2026-12-29T06:12:07Z"}}"#;
+const NAMESPACE: &str = "namespaces/shop";
+const OBJECTS: [&str; 3] = [
+    "pods/shop/web",
+    "services/specs/shop/web",
+    "example.com/widgets/shop/blue",
+];
+const LEASE: &str = "leases/kube-system/kube-controller-manager";
+
+/// A member that stores the namespace `shop`.
+struct Kubernetes {
+    member: MemberProcess,
+    prefix: &'static str,
+}
+
+impl Kubernetes {
+    fn new(prefix: &'static str, flags: &[&str]) -> Kubernetes {
+        let member = MemberProcess::fresh(flags);
+        let kubernetes = Kubernetes { member, prefix };
+        kubernetes.put(&[NAMESPACE], ACTIVE);
+        kubernetes.put(&OBJECTS, ACTIVE);
+        kubernetes
+    }
+
+    fn put(&self, paths: &[&str], value: &str) {
+        for path in paths {
+            let key = format!("{}/{path}", self.prefix);
+            self.member.put(&key, value).unwrap();
+        }
+    }
+
+    fn delete(&self, paths: &[&str]) {
+        for path in paths {
+            let key = format!("{}/{path}", self.prefix);
+            self.member.call(request::delete(key, "")).unwrap();
+        }
+    }
+
+    /// Marks the namespace and deletes its objects, but leaves it terminating.
+    fn empty_namespace(&self) {
+        self.put(&[NAMESPACE], MARKED);
+        self.delete(&OBJECTS);
+        self.put(&[NAMESPACE], MARKED);
+    }
+
+    fn compact(&self) {
+        self.put(&["minions/node"], ACTIVE);
+        self.delete(&["minions/node"]);
+        let compaction = request::physical_compaction(self.member.revision());
+        self.member.call(compaction).unwrap();
+    }
+
+    fn state(&self) -> BTreeMap<String, String> {
+        let records = self.member.call(request::all_keys()).unwrap().kvs;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let pairs = records.iter().map(|it| (text(&it.key), text(&it.value)));
+        pairs.collect()
+    }
+
+    fn command(&self, options: &str) -> Command {
+        let line = format!("undelete --kubernetes-namespace shop {options}");
+        etcdctl(self.member.ports, &line)
+    }
+
+    /// Runs a command that must succeed, and returns its warnings.
+    fn undelete(&self, options: &str) -> String {
+        let ended = self.command(options).output().unwrap();
+        assert!(ended.status.success(), "{ended:?}");
+        String::from_utf8(ended.stderr).unwrap()
+    }
+
+    /// Runs a command that must fail for this reason without writing anything, and returns its error.
+    fn refusal(&self, options: &str, reason: &str) -> String {
+        let revision = self.member.revision();
+        let ended = self.command(options).output().unwrap();
+        let error = String::from_utf8(ended.stderr).unwrap();
+        assert!(!ended.status.success() && error.contains(reason), "{error}");
+        assert_eq!(self.member.revision(), revision);
+        error
+    }
+}
+
+/// The commands that a message suggests.
+fn commands(message: &str) -> Vec<&str> {
+    let lines = message.lines();
+    lines.filter_map(|line| line.strip_prefix("  ")).collect()
+}
+
+fn paste(command: &str, dir: &Path, variables: &[(&str, &str)]) -> Output {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).current_dir(dir);
+    shell.envs(variables.iter().copied()).output().unwrap()
+}
+
+#[test]
+fn exactly_the_objects_of_the_namespace_are_restored_from_either_source() {
+    let (kubernetes, dir) = (Kubernetes::new("/k8s", &[]), tempfile::tempdir().unwrap());
+    let (member, file) = (&kubernetes.member, dir.path().join("now.db"));
+    let others = ["namespaces/shop2", "pods/shop2/web", "minions/shop"];
+    kubernetes.put(&["secrets/shop/old"], ACTIVE);
+    kubernetes.delete(&["secrets/shop/old"]);
+    let expected = kubernetes.state();
+    kubernetes.put(&others, ACTIVE);
+    member.call(request::grant_lease(1, 900)).unwrap();
+    let event = request::leased_put("/k8s/events/shop/web.17a3", ACTIVE, 1);
+    member.call(event).unwrap();
+    kubernetes.empty_namespace();
+    kubernetes.delete(&[NAMESPACE]);
+    kubernetes.delete(&others);
+    member.etcdctl("lease revoke 1");
+    member.etcdctl(&format!("snapshot save {}", file.display()));
+
+    kubernetes.refusal("--yes", "--kubernetes-prefix matches");
+    kubernetes.undelete("--kubernetes-prefix /k8s");
+    for source in ["", &format!("--from {}", file.display())] {
+        assert!(kubernetes.state().is_empty());
+        let warnings = kubernetes.undelete(&format!("--kubernetes-prefix /k8s --yes {source}"));
+        assert!(warnings.contains("no leader lease"), "{warnings}");
+        assert_eq!(kubernetes.state(), expected);
+        member.call(request::delete("\0", "\0")).unwrap();
+        kubernetes.compact();
+    }
+}
+
+#[test]
+fn a_stuck_namespace_is_unmarked_and_a_partial_restore_can_be_repeated() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    kubernetes.put(&["configmaps/shop/held"], ACTIVE);
+    let expected = kubernetes.state();
+    kubernetes.empty_namespace();
+    kubernetes.put(&["configmaps/shop/held"], MARKED);
+    let now = format!("--yes --rev {}", kubernetes.member.revision());
+    kubernetes.refusal(&now, "already being deleted at revision");
+    kubernetes.undelete("--yes");
+    assert_eq!(kubernetes.state(), expected);
+
+    kubernetes.delete(&OBJECTS[1..]);
+    kubernetes.undelete("--yes");
+    assert_eq!(kubernetes.state(), expected);
+}
+
+#[test]
+fn a_recreated_namespace_keeps_its_new_objects_and_earlier_deletions_are_offered() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    kubernetes.refusal("--yes", "exists, and was not deleted");
+    let first = kubernetes.member.revision();
+    kubernetes.empty_namespace();
+    kubernetes.delete(&[NAMESPACE]);
+    kubernetes.put(&[NAMESPACE, OBJECTS[0]], UPDATED);
+    assert!(kubernetes.undelete("--yes").contains("new UID"));
+    let values: Vec<_> = kubernetes.state().into_values().collect();
+    assert_eq!(values, [ACTIVE, UPDATED, UPDATED, ACTIVE]);
+
+    kubernetes.empty_namespace();
+    let notes = kubernetes.undelete("");
+    let end = format!("--kubernetes-namespace shop --rev {first}");
+    assert!(matches!(commands(&notes)[..], [only] if only.ends_with(&end)));
+}
+
+#[test]
+fn encrypted_objects_need_a_revision_and_a_decision() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    let encrypted = [NAMESPACE, "secrets/shop/held"];
+    kubernetes.put(&encrypted, "k8s:enc:aescbc:v1:key:active");
+    let (expected, revision) = (kubernetes.state(), kubernetes.member.revision());
+    kubernetes.put(&encrypted, "k8s:enc:aescbc:v1:key:marked");
+    kubernetes.delete(&OBJECTS);
+    let error = kubernetes.refusal("--yes", "pass --rev");
+    let command = commands(&error).pop().unwrap();
+    assert!(command.ends_with(&format!("--rev {revision}")), "{error}");
+    let listed = paste(command, Path::new("/"), &[]).stdout;
+    let line = "unreadable  \"/registry/secrets/shop/held\"";
+    assert!(String::from_utf8(listed).unwrap().contains(line));
+    kubernetes.refusal(&format!("--rev {revision} --yes"), "Add --overwrite");
+    kubernetes.undelete(&format!("--rev {revision} --yes --overwrite"));
+    assert_eq!(kubernetes.state(), expected);
+}
+
+#[test]
+fn the_commands_printed_after_a_compaction_export_the_right_file() {
+    for is_stuck in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("bucket")).unwrap();
+        let url = format!("file://{}/bucket", dir.path().display());
+        let flags = [
+            "--unsafe-upkeep-speed=500",
+            "--backup-recipient=none",
+            "--backup-url",
+            &url,
+        ];
+        let kubernetes = Kubernetes::new("/registry", &flags);
+        let covered = || {
+            kubernetes
+                .member
+                .metric("node_bin_backup_covered_timestamp_seconds")
+        };
+        eventually("the backup has a base", || covered() > Some(0.0));
+        let expected = kubernetes.state();
+        kubernetes.empty_namespace();
+        if !is_stuck {
+            kubernetes.delete(&[NAMESPACE]);
+        }
+        let wanted = kubernetes.member.revision();
+        kubernetes.compact();
+        let with_revision = kubernetes.refusal("--rev 5", "--revision 5");
+        let error = kubernetes.refusal("--yes", "backup export");
+        let names_it = error.contains(&format!("the line with revision {wanted}."));
+        assert_eq!(names_it, is_stuck, "{error}");
+        let [log, export, undelete] = commands(&error)[..] else {
+            panic!("{error}");
+        };
+        let mut line = None;
+        eventually("the backup has the deletion", || {
+            let listed = paste(log, dir.path(), &[("URL", &url)]).stdout;
+            let listed = String::from_utf8(listed).unwrap();
+            let is_wanted = |line: &&str| line.contains(&format!(" revision {wanted} "));
+            line = listed.lines().find(is_wanted).map(str::to_owned);
+            line.is_some()
+        });
+        let line = line.unwrap();
+        let words: Vec<_> = line.split_whitespace().collect();
+        let variables = [("URL", &*url), ("HISTORY", words[2]), ("INDEX", words[4])];
+        let restore = format!("{undelete} --yes");
+        let pasted = commands(&with_revision).into_iter();
+        for command in pasted.chain([export, restore.as_str()]) {
+            let ended = paste(command, dir.path(), &variables);
+            assert!(ended.status.success(), "{command}: {ended:?}");
+        }
+        assert_eq!(kubernetes.state(), expected);
+    }
+}
+
+#[test]
+fn a_renewed_leader_lease_stops_the_restore_unless_it_is_forced() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    let renew = |seconds: u32| {
+        let lease = format!(r#"{{"spec":{{"leaseDurationSeconds":{seconds}}}}}"#);
+        kubernetes.put(&[LEASE], &lease);
+    };
+    renew(300);
+    let expected = kubernetes.state();
+    kubernetes.empty_namespace();
+    let emptied = kubernetes.state();
+    let mut command = kubernetes.command("--yes");
+    let mut tool = command.stderr(Stdio::piped()).spawn().unwrap();
+    eventually("the command exits", || {
+        renew(300);
+        tool.try_wait().unwrap().is_some()
+    });
+    let ended = tool.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&ended.stderr);
+    assert!(error.contains("is being renewed"), "{error}");
+    assert!(!ended.status.success());
+    assert_eq!(kubernetes.state(), emptied);
+
+    let warnings = kubernetes.undelete("--yes --force");
+    assert!(warnings.contains("kube-controller-manager") && !warnings.contains("Checking"));
+    assert_eq!(kubernetes.state(), expected);
+
+    renew(0);
+    let expected = kubernetes.state();
+    kubernetes.empty_namespace();
+    assert!(kubernetes.undelete("--yes").contains("Checking for 5 s"));
+    assert_eq!(kubernetes.state(), expected);
+}
+
+#[test]
+fn with_a_prefix_each_object_gets_its_own_revision_after_a_warning() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    let member = &kubernetes.member;
+    for key in ["a", "b", "/registry/pods/shop/late", "c"] {
+        member.put(key, "").unwrap();
+    }
+    let revision = member.revision();
+    member.call(request::delete("\0", "\0")).unwrap();
+    let line = format!("undelete --prefix= --rev {revision} --yes");
+    let ended = etcdctl(member.ports, &line).output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    assert!(String::from_utf8_lossy(&ended.stderr).contains("kube-controller-manager"));
+    let records = member.call(request::all_keys()).unwrap().kvs;
+    assert_eq!(records.len(), 8);
+    for object in records.iter().filter(|it| it.key.starts_with(b"/")) {
+        let revisions = records.iter().map(|it| it.mod_revision);
+        assert_eq!(revisions.filter(|it| *it == object.mod_revision).count(), 1);
+    }
+}
+
+#[test]
+fn invalid_selections_are_rejected() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    kubernetes.refusal("--prefix /registry/", "cannot be combined");
+    kubernetes.refusal("--rev 1", "did not exist at revision 1");
+    let mut tool = etcdctl(
+        kubernetes.member.ports,
+        "undelete --kubernetes-namespace ns/shop",
+    );
+    assert_eq!(tool.output().unwrap().status.code(), Some(128));
+}
