@@ -54,9 +54,13 @@ pub enum SoakPart {
         #[arg(long)]
         short: bool,
     },
-    /// Fill the quota and wipe members under a real API server.
+    /// Restore deleted namespaces, fill the quota and wipe members under a real API server.
     #[command(after_help = cost(KUBERNETES, "10 minutes"))]
-    Kubernetes,
+    Kubernetes {
+        /// Only restore the namespaces.
+        #[arg(long)]
+        short: bool,
+    },
 }
 
 /// The options of `compare`.

@@ -119,7 +119,7 @@ impl ApiServer {
     }
 
     /// Starts the controller manager that lies beside the API server's program.
-    pub fn start_controllers(&self, program: &Path, dir: &Path) -> Result<Process> {
+    pub fn start_controllers(&self, program: &Path, dir: &Path, flags: &[&str]) -> Result<Process> {
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "soak",
             "clusters": [{"name": "soak", "cluster": {"server": self.url, "insecure-skip-tls-verify": true}}],
@@ -135,7 +135,9 @@ impl ApiServer {
         command
             .arg("--flex-volume-plugin-dir")
             .arg(dir.join("plugins"));
-        Process::start(command.args(["--leader-elect=false", "--secure-port=0"]))
+        // The default of 20 requests per second slows down the deletion of a namespace.
+        command.args(["--secure-port=0", "--kube-api-qps=200"]);
+        Process::start(command.args(flags))
     }
 
     /// Opens a connection for many requests.

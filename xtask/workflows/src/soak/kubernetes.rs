@@ -27,13 +27,18 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const SPEED: &str = "--unsafe-upkeep-speed=30";
 const FREED_DEADLINE: Duration = Duration::from_secs(10 + 60);
 
-pub(super) fn kubernetes(server: &Path) -> Result<()> {
-    let needed = obtain().and_then(|program| Ok((program, GoEtcd::obtain(COMPARED)?)));
-    let Some((program, go)) = workspace::or_skip(needed)? else {
+pub(super) fn kubernetes(server: &Path, is_short: bool) -> Result<()> {
+    let Some(program) = workspace::or_skip(obtain())? else {
         return Ok(());
     };
     let dir = workspace::folder("kubernetes/run")?;
     undelete(server, &program, &dir)?;
+    if is_short {
+        return Ok(());
+    }
+    let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
+        return Ok(());
+    };
     let flags = ["--quota-backend-bytes=16777216"];
     Cluster::new(&[go.etcd.as_path(); 3], &flags)?
         .run(|cluster| frees_space(cluster, server, &program, &dir))?;
