@@ -31,7 +31,7 @@ pub struct Bench {
 pub enum Benchmark {
     /// Measure all tables of the performance page, and write it; takes no option.
     #[command(after_help = cost(
-        "Linux, root, Go, curl, micromamba, 24 GB of disk, and a commit without changes",
+        "Linux, root, Go, curl, micromamba, OpenSSL's headers, 24 GB of disk, and a commit without changes",
         "more than an hour"
     ))]
     All {
@@ -62,8 +62,8 @@ pub enum Benchmark {
     /// Catching up and puts over slow links.
     #[command(after_help = cost(KUBERNETES, "30 minutes"))]
     Links,
-    /// Commands of raft-node-replica, beside Go's raft libraries; takes only --json.
-    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    /// Commands of raft-node-replica, compared with other Raft libraries; takes only --json.
+    #[command(after_help = cost("Linux, Go, pkg-config and OpenSSL's headers", "5 minutes"))]
     Replica,
     /// Puts during reads of all keys.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]

@@ -1,9 +1,10 @@
-//! `cargo xtask bench replica`: commands of 256 bytes through `raft-node-replica`, hashicorp/raft and dragonboat.
+//! `cargo xtask bench replica`: commands of 256 bytes through `raft-node-replica`, hashicorp/raft, dragonboat and ezraft.
 //!
-//! Each run is a new process with three members, which use TCP and sync their logs. Its clients call the leader. Ours is
-//! the bench target of `raft-node-replica`; Go's libraries are in `peers/replicas`.
+//! Each run is a new process with three members, which use TCP and sync their logs. Its clients call the leader.
+//! `Replica` runs in the bench target of `raft-node-replica`, the Go libraries in `peers/replicas`, and ezraft in
+//! `peers/ezraft`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -25,30 +26,32 @@ const LOADS: [(&str, [usize; 3]); 3] = [
     ("1000 clients", [1000, 2000, 0]),
     ("1000 clients, 200 MB", [1000, 6000, 200_000_000]),
 ];
-/// Go's libraries: their names in the output, and for the program.
-const LIBRARIES: [(&str, &str); 3] = [
-    ("hashicorp/raft", "hashicorp"),
-    ("dragonboat with Pebble", "dragonboat"),
-    ("dragonboat with Tan", "dragonboat-tan"),
-];
 
 /// Runs the workflow.
 pub fn bench(report: &mut Report) -> Result<()> {
     let ours = workspace::build_bench("raft-node-replica", "commands")?;
     let go = go_etcd::build_peer("replicas")?;
+    let ezraft = build_ezraft()?;
+    // Each library's name in the output, its program, and its name for that program.
+    let libraries = [
+        ("hashicorp/raft", &go, "hashicorp"),
+        ("dragonboat with Pebble", &go, "dragonboat"),
+        ("dragonboat with Tan", &go, "dragonboat-tan"),
+        ("ezraft", &ezraft, "ezraft"),
+    ];
     for (name, load @ [.., state_bytes]) in LOADS {
         let (mut with_view, mut without_view) = (Vec::new(), Vec::new());
-        let mut of_go = LIBRARIES.map(|_| Vec::new());
+        let mut others = libraries.map(|_| Vec::new());
         for _ in 0..ROUNDS {
             with_view.push(run(&ours, "view", load)?);
             if state_bytes > 0 {
                 without_view.push(run(&ours, "no-view", load)?);
             }
-            for ((_, library), rounds) in LIBRARIES.iter().zip(&mut of_go) {
-                rounds.push(run(&go, library, load)?);
+            for ((_, program, library), rounds) in libraries.iter().zip(&mut others) {
+                rounds.push(run(program, library, load)?);
             }
         }
-        for ((library, _), rounds) in LIBRARIES.iter().zip(&of_go) {
+        for ((library, ..), rounds) in libraries.iter().zip(&others) {
             report.add(&format!("{name}, {library}"), &with_view, rounds);
         }
         if state_bytes > 0 {
@@ -60,6 +63,17 @@ pub fn bench(report: &mut Report) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Builds `peers/ezraft`. Like the Go peers, it is always optimised.
+fn build_ezraft() -> Result<PathBuf> {
+    let mut build = workspace::cargo(
+        "build --release --quiet --locked --manifest-path xtask/peers/ezraft/Cargo.toml",
+    );
+    build.env("CARGO_TARGET_DIR", workspace::folder("ezraft")?);
+    workspace::executable(&mut build, "ezraft-peer").context(
+        "cannot build the ezraft peer, which needs pkg-config and OpenSSL's headers (Debian: libssl-dev)",
+    )
 }
 
 fn run(program: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Figure>> {

@@ -1,0 +1,212 @@
+//! Benchmarks a three-member ezraft cluster, for `cargo xtask bench replica`.
+//!
+//! Usage: `ezraft-peer ezraft DIR CLIENTS MILLISECONDS STATE_BYTES PORT PORT PORT`. The arguments, the workload and the
+//! line of JSON that it prints are those of the `commands` benchmark in `raft-node-replica`.
+
+mod store;
+
+use std::{
+    error::Error,
+    io,
+    path::Path,
+    process,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use ezraft::{EzApp, EzConfig, EzRaft};
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::store::Store;
+
+const COMMAND_BYTES: usize = 256;
+const WARM_UP: Duration = Duration::from_millis(500);
+/// The same as for the other libraries. ezraft's default of 500 is chosen so that a demo triggers a snapshot.
+const SNAPSHOT_COMMANDS: u64 = 100_000;
+/// Timeout for a member to join, and for the commands that are outstanding at the end of a run.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The number of commands that were sent again after a leader change. Each may have been applied twice.
+static RETRIES: AtomicUsize = AtomicUsize::new(0);
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// A state that sums the lengths of the commands.
+///
+/// The commands and the ballast are ASCII strings, because ezraft uses JSON for messages and snapshots, and would encode
+/// bytes as a much slower array of numbers.
+#[derive(Deserialize, Serialize)]
+struct Sum {
+    bytes: u64,
+    /// Padding whose only purpose is to make snapshots large.
+    ballast: String,
+}
+
+#[async_trait]
+impl EzApp for Sum {
+    type Request = String;
+    type Response = u64;
+    type ReadRequest = ();
+    type ReadResponse = u64;
+
+    async fn apply(&mut self, command: String) -> u64 {
+        self.bytes += command.len() as u64;
+        self.bytes
+    }
+
+    fn read(&self, (): ()) -> u64 {
+        self.bytes
+    }
+}
+
+#[tokio::main]
+async fn main() {
+    // ezraft cannot stop its servers, so the process exits without shutting down the runtime.
+    match bench().await {
+        Ok(()) => process::exit(0),
+        Err(error) => fail(&*error),
+    }
+}
+
+fn fail(error: &dyn Error) -> ! {
+    eprintln!("ezraft-peer: {error}");
+    process::exit(1)
+}
+
+async fn bench() -> Outcome<()> {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [_library, dir, clients, length, state_bytes, ports @ ..] = &args[..] else {
+        return Err("run this program with `cargo xtask bench replica`".into());
+    };
+    let (clients, length) = (clients.parse()?, Duration::from_millis(length.parse()?));
+    let members = start(Path::new(dir), ports, state_bytes.parse()?).await?;
+
+    let warm_up = load(&members, clients, WARM_UP).await?.len();
+    let (begun, cpu) = (Instant::now(), cpu_time()?);
+    let mut times = load(&members, clients, length).await?;
+    let (took, cpu, commands) = (begun.elapsed(), cpu_time()? - cpu, times.len());
+    let lagging = count_lagging(&members, warm_up + commands).await?;
+    times.sort_unstable();
+    let figures = json!({
+        "commands": commands,
+        "ns": took.as_nanos(),
+        "cpu_ns": cpu.as_nanos(),
+        "p50_ns": times[commands / 2].as_nanos(),
+        "p99_ns": times[commands * 99 / 100].as_nanos(),
+        "max_ns": times[commands - 1].as_nanos(),
+        "retries": RETRIES.load(Ordering::Relaxed),
+        "lagging_members": lagging,
+    });
+    println!("{figures}");
+    Ok(())
+}
+
+/// Starts one member per port, and returns once all of them are voters.
+async fn start(dir: &Path, ports: &[String], state_bytes: usize) -> Outcome<Vec<EzRaft<Sum>>> {
+    let mut members: Vec<EzRaft<Sum>> = Vec::new();
+    for port in ports {
+        let (address, store) = (format!("127.0.0.1:{port}"), Store::create(dir.join(port))?);
+        let state = Sum {
+            bytes: 0,
+            ballast: "x".repeat(state_bytes),
+        };
+        let config = EzConfig {
+            snapshot_interval: SNAPSHOT_COMMANDS,
+            ..EzConfig::default()
+        };
+        let member = match members.first() {
+            None => EzRaft::create(address, state, store, config).await?,
+            Some(seed) => EzRaft::join(address, seed.addr(), state, store, config).await?,
+        };
+        let server = member.clone().serve();
+        tokio::spawn(async move {
+            let stopped = io::Error::other("a member's server has stopped");
+            fail(&server.await.err().unwrap_or(stopped))
+        });
+        let voters = members.len() + 1;
+        let wait = member.inner().wait(Some(TIMEOUT));
+        wait.metrics(
+            |metrics| {
+                let configs = metrics.membership_config.membership().get_joint_config();
+                let is_applied = metrics.last_applied >= *metrics.membership_config.log_id();
+                is_applied && matches!(&configs[..], [only] if only.len() == voters)
+            },
+            "the new member becomes a voter",
+        )
+        .await?;
+        members.push(member);
+    }
+    Ok(members)
+}
+
+/// Runs closed-loop clients that propose commands on the leader. Returns the latency of each command.
+async fn load(members: &[EzRaft<Sum>], clients: usize, length: Duration) -> Outcome<Vec<Duration>> {
+    let (end, mut tasks) = (Instant::now() + length, JoinSet::new());
+    for _ in 0..clients {
+        let members = members.to_vec();
+        tasks.spawn(async move {
+            let find_leader = || members.iter().find(|member| member.is_leader());
+            let mut leader = find_leader().unwrap_or(&members[0]);
+            let (mut times, mut begun) = (Vec::new(), Instant::now());
+            while begun < end {
+                // A large snapshot can cause an election, which fails the outstanding commands.
+                while leader.write("x".repeat(COMMAND_BYTES)).await.is_err() {
+                    RETRIES.fetch_add(1, Ordering::Relaxed);
+                    leader = loop {
+                        sleep(RETRY_INTERVAL).await;
+                        if let Some(leader) = find_leader() {
+                            break leader;
+                        }
+                    };
+                }
+                let now = Instant::now();
+                times.push(now - std::mem::replace(&mut begun, now));
+            }
+            times
+        });
+    }
+    let times = timeout(length + TIMEOUT, tasks.join_all()).await;
+    for member in members {
+        member.metrics().await.running_state?;
+    }
+    let times = times.map_err(|_| format!("commands are still outstanding after {TIMEOUT:?}"))?;
+    Ok(times.concat())
+}
+
+/// Checks that a majority has applied the acknowledged commands, and returns the number of members that have not.
+///
+/// A member that needs a snapshot never catches up if the state is large, because ezraft's server rejects requests of
+/// more than 2 MiB.
+async fn count_lagging(members: &[EzRaft<Sum>], acknowledged: usize) -> Outcome<usize> {
+    const CATCH_UP: Duration = Duration::from_secs(10);
+    let (end, mut lagging) = (Instant::now() + CATCH_UP, 0);
+    for member in members {
+        let applied = loop {
+            let applied = member.read(|sum| sum.bytes).await? as usize / COMMAND_BYTES;
+            if applied >= acknowledged || Instant::now() > end {
+                break applied;
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        if applied > acknowledged + RETRIES.load(Ordering::Relaxed) {
+            return Err(format!("{applied} commands were applied, more than were sent").into());
+        }
+        lagging += usize::from(applied < acknowledged);
+    }
+    if lagging > members.len() / 2 {
+        return Err(format!("{lagging} members have not applied all commands").into());
+    }
+    Ok(lagging)
+}
+
+fn cpu_time() -> Outcome<Duration> {
+    Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
+}
