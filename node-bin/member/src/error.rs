@@ -68,6 +68,17 @@ pub enum MemberError {
     Other(String),
 }
 
+impl MemberError {
+    /// The error for a request whose task has panicked, or was dropped by a runtime that is shutting down.
+    pub(crate) fn of_task(error: tokio::task::JoinError) -> MemberError {
+        if error.is_panic() {
+            MemberError::Other("etcdserver: the request handler panicked".into())
+        } else {
+            MemberError::Stopped
+        }
+    }
+}
+
 /// Why a request failed. [`MemberError`] is exhaustive and cannot gain variants, so it carries some causes only as
 /// text. This type has a variant for each of those causes.
 ///

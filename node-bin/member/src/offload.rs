@@ -7,6 +7,8 @@
 //! spawned tasks rather than in response streams. A stream is not polled while its client is not reading, so it would
 //! hold on to any permit that it was granted during that time.
 
+mod converters;
+
 use std::{
     io,
     sync::{
@@ -26,6 +28,8 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
+#[doc(hidden)]
+pub use self::converters::Converters;
 use super::error::{CallError, MemberError, Result};
 
 /// Blocking threads per core that are reserved for computations.
@@ -46,6 +50,7 @@ pub struct Offload {
     /// Permits for long reads. They also limit the memory of concurrent reads.
     long_reads: Arc<Semaphore>,
     disk: DiskThreads,
+    converters: Converters,
 }
 
 impl Offload {
@@ -76,6 +81,7 @@ impl Offload {
     fn on(handle: Handle, runtime: Option<Runtime>) -> Offload {
         let cores = node_host::threads::cores();
         Offload {
+            converters: Converters::new(handle.clone(), cores.div_ceil(2)),
             disk: DiskThreads {
                 runtime: handle,
                 permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
@@ -110,6 +116,12 @@ impl Offload {
     /// The threads that may wait for the disk.
     pub fn disk(&self) -> &DiskThreads {
         &self.disk
+    }
+
+    /// The threads that convert large messages to and from JSON.
+    #[doc(hidden)]
+    pub fn converters(&self) -> &Converters {
+        &self.converters
     }
 
     /// Reads the store. If the read turns out to be long, it is aborted, waits for a long-read permit, and then starts
@@ -226,13 +238,8 @@ impl Drop for Offload {
 
 /// Waits for a task, and aborts it when this future is dropped.
 pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
-    AbortOnDropHandle::new(task).await.map_err(|error| {
-        if error.is_panic() {
-            MemberError::Other("etcdserver: the request handler panicked".into())
-        } else {
-            MemberError::Stopped
-        }
-    })
+    let outcome = AbortOnDropHandle::new(task).await;
+    outcome.map_err(MemberError::of_task)
 }
 
 #[cfg(test)]

@@ -54,7 +54,8 @@ impl Reader {
         let message = if json.len() <= SMALL_BYTES_MAX {
             self.convert(&json)?
         } else {
-            offload.compute(move || self.convert(&json)).await??
+            let convert = move || self.convert(&json);
+            offload.converters().run(convert).await??
         };
         Ok(match room {
             None => RequestMessages::Read(message),

@@ -10,8 +10,8 @@ use futures_util::stream::{empty, unfold};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use node_go::http::{JSON, build_response};
 use node_member::{
-    in_flight::{Account, Kind, PIECE_BYTES},
-    offload::{DiskThreads, Offload},
+    in_flight::{Account, Kind},
+    offload::{Converters, Offload},
 };
 use node_schema::Message;
 use tonic::Code;
@@ -74,7 +74,9 @@ pub(crate) async fn stream(
 ) -> Response<Body> {
     let frames = match poll_fn(|context| reply.poll_next(context)).await {
         Next::Messages(frames) => frames,
-        Next::End(Ok(())) => return Response::new(Body::from_stream(empty::<Result<Bytes, Infallible>>())),
+        Next::End(Ok(())) => {
+            return Response::new(Body::from_stream(empty::<Result<Bytes, Infallible>>()));
+        }
         Next::End(Err(error)) => return errors.of_stream(&error),
     };
     let lines = Lines {
@@ -82,7 +84,7 @@ pub(crate) async fn stream(
         reply,
         frames,
         account,
-        threads: offload.disk().clone(),
+        converters: offload.converters().clone(),
     };
     let lines = unfold(Some(lines), move |lines| async move {
         let mut lines = lines?;
@@ -116,7 +118,7 @@ struct Lines {
     /// Messages that have not been written yet, each with its gRPC prefix.
     frames: Bytes,
     account: Account,
-    threads: DiskThreads,
+    converters: Converters,
 }
 
 impl Lines {
@@ -137,14 +139,8 @@ impl Lines {
         }
         // A line holds an entire revision, which can take milliseconds to convert. With hundreds of watchers, doing
         // that here would delay everything else on this thread, including probes.
-        let memory = self.account.charge(Kind::Answer, json_bytes(size));
-        let permit = self.account.take(Kind::Read, PIECE_BYTES).await?;
-        let converted = self.threads.try_run(move || {
-            let _permit = permit;
-            (convert(), memory)
-        });
-        let (line, _memory) = converted.await?;
-        line.map(Some)
+        let _memory = self.account.charge(Kind::Answer, size);
+        self.converters.run(convert).await?.map(Some)
     }
 }
 
@@ -243,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_response_waits_for_a_permit_and_is_still_one_frame() {
+    async fn a_large_response_is_converted_on_another_thread_and_is_still_one_frame() {
         let text = "x".repeat(2 * SMALL_BYTES_MAX);
         let reasons = ["first".to_string(), text, "last".to_string()];
         let expected = (reasons.clone())
@@ -258,14 +254,12 @@ mod tests {
         let resources = (&offload, account.clone());
         let response = stream(message, reply, Errors::default(), resources).await;
 
-        let all_permits = account.charge(Kind::Read, 1 << 30);
         let mut body = response.into_body();
         let first = body.frame().await.unwrap().unwrap();
         assert_eq!(first.into_data().unwrap(), expected[0]);
         assert!(body.frame().now_or_never().is_none());
         assert!(!account.is_quiet(Kind::Answer));
-        drop(all_permits);
         assert_eq!(frames(Response::new(body)).await, expected[1..]);
-        assert!(account.is_quiet(Kind::Answer) && account.is_quiet(Kind::Read));
+        assert!(account.is_quiet(Kind::Answer));
     }
 }
