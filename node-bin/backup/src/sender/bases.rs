@@ -324,11 +324,20 @@ impl Sender {
             let name = Name::Base(sent.history, base.name);
             let (to, local) = (self.destination.clone(), base.clone());
             let (files, info) = (self.parent.clone(), self.info(sent.began_ms));
+            let is_current = self.queue.run() == sent.run;
             let uploaded = self.blocking(move || {
-                files.supersede(sent.history);
                 let confirmed = files.confirm(|| to.confirm(sent.history, &info))?;
-                (to.sink).create(name, &mut |object| to.recipients.seal(name, &mut local.content(), object))?;
-                if local.name.parent.is_none() {
+                let is_full = local.name.parent.is_none();
+                to.sink.create(name, &mut |object| {
+                    to.recipients.seal(name, &mut local.content(), object)?;
+                    // The object appears only after this returns, so an upload that a crash interrupts earlier leaves
+                    // the previous base usable as a parent.
+                    if is_full {
+                        files.forget();
+                    }
+                    Ok(())
+                })?;
+                if is_full && is_current {
                     let record = Record {
                         base: Parent::of(sent.history, local.name),
                         began_ms: sent.began_ms,

@@ -7,9 +7,9 @@
 //! Invariants:
 //!
 //! - A chunk is omitted from a delta only if its SHA-256 digest equals the parent's.
-//! - The record names a base that the bucket has acknowledged, and that is the last one of its history. `prune` deletes
-//!   such a base only together with the history's `info` object.
-//! - A parent is used only after the bucket has confirmed that this `info` object still exists. A confirmation recreates
+//! - The record names the member's newest full base in the bucket. `prune` deletes a base only if a newer one replaces
+//!   it, so the record is removed before the upload of a newer one completes.
+//! - A parent is used only after the bucket has confirmed that its `info` object still exists. A confirmation recreates
 //!   a missing object, so the record is set aside durably until the response has arrived.
 
 use std::{
@@ -110,15 +110,10 @@ impl ParentFiles {
         Ok(*failures)
     }
 
-    /// Forgets the base if it belongs to `history`. Call this before uploading another base to that history.
-    pub(super) fn supersede(&self, history: HistoryId) {
+    /// Forgets the base. Call this before another full base can appear in the bucket.
+    pub(super) fn forget(&self) {
         let _locked = self.failures.lock();
-        if self
-            .read::<1>(RECORD)
-            .is_none_or(|([its], _)| its == history.0)
-        {
-            remove(&self.dir.join(RECORD));
-        }
+        remove(&self.dir.join(RECORD));
     }
 
     /// Records a stored base, unless a confirmation has failed since the one that returned `confirmed`.
@@ -200,7 +195,6 @@ mod tests {
             assert!(open("url").load().is_none(), "a crash could happen here");
             Ok(())
         });
-        files.supersede(HistoryId(9));
         let loaded = open("url").load().unwrap();
         assert_eq!(
             (loaded.base, &loaded.digests),
@@ -215,7 +209,7 @@ mod tests {
         assert!(files.load().is_none());
 
         files.store(&record, confirmed).unwrap();
-        files.supersede(HistoryId(1));
+        files.forget();
         assert!(files.load().is_none());
     }
 }
