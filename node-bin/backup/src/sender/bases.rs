@@ -3,8 +3,8 @@
 //! The database image is first copied to a local file. An open image prevents the database from reusing pages, so it
 //! must not be held while waiting for a slow bucket.
 //!
-//! Invariant: the copy for a history's first base never waits for the bucket. The entries that are queued during an
-//! outage therefore follow a base, and can be exported later.
+//! Invariant: the copy for a history's first base does not wait for the bucket to come back, but at most for one upload
+//! attempt to fail. The entries that are queued during an outage therefore follow a base, and can be exported later.
 
 use std::{
     io::{self, ErrorKind},
@@ -68,6 +68,16 @@ struct Schedule {
     /// Whether the last stored base is a delta. A full base follows if the member stays up, so that the history no
     /// longer depends on another one.
     is_delta: bool,
+    /// A first base that gave way to that of a later history. It is tried again once the bucket accepts bases.
+    displaced: Option<(Sent, LocalBase)>,
+}
+
+enum Upload {
+    Stored,
+    /// The history was lost, or the local copy is corrupt.
+    Hopeless,
+    /// The upload keeps failing, and a later history needs its first base.
+    Displaced(LocalBase),
 }
 
 /// Returns an image of the database before `store` applies any further entries, if that image is usable as a base. A
@@ -207,8 +217,18 @@ impl Sender {
         };
         let base = self.delta_of(sent, &base).await.unwrap_or(base);
         let is_delta = base.name.parent.is_some();
-        if self.upload(sent, base, next).await {
-            (schedule.settled, schedule.is_delta) = (doubts, is_delta);
+        match self.upload(sent, base, next).await {
+            Upload::Stored => {
+                (schedule.settled, schedule.is_delta) = (doubts, is_delta);
+                if let Some((sent, base)) = schedule.displaced.take()
+                    && let Upload::Displaced(base) = self.upload(sent, base, time).await
+                {
+                    schedule.displaced = Some((sent, base));
+                }
+            }
+            // Only a first base is worth the disk space, because its history's segments are useless without it.
+            Upload::Displaced(base) if !sent.has_base => schedule.displaced = Some((sent, base)),
+            Upload::Displaced(_) | Upload::Hopeless => {}
         }
     }
 
@@ -315,10 +335,9 @@ impl Sender {
         copied.await.inspect_err(report).ok()
     }
 
-    /// Uploads a base and returns whether it was stored. Keeps trying after the history has ended, because a base is a
-    /// usable backup by itself. From `next_copy` on, however, a base that its history can do without gives way to the
-    /// first base of the next history.
-    async fn upload(&self, sent: Sent, mut base: LocalBase, next_copy: Instant) -> bool {
+    /// Uploads a base. Keeps trying after the history has ended, because a base is a usable backup by itself, but only
+    /// until the next history's first base may be copied at `next_copy`.
+    async fn upload(&self, sent: Sent, mut base: LocalBase, next_copy: Instant) -> Upload {
         let mut pause = INTERVAL;
         loop {
             let name = Name::Base(sent.history, base.name);
@@ -359,23 +378,24 @@ impl Sender {
                     .parent
                     .map(|parent| tracing::field::display(parent.history));
                 tracing::info!(history = %sent.history, index, revision, parent, "stored a backup base");
-                return true;
+                return Upload::Stored;
             };
             let is_hopeless = is_lost(&error) || error.kind() == ErrorKind::InvalidData;
             self.upload_failed(sent.run, name, error);
             if is_hopeless {
-                return false;
+                return Upload::Hopeless;
             }
-            let retry = Instant::now() + self.scaled(pause);
-            while timeout_at(retry, self.next_event()).await.is_ok() && Instant::now() < retry {
-                if sent.has_base && self.queue.run() != sent.run && Instant::now() >= next_copy {
-                    return false;
-                }
-            }
-            pause = PAUSE.min(2 * pause);
             // Use a new name, because the failed attempt may have been stored and a multipart upload would overwrite
             // it.
             base.name.time_ms += 1;
+            let retry = Instant::now() + self.scaled(pause);
+            while Instant::now() < retry {
+                if self.queue.run() != sent.run && Instant::now() >= next_copy {
+                    return Upload::Displaced(base);
+                }
+                let _ = timeout_at(retry, self.next_event()).await;
+            }
+            pause = PAUSE.min(2 * pause);
         }
     }
 }

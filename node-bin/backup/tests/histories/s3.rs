@@ -114,6 +114,30 @@ async fn aws_has_object_lock_conflicts_and_a_policy_for_encryption() {
 }
 
 #[tokio::test]
+async fn a_failing_first_base_does_not_hold_up_the_copy_for_the_next_history() {
+    let (service, mut member) = (Arc::<StandIn>::default(), small());
+    service
+        .behave(|request| (request.path.contains("/base/")).then(|| refusal(403, "AccessDenied")));
+    member.speed = 20;
+    start(&mut member, &service, KEYS);
+    until("failing", || member.failures("denied") > 0.0).await;
+    member.install(|member| member.put("in a snapshot"));
+    until("copied", || member.copies() >= 2.0).await;
+    member.put("during the outage");
+    service.behave(|_| None);
+    member.covered().await;
+    member.stop().await;
+    let archive = service.archive(KEYS);
+    let mut histories = archive.histories().unwrap();
+    histories.sort_by_key(|history| history.end().index);
+    assert_eq!(histories.len(), 2);
+    for (history, index) in histories.iter().zip([2, 3]) {
+        let exported = export(&archive, history, Target::Before(index + 1));
+        assert_eq!(exported.unwrap(), member.after(index));
+    }
+}
+
+#[tokio::test]
 async fn gcs_and_some_versions_of_ceph_ignore_the_condition_and_gcs_limits_the_rate() {
     let (service, mut limit) = (Arc::<StandIn>::default(), one_write_a_second("SlowDown"));
     service.behave(move |request| {
