@@ -19,7 +19,7 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     thread,
     time::Duration,
 };
@@ -69,6 +69,8 @@ pub struct Archive {
     pub scratch: PathBuf,
     /// How long a failing request is retried. The backoff delays are derived from this value.
     pub retry_deadline: Duration,
+    /// Set just before an export creates `FILE.part`, which it does only if it cannot create a file without a name.
+    pub uses_part_file: Arc<AtomicBool>,
     /// Callback for progress reports.
     pub progress: Box<dyn Fn(Progress<'_>)>,
 }
@@ -87,6 +89,7 @@ impl Archive {
             identities: Identities::default(),
             scratch: std::env::temp_dir(),
             retry_deadline: requests::RETRY_DEADLINE,
+            uses_part_file: Arc::default(),
             progress: Box::new(|_| {}),
         })
     }

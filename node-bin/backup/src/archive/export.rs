@@ -38,7 +38,7 @@ impl Archive {
         ));
         let mut done = |bytes| (self.progress)(Progress::Done(bytes));
         Ok(Exported {
-            bytes: save(&mut state.store, path, &mut done)?,
+            bytes: save(&mut state.store, path, &self.uses_part_file, &mut done)?,
             index: state.index(),
             revision: reader.revision(),
             alarms: reader.alarms(),

@@ -7,6 +7,7 @@ use std::{
     fs::File,
     io::{self, Write},
     path::Path,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
 };
 
 use kvstore::{bolt::files::sync_parent, offline::OfflineError, salvage::Rebuilt};
@@ -21,6 +22,7 @@ const COPY_BYTES: usize = 1 << 20;
 pub(super) fn save(
     store: &mut Rebuilt,
     path: &Path,
+    uses_part_file: &AtomicBool,
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, BackupError> {
     let failed = |doing| {
@@ -46,6 +48,7 @@ pub(super) fn save(
         }
     }
     // This writes to `FILE.part`, and reports the error if the directory itself is the problem.
+    uses_part_file.store(true, SeqCst);
     Ok(store.save(path, progress)?)
 }
 

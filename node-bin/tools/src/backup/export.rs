@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::atomic::Ordering::SeqCst,
     time::Duration,
 };
 
@@ -51,9 +52,13 @@ impl Export {
         let all = archive.some_histories()?;
         let history = all.iter().find(|history| history.id == self.history);
         let history = history.ok_or_else(|| BackupError::NoHistory(self.history.to_string()))?;
-        // The export uses this name only on file systems that cannot create a file without one.
         let unfinished = beside(&self.filename, ".part");
-        let cleanup = Cleanup::on_signal(move || drop(fs::remove_file(unfinished)));
+        let is_own = archive.uses_part_file.clone();
+        let cleanup = Cleanup::on_signal(move || {
+            if is_own.load(SeqCst) {
+                let _ = fs::remove_file(unfinished);
+            }
+        });
         let _cleanup = cleanup.map_err(|error| ToolError::Start(error.to_string()))?;
         let state = archive.export(history, target, &self.filename)?;
         let (end, mut warnings) = (history.end(), Vec::new());
