@@ -28,7 +28,8 @@ pub(super) struct Deletion {
     pub keys: usize,
     /// One of the keys.
     pub example: Box<[u8]>,
-    /// The revision that last wrote `example`, or 0 if that predates the retained history.
+    /// The revisions that created and last wrote `example`, or 0 if its last write predates the retained history.
+    created: i64,
     written: i64,
 }
 
@@ -36,8 +37,8 @@ pub(super) struct Deletion {
 #[derive(Default)]
 pub(super) struct Deletions {
     by_revision: BTreeMap<i64, Deletion>,
-    /// The revision that last wrote each existing key, or `None` for a lock key.
-    written: HashMap<Box<[u8]>, Option<i64>>,
+    /// The revisions that created and last wrote each existing key, or `None` for a lock key.
+    written: HashMap<Box<[u8]>, Option<(i64, i64)>>,
 }
 
 impl Deletions {
@@ -47,12 +48,12 @@ impl Deletions {
         };
         let (key, revision) = (&record.key[..], record.mod_revision);
         if event.r#type() == EventType::Put {
-            let written = (!is_lock(record)).then_some(record.mod_revision);
+            let written = (!is_lock(record)).then_some((record.create_revision, revision));
             self.written.insert(key.into(), written);
             return;
         }
         // Lock keys are never restored, and listing them would crowd out other deletions.
-        let Some(written) = self.written.remove(key).unwrap_or(Some(0)) else {
+        let Some((created, written)) = self.written.remove(key).unwrap_or(Some((0, 0))) else {
             return;
         };
         let new = || Deletion {
@@ -60,6 +61,7 @@ impl Deletions {
             last_revision: revision,
             keys: 0,
             example: key.into(),
+            created,
             written,
         };
         self.by_revision.entry(revision).or_insert_with(new).keys += 1;
@@ -103,22 +105,62 @@ impl Deletions {
     }
 }
 
-/// Returns the largest and the most recent burst at each scale. Unlike a series, a burst includes every deletion
-/// between its first and its last revision, so its command undoes all steps of a script, whatever each step deleted.
+/// Returns the bursts of the largest and the most recent run of deletions at each scale. Unlike a series, a burst may
+/// include steps that deleted several keys, or a key that was updated along the way.
+///
+/// A run may start with an unrelated deletion, whose revision lacks the later keys or has stale values for them. Each
+/// run therefore yields up to two bursts: one from its first step, and one from its [`best_start`].
 fn bursts(deletions: &[Deletion]) -> Vec<Deletion> {
     let mut found = Vec::new();
     for gap in BURST_GAPS {
-        let runs = deletions.chunk_by(move |a, b| b.first_revision - a.last_revision <= gap);
-        let bursts = runs.filter(|steps| steps.len() >= BURST_STEPS_MIN);
-        let mut bursts = bursts.map(|steps| Deletion {
-            last_revision: steps[steps.len() - 1].last_revision,
-            keys: steps.iter().map(|step| step.keys).sum(),
-            ..steps[0].clone()
-        });
-        found.extend(bursts.clone().max_by_key(|burst| burst.keys));
-        found.extend(bursts.next_back());
+        let (mut largest, mut latest) = (Vec::new(), Vec::new());
+        let size = |bursts: &[Deletion]| bursts.iter().map(|it| it.keys).max();
+        for run in deletions.chunk_by(|a, b| b.first_revision - a.last_revision <= gap) {
+            let starts = [0, best_start(run)].into_iter();
+            let bursts: Vec<Deletion> = starts.filter_map(|at| burst(&run[at..])).collect();
+            if size(&bursts) > size(&largest) {
+                largest.clone_from(&bursts);
+            }
+            if !bursts.is_empty() {
+                latest = bursts;
+            }
+        }
+        found.extend(largest);
+        found.extend(latest);
     }
     found
+}
+
+/// Summarizes the steps whose keys existed before the first step, if there are enough of them.
+fn burst(steps: &[Deletion]) -> Option<Deletion> {
+    let first = steps.first()?;
+    let is_restored = |step: &&Deletion| step.created < first.first_revision;
+    let restored = || steps.iter().filter(is_restored);
+    restored().nth(BURST_STEPS_MIN - 1)?;
+    Some(Deletion {
+        last_revision: restored().next_back()?.last_revision,
+        keys: restored().map(|step| step.keys).sum(),
+        ..first.clone()
+    })
+}
+
+/// Returns the index of the earliest step before which the most keys of the run had their final values.
+fn best_start(run: &[Deletion]) -> usize {
+    // A key has its final value from the first step after its last write until its own step.
+    let mut gained = vec![0_usize; run.len()];
+    for (at, step) in run.iter().enumerate() {
+        let from = run[..at].partition_point(|it| it.first_revision <= step.written);
+        gained[from] += step.keys;
+    }
+    let (mut keys, mut most, mut best) = (0, 0, 0);
+    for (at, (step, gained)) in run.iter().zip(gained).enumerate() {
+        keys += gained;
+        if keys > most {
+            (most, best) = (keys, at);
+        }
+        keys -= step.keys;
+    }
+    best
 }
 
 /// Merges single-key deletions that occur close together into a series. For example, Kubernetes deletes the objects of
@@ -230,6 +272,24 @@ mod tests {
             let count = spans.iter().filter(|span| **span == burst).count();
             assert_eq!(count, 1, "{spans:?}");
             assert_eq!(spans.last(), Some(&(19_000_000, 19_000_000, 1)));
+        }
+    }
+
+    #[test]
+    fn an_earlier_deletion_does_not_hide_the_revision_with_the_final_values() {
+        for is_new in [true, false] {
+            let mut history = Deletions::default();
+            history.delete_at([3]);
+            for revision in 4..19_i64 {
+                let key = format!("k{revision}");
+                let created = if is_new { revision } else { 2 };
+                let written = Some((created, revision));
+                history.written.insert(key.as_bytes().into(), written);
+                history.event(EventType::Delete, &key, revision + 15, 0);
+            }
+            let spans = history.spans(0);
+            assert!(spans.contains(&(19, 33, 15)), "{spans:?}");
+            assert_eq!(spans.contains(&(3, 33, 16)), !is_new, "{spans:?}");
         }
     }
 
