@@ -315,3 +315,33 @@ fn invalid_selections_are_rejected() {
     );
     assert_eq!(tool.output().unwrap().status.code(), Some(128));
 }
+
+#[test]
+fn a_file_with_a_recreated_namespace_needs_a_revision() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("now.db").display().to_string();
+    let expected = kubernetes.state();
+    kubernetes.empty_namespace();
+    kubernetes.delete(&[NAMESPACE]);
+    kubernetes.put(&[NAMESPACE], ACTIVE);
+    kubernetes.member.etcdctl(&format!("snapshot save {file}"));
+    let error = kubernetes.refusal(&format!("--from {file} --yes"), "created again");
+    let [before_deletion, _] = commands(&error)[..] else {
+        panic!("{error}");
+    };
+    paste(&format!("{before_deletion} --yes"), dir.path(), &[]);
+    assert_eq!(kubernetes.state(), expected);
+}
+
+#[test]
+fn an_encrypted_namespace_may_have_been_marked_before_the_compaction() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    kubernetes.put(&[NAMESPACE], "k8s:enc:aescbc:v1:key:marked");
+    let marked = kubernetes.member.revision();
+    kubernetes.compact();
+    kubernetes.put(&[NAMESPACE], "k8s:enc:aescbc:v1:key:status");
+    kubernetes.delete(&[NAMESPACE]);
+    let error = kubernetes.refusal("--yes", "backup export");
+    assert!(error.contains(&format!("the line with revision {marked}.")));
+}

@@ -39,11 +39,13 @@ pub(in super::super) async fn find(
 ) -> Outcome<i64> {
     let versions = Versions::read(cx, namespace, source).await?;
     let (name, oldest, newest) = (&namespace.name, versions.oldest, source.revision());
+    let ends_active = !file.is_empty() && versions.at(newest) == State::Active;
     let finding = match versions.last_deletion() {
         // A file that was saved or exported for this purpose ends before the deletion.
-        _ if !file.is_empty() && versions.at(newest) == State::Active => Finding::Before(newest),
+        Finding::NotDeleted | Finding::Unreadable if ends_active => Finding::Before(newest),
         finding => finding,
     };
+    let deletions = || versions.before_changes(|old, new| old == State::Active && new.is_deleted());
     let place = match file {
         "" => format!("the cluster's history (revisions {oldest} to {newest})"),
         _ => format!("{} (revisions {oldest} to {newest})", word(file.as_bytes())),
@@ -55,12 +57,29 @@ pub(in super::super) async fn find(
         lines.collect()
     };
     let text = match finding {
+        // The user may want to undo the deletion in the file, or a later one.
+        Finding::Before(_) | Finding::Compacted { .. }
+            if ends_active && finding != Finding::Before(newest) =>
+        {
+            let mut candidates = deletions();
+            candidates.push(newest);
+            let mut text = format!(
+                "namespace {name} was deleted and then created again in {place}; pass --rev. The last of these \
+                 commands lists the file's final state, and any others list the state before a deletion. Choose \
+                 one, and add --yes:{}",
+                dry_runs(candidates)
+            );
+            if let Finding::Compacted { marked } = finding {
+                text += "\nThe file does not have the state before the deletion. ";
+                text += &export_advice(cx, namespace, Export::BeforeWrite(marked));
+            }
+            text
+        }
         Finding::Before(revision) => {
             note(&format!(
                 "Using revision {revision}, at which namespace {name} was not being deleted"
             ));
-            let mut others =
-                versions.before_changes(|old, new| old == State::Active && new.is_deleted());
+            let mut others = deletions();
             others.retain(|other| *other != revision);
             if !others.is_empty() {
                 note(&format!(
@@ -75,25 +94,21 @@ pub(in super::super) async fn find(
             if !file.is_empty() && !versions.at(newest).is_deleted() {
                 candidates.push(newest);
             }
-            if candidates.is_empty() {
-                format!(
-                    "namespace {name} is encrypted or in an unknown format, and did not change in {place}. If it is \
-                     not being deleted, pass --rev to choose a state. {}",
-                    export_advice(
-                        cx,
-                        namespace,
-                        Export::BeforeWrite(versions.first_revision())
-                    )
-                )
-            } else {
-                format!(
-                    "cannot tell when the deletion of namespace {name} began, because the Namespace object is \
-                     encrypted or in an unknown format; pass --rev. Each of these commands lists the state before one \
-                     change to that object. Choose the last revision before the namespace was marked for deletion, \
-                     and add --yes:{}",
-                    dry_runs(candidates)
-                )
+            let mut text = format!(
+                "cannot tell when the deletion of namespace {name} began, because the Namespace object is encrypted \
+                 or in an unknown format; pass --rev."
+            );
+            if !candidates.is_empty() {
+                text += " Each of these commands lists the state before one change to that object. Choose the last \
+                         revision before the namespace was marked for deletion, and add --yes:";
+                text += &dry_runs(candidates);
             }
+            let first = versions.first_revision();
+            if first <= oldest {
+                let advice = export_advice(cx, namespace, Export::BeforeWrite(first));
+                text = format!("{text}\nThe deletion may have begun before {place}. {advice}");
+            }
+            text
         }
         Finding::Compacted { marked } => format!(
             "namespace {name} was already being deleted at the start of {place}. {}",
