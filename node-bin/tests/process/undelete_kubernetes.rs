@@ -260,21 +260,20 @@ fn a_renewed_leader_lease_stops_the_restore_unless_it_is_forced() {
     let expected = kubernetes.state();
     kubernetes.empty_namespace();
     let emptied = kubernetes.state();
-    let mut command = kubernetes.command("--yes");
-    let mut tool = command.stderr(Stdio::piped()).spawn().unwrap();
-    eventually("the command exits", || {
-        renew(300);
-        tool.try_wait().unwrap().is_some()
-    });
-    let ended = tool.wait_with_output().unwrap();
-    let error = String::from_utf8_lossy(&ended.stderr);
-    assert!(error.contains("is being renewed"), "{error}");
-    assert!(!ended.status.success());
-    assert_eq!(kubernetes.state(), emptied);
-
-    let warnings = kubernetes.undelete("--yes --force");
-    assert!(warnings.contains("kube-controller-manager") && !warnings.contains("Checking"));
-    assert_eq!(kubernetes.state(), expected);
+    for (options, is_forced) in [("--yes", false), ("--yes --force", true)] {
+        let mut command = kubernetes.command(options);
+        let mut tool = command.stderr(Stdio::piped()).spawn().unwrap();
+        eventually("the command exits", || {
+            renew(300);
+            tool.try_wait().unwrap().is_some()
+        });
+        let ended = tool.wait_with_output().unwrap();
+        let error = String::from_utf8_lossy(&ended.stderr);
+        assert!(error.contains("is being renewed"), "{error}");
+        assert_eq!(ended.status.success(), is_forced);
+        let wanted = if is_forced { &expected } else { &emptied };
+        assert_eq!(&kubernetes.state(), wanted);
+    }
 
     renew(0);
     let expected = kubernetes.state();

@@ -298,7 +298,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
             number(Number::Rev, "0", "Restore the keys as of this revision, usually the one just before the deletion"),
             text(Text::From, "", "Read the keys from this snapshot file instead of the cluster's history"),
             switch(Switch::Overwrite, "Also revert keys whose values have changed"),
-            switch(Switch::Force, "Skip the checks for space, a running kube-controller-manager, and changed objects that are encrypted"),
+            switch(Switch::Force, "Only warn about a lack of space, a running kube-controller-manager, and changed objects that are encrypted"),
             switch(Switch::Yes, "Write the keys; without this option, they are only listed"),
         ]),
     entry("txn", NONE, MOST, wait!(txn::txn),

@@ -90,23 +90,23 @@ impl Restore<'_> {
         let shortage = space::shortage(&self.cx.cluster, size).await;
         (findings.bytes, findings.exceeds_quota) = (size.estimate, shortage.is_some());
         let mut obstacles: Vec<_> = shortage.into_iter().chain(unreadable(planned)).collect();
-        if self.is_forced {
-            for obstacle in obstacles.drain(..) {
-                note(&format!(
-                    "Warning: --force overrides this check: {obstacle}"
-                ));
-            }
-        }
         let mut writes = self.keys.iter().zip(planned.iter());
         if writes.any(|(listed, it)| it.writes() && self.registry.contains(&listed.key)) {
-            // This check comes last because it is slow.
-            if !self.is_namespace || self.is_dry_run || self.is_forced || !obstacles.is_empty() {
+            // Check even if another check has failed or is overridden, so that the user knows all that --force accepts.
+            if !self.is_namespace || self.is_dry_run {
                 note(&format!("Warning: {}", controllers::ADVICE));
             } else if controllers::are_running(&self.cx.cluster, &self.registry).await? {
                 obstacles.push(format!(
                     "kube-controller-manager is running: its leader lease is being renewed. {}. To restore the \
                      namespace anyway, add --force",
                     controllers::ADVICE
+                ));
+            }
+        }
+        if self.is_forced {
+            for obstacle in obstacles.drain(..) {
+                note(&format!(
+                    "Warning: --force overrides this check: {obstacle}"
                 ));
             }
         }
