@@ -1,4 +1,4 @@
-//! Shims that keep the API of earlier releases working. The server does not call them.
+//! Shims that keep the API of earlier releases working.
 
 use axum::Router;
 use futures_util::future::BoxFuture;
@@ -9,8 +9,17 @@ use tokio::net::TcpListener;
 use crate::{
     client_port::{Security, ServerOptions},
     client_urls::serve_router_within,
-    grpc::services::Call,
+    grpc::{error::ServerError, services::Call},
 };
+
+/// Recovers the type of a fault that a released function returned as text. The server's own faults never take this path,
+/// because it calls the `try_` functions; the other errors pass through unchanged.
+impl From<MemberError> for ServerError {
+    #[expect(clippy::disallowed_methods, reason = "both are shims")]
+    fn from(error: MemberError) -> ServerError {
+        error.into_typed().into()
+    }
+}
 
 impl<'a, B: ServerBackend> Call<'a, B> {
     /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span events

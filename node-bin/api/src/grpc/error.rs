@@ -143,12 +143,6 @@ impl ServerError {
     }
 }
 
-impl From<MemberError> for ServerError {
-    fn from(error: MemberError) -> ServerError {
-        CallError::Member(error).into()
-    }
-}
-
 impl From<CallError> for ServerError {
     fn from(error: CallError) -> ServerError {
         let error = match error {
