@@ -107,7 +107,7 @@ pub use config::{DEFAULT_SERVER_VERSION, Limits, TransportConfig};
 pub use error::{ClientError, CriticalError, StartError};
 pub use events::{EVENT_MESSAGES_MAX, EventSender, RaftEvent, RaftEvents};
 #[doc(hidden)]
-pub use net::connection_limit::{Delivery, OpenRequest};
+pub use net::connection_limit::{Delivery, DeliveryState, OpenRequest, Undelivered};
 pub use net::{
     client,
     connection_limit::{ConnectionLimit, ConnectionPermit},

@@ -6,8 +6,8 @@
 //! time of a put by 20% compared with hyper's server.
 //!
 //! Invariant: [`serve`] joins all connection and stream tasks, and they finish within the shutdown timeout. If the
-//! connection limit has been reached and a new client is waiting, a connection is closed if it is idle or its client
-//! has stopped reading. A connection is also closed if its first request does not arrive in time.
+//! connection limit has been reached and a new client is waiting, a connection is closed if it has no open
+//! request and is not delivering a response. A connection is also closed if its first request does not arrive in time.
 
 mod answer;
 mod authority;

@@ -72,7 +72,10 @@ impl ClientUrls {
     /// Starts serving `--listen-metrics-urls` immediately, so that health probes work during startup.
     pub fn serve_metrics(&self, listeners: Vec<ClientListener>) {
         let router = self.with_console(self.endpoints().metrics_router());
-        let options = self.options("metrics", self.shares.monitoring);
+        let options = self.options(ConnectionLimit::for_probes(
+            "metrics",
+            self.shares.monitoring,
+        ));
         for listener in listeners {
             self.serve(listener, None, router.clone(), &options);
         }
@@ -130,7 +133,7 @@ impl ClientUrls {
 
     fn open(&self, clients: Vec<ClientListener>, http_only: Vec<ClientListener>) {
         let router = self.router();
-        let options = self.options("client", self.shares.clients);
+        let options = self.options(ConnectionLimit::new("client", self.shares.clients));
         let shared_router = if http_only.is_empty() {
             router.clone()
         } else {
@@ -153,7 +156,7 @@ impl ClientUrls {
             http: Router::new(),
             security: Security::Plain,
         };
-        let options = self.options("client", self.shares.clients);
+        let options = self.options(ConnectionLimit::new("client", self.shares.clients));
         self.spawn(PeerListener::Given(accepted), endpoint, options);
     }
 
@@ -234,8 +237,7 @@ impl ClientUrls {
         }
     }
 
-    fn options(&self, endpoint: &'static str, connections: usize) -> ServerOptions {
-        let limit = ConnectionLimit::new(endpoint, connections);
+    fn options(&self, limit: ConnectionLimit) -> ServerOptions {
         let failures = HandshakeFailures::of_clients(self.metrics.recorder());
         ServerOptions::new(&self.member.config, limit, Arc::new(failures))
     }

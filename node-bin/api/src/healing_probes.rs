@@ -31,7 +31,7 @@ pub fn serve(
     (healer, metrics): (Arc<Healer>, Metrics),
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    let limit = ConnectionLimit::new("metrics", CONNECTIONS_MAX);
+    let limit = ConnectionLimit::for_probes("metrics", CONNECTIONS_MAX);
     let failures = Arc::new(HandshakeFailures::of_clients(metrics.recorder()));
     let options = ServerOptions::new(config, limit, failures);
     let router = Router::new()

@@ -20,15 +20,41 @@ use transport_http_net::internal::LogGate;
 
 /// How often a waiting connection checks for an idle connection to evict.
 const RETRY: Duration = Duration::from_millis(250);
-/// How long a client may accept nothing of its responses before its connection counts as idle.
+/// How long a client may accept nothing of its responses before its connection counts as idle. This is long because a
+/// receiver reopens its TCP window only after it has freed a large part of its buffer, so a slow reader can look
+/// motionless for many seconds.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
+/// How long a delivery may take on a full port for probes. A probe waits this long for each port's worth of slow
+/// clients ahead of it.
+const PROBE_PORT_DELIVERY_MAX: Duration = Duration::from_secs(2);
 
 /// Reports whether a connection's responses have reached its client.
 #[doc(hidden)]
 pub trait Delivery: Send + Sync {
-    /// Returns how long the client has accepted none of the data that is waiting for it, or `None` if no data is
-    /// waiting.
-    fn waiting_for(&self) -> Option<Duration>;
+    /// Returns how long data has been waiting for the client, or `None` if none is waiting.
+    fn undelivered(&self) -> Option<Undelivered>;
+}
+
+/// How long data has been waiting for a client.
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub struct Undelivered {
+    /// The time since the delivery started.
+    pub age: Duration,
+    /// The time since the client last accepted any data.
+    pub stalled_for: Duration,
+}
+
+/// The state of a connection's output.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum DeliveryState {
+    /// No data is waiting for the client.
+    Done,
+    /// Data is waiting, and the connection must stay open for it.
+    InProgress,
+    /// Data has been waiting for longer than a full port allows.
+    Overdue,
 }
 
 /// Limits the open connections of one port, or of several ports together. Clones share the limit.
@@ -38,8 +64,8 @@ pub trait Delivery: Send + Sync {
 /// than a quarter are pending, the oldest pending connection is evicted instead. This keeps a flood of silent
 /// connections from displacing real clients. If all connections are in use, new ones wait.
 ///
-/// A port may also report which connections are still delivering a response. Such a connection is not idle, and is
-/// evicted only if its client has stopped reading: after two seconds if no connection is idle, and otherwise after 30.
+/// A port may also report which connections are still delivering a response. Such a connection is not idle
+/// until its client has accepted nothing for 30 seconds.
 ///
 /// Invariant: at most `max` permits exist.
 #[derive(Clone)]
@@ -48,12 +74,13 @@ pub struct ConnectionLimit(Arc<LimitState>);
 struct LimitState {
     endpoint: &'static str,
     max: usize,
+    is_for_probes: bool,
     permits: Arc<Semaphore>,
     idle: Mutex<IdleConnections>,
-    /// The connections that report their [`Delivery`], by admission number.
+    /// The connections that may be evicted during a request, by admission number. Empty unless the port is for probes.
     reporting: Mutex<BTreeMap<u64, Arc<Connection>>>,
-    /// When a stalled connection was last evicted.
-    stall_evicted_at: Mutex<Option<Instant>>,
+    /// When one of those connections was last evicted.
+    interrupted_at: Mutex<Option<Instant>>,
     full: LogGate,
 }
 
@@ -73,27 +100,34 @@ struct Connection {
 }
 
 impl Connection {
-    fn waiting_for(&self) -> Option<Duration> {
-        self.delivery.get()?.upgrade()?.waiting_for()
+    fn undelivered(&self) -> Option<Undelivered> {
+        self.delivery.get()?.upgrade()?.undelivered()
     }
 }
 
 impl ConnectionLimit {
-    /// How long a client may accept nothing of its responses before it counts as stalled. A new connection can wait this
-    /// long for each port's worth of stalled clients ahead of it.
-    #[doc(hidden)]
-    pub const STALLED_AFTER: Duration = Duration::from_secs(2);
-
     /// Allows `max` connections. `endpoint` is the port's name in the log.
     pub fn new(endpoint: &'static str, max: usize) -> ConnectionLimit {
+        ConnectionLimit::with(endpoint, max, false)
+    }
+
+    /// Like [`new`](Self::new), for a port whose requests can be repeated and whose probes must not wait. At the limit,
+    /// a delivery that has taken two seconds is interrupted, even if it is making progress.
+    #[doc(hidden)]
+    pub fn for_probes(endpoint: &'static str, max: usize) -> ConnectionLimit {
+        ConnectionLimit::with(endpoint, max, true)
+    }
+
+    fn with(endpoint: &'static str, max: usize, is_for_probes: bool) -> ConnectionLimit {
         let max = max.clamp(1, Semaphore::MAX_PERMITS);
         ConnectionLimit(Arc::new(LimitState {
             endpoint,
             max,
+            is_for_probes,
             permits: Arc::new(Semaphore::new(max)),
             idle: Mutex::default(),
             reporting: Mutex::default(),
-            stall_evicted_at: Mutex::default(),
+            interrupted_at: Mutex::default(),
             full: LogGate::default(),
         }))
     }
@@ -178,56 +212,66 @@ impl LimitState {
     /// Chooses the connection to evict, and describes the choice for the log.
     fn choose(&self) -> Option<(Arc<Connection>, &'static str)> {
         const OLDEST: &str = "closed the oldest without a request";
-        const STALLED: &str = "closed one whose client does not read its responses";
-        let is_recent = |at: Instant| at.elapsed() < ConnectionLimit::STALLED_AFTER;
-        // Clients that stall together are replaced together. The resulting burst of pending connections is not a flood.
-        let is_replacing = self.stall_evicted_at.lock().is_some_and(is_recent);
+        const SLOW: &str = "closed one whose client reads too slowly";
+        let is_recent = |at: Instant| at.elapsed() < RETRY;
+        // Slow clients are replaced together. The resulting burst of pending connections is not a flood.
+        let is_replacing = self.interrupted_at.lock().is_some_and(is_recent);
         let oldest = {
             let mut idle = self.idle.lock();
             if idle.pending.len() > self.max / 4 && !is_replacing {
                 idle.pending.pop_first().map(|(_, oldest)| oldest)
             } else {
-                idle.pop_delivered()
+                let unneeded = idle.used.iter().find(|(_, connection)| {
+                    match self.state_of(connection.undelivered()) {
+                        DeliveryState::Done => true,
+                        DeliveryState::InProgress => false,
+                        // A port for probes interrupts a delivery only if no connection is idle.
+                        DeliveryState::Overdue => !self.is_for_probes,
+                    }
+                });
+                let number = unneeded.map(|(number, _)| *number);
+                number.and_then(|number| idle.used.remove(&number))
             }
         };
         if let Some(oldest) = oldest {
             return Some((oldest, OLDEST));
         }
-        let slowest = self.slowest_delivery();
-        let is_delivering = slowest.is_some();
-        if let Some((waiting, stalled)) = slowest
-            && waiting >= ConnectionLimit::STALLED_AFTER
+        let longest = self.longest_delivery();
+        let is_delivering = longest.is_some();
+        if let Some((undelivered, slow)) = longest
+            && self.state_of(Some(undelivered)) == DeliveryState::Overdue
         {
-            *self.stall_evicted_at.lock() = Some(Instant::now());
-            return Some((stalled, STALLED));
+            *self.interrupted_at.lock() = Some(Instant::now());
+            return Some((slow, SLOW));
         }
-        // A delivery will finish or stall, so wait for that instead of evicting a client that has only just connected.
+        // A probe that has only just connected gets the time to send its request, because a slot will be free soon.
         let mut idle = self.idle.lock();
         let oldest = idle.pending.first_entry()?;
         let is_spared = (is_delivering || is_replacing) && is_recent(oldest.get().admitted_at);
         (!is_spared).then(|| (oldest.remove(), OLDEST))
     }
 
-    /// Finds the connection whose client has gone longest without accepting data, whether or not it has open requests.
-    fn slowest_delivery(&self) -> Option<(Duration, Arc<Connection>)> {
+    /// Finds the oldest delivery on a port for probes, whether or not its request is still open.
+    fn longest_delivery(&self) -> Option<(Undelivered, Arc<Connection>)> {
         let reporting = self.reporting.lock();
-        let (waiting, slowest) = reporting
+        let (undelivered, connection) = reporting
             .values()
             .filter(|connection| !connection.evicted.is_cancelled())
-            .filter_map(|connection| Some((connection.waiting_for()?, connection)))
-            .max_by_key(|(waiting, _)| *waiting)?;
-        Some((waiting, Arc::clone(slowest)))
+            .filter_map(|connection| Some((connection.undelivered()?, connection)))
+            .max_by_key(|(undelivered, _)| undelivered.age)?;
+        Some((undelivered, Arc::clone(connection)))
     }
-}
 
-impl IdleConnections {
-    /// Removes the oldest used connection whose responses have been delivered or abandoned.
-    fn pop_delivered(&mut self) -> Option<Arc<Connection>> {
-        let (&number, _) = self.used.iter().find(|(_, connection)| {
-            let waiting = connection.waiting_for();
-            waiting.is_none_or(|waiting| waiting >= ABANDONED_AFTER)
-        })?;
-        self.used.remove(&number)
+    fn state_of(&self, undelivered: Option<Undelivered>) -> DeliveryState {
+        let Some(Undelivered { age, stalled_for }) = undelivered else {
+            return DeliveryState::Done;
+        };
+        if stalled_for >= ABANDONED_AFTER || (self.is_for_probes && age >= PROBE_PORT_DELIVERY_MAX)
+        {
+            DeliveryState::Overdue
+        } else {
+            DeliveryState::InProgress
+        }
     }
 }
 
@@ -270,10 +314,16 @@ impl ConnectionPermit {
     #[doc(hidden)]
     pub fn report(&self, delivery: Weak<dyn Delivery>) {
         let permit = &self.0;
-        if permit.connection.delivery.set(delivery).is_ok() {
+        if permit.connection.delivery.set(delivery).is_ok() && permit.limit.0.is_for_probes {
             let mut reporting = permit.limit.0.reporting.lock();
             reporting.insert(permit.number, Arc::clone(&permit.connection));
         }
+    }
+
+    /// Whether the connection is still delivering a response.
+    #[doc(hidden)]
+    pub fn delivery(&self) -> DeliveryState {
+        self.0.limit.0.state_of(self.0.connection.undelivered())
     }
 
     /// Whether the connection has an open request.
@@ -288,7 +338,7 @@ impl ConnectionPermit {
     }
 
     /// Waits until the connection is evicted to admit a newer one. A connection is never chosen for eviction while in
-    /// use, unless its port reports that the client has stopped reading.
+    /// use, except for a slow delivery on a port for probes.
     pub async fn evicted(&self) {
         self.0.connection.evicted.cancelled().await;
     }
@@ -388,8 +438,12 @@ mod tests {
     struct Silent(Instant);
 
     impl Delivery for Silent {
-        fn waiting_for(&self) -> Option<Duration> {
-            Some(self.0.elapsed())
+        fn undelivered(&self) -> Option<Undelivered> {
+            let age = self.0.elapsed();
+            Some(Undelivered {
+                age,
+                stalled_for: age,
+            })
         }
     }
 
@@ -421,8 +475,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_connections_make_room_and_their_successors_may_send_a_request() {
-        let limit = ConnectionLimit::new("test", 4);
+    async fn slow_deliveries_make_room_for_probes_which_may_then_send_a_request() {
+        let limit = ConnectionLimit::for_probes("test", 4);
         let mut crowd = Vec::new();
         for _ in 0..4 {
             crowd.push(unread(&limit).await);
@@ -431,7 +485,7 @@ mod tests {
         limit.make_room();
         assert!(!crowd.iter().any(|(permit, _)| is_evicted(permit)));
 
-        tokio::time::sleep(ConnectionLimit::STALLED_AFTER).await;
+        tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
         let (mut open, mut successors) = (Some(open), Vec::new());
         for left in (0..4).rev() {
             limit.make_room();
@@ -444,7 +498,7 @@ mod tests {
         assert!(!successors.iter().any(is_evicted));
         assert!(limit.0.reporting.lock().is_empty());
 
-        tokio::time::sleep(ConnectionLimit::STALLED_AFTER).await;
+        tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
         limit.make_room();
         assert!(is_evicted(&successors[0]));
     }

@@ -24,7 +24,7 @@ use tokio::{
     time::Instant,
 };
 use transport_http::{
-    Delivery,
+    Delivery, Undelivered,
     net::{BoxIo, Io},
 };
 
@@ -84,8 +84,23 @@ struct Sample {
     taken_at: Instant,
     written: u64,
     queued: usize,
-    /// When the output was first seen in this state, or `None` if everything had been delivered.
-    waiting_since: Option<Instant>,
+    /// `None` if everything had been delivered.
+    waiting: Option<Waiting>,
+}
+
+#[derive(Clone, Copy)]
+struct Waiting {
+    started_at: Instant,
+    moved_at: Instant,
+}
+
+impl Waiting {
+    fn at(self, now: Instant) -> Undelivered {
+        Undelivered {
+            age: now - self.started_at,
+            stalled_for: now - self.moved_at,
+        }
+    }
 }
 
 impl TrackedSocket {
@@ -103,7 +118,7 @@ impl TrackedSocket {
                 taken_at: now,
                 written: 0,
                 queued: 0,
-                waiting_since: None,
+                waiting: None,
             },
         });
         Arc::new(TrackedSocket { state, account })
@@ -121,30 +136,35 @@ impl TrackedSocket {
 
 impl Delivery for TrackedSocket {
     /// The wait starts with the first call that finds undelivered data, because earlier progress is unknown.
-    fn waiting_for(&self) -> Option<Duration> {
+    fn undelivered(&self) -> Option<Undelivered> {
         let (state, now) = (&mut *self.state.lock(), Instant::now());
         let last = &state.sample;
-        if let Some(since) = last.waiting_since
+        if let Some(waiting) = last.waiting
             && now < last.taken_at + SAMPLE_LIFETIME
         {
-            return Some(now - since);
+            return Some(waiting.at(now));
         }
         let written = state.activity.written;
         let is_drained = last.queued == 0 && last.written == written;
         let queued = if is_drained { 0 } else { state.socket.queued() };
         let has_moved = (last.written, last.queued) != (written, queued);
         let has_chunks = self.account.transfer().unwritten.load(Relaxed) > 0;
-        let waiting_since = (queued > 0 || state.is_blocked || has_chunks)
-            .then(|| last.waiting_since.filter(|_| !has_moved).unwrap_or(now));
+        let waiting = (queued > 0 || state.is_blocked || has_chunks).then(|| match last.waiting {
+            Some(waiting) if !has_moved => waiting,
+            earlier => Waiting {
+                started_at: earlier.map_or(now, |earlier| earlier.started_at),
+                moved_at: now,
+            },
+        });
         state.sample = Sample {
             taken_at: now,
             written,
             queued,
-            waiting_since,
+            waiting,
         };
-        let since = waiting_since?;
+        let waiting = waiting?;
         state.activity.sent_at = now;
-        Some(now - since)
+        Some(waiting.at(now))
     }
 }
 

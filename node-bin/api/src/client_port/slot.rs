@@ -2,7 +2,7 @@
 //! when no request arrives, and by eviction.
 //!
 //! Invariant: an evicted connection stays open for as long as its client keeps accepting a response, unless the server
-//! shuts down.
+//! shuts down or the port is for probes.
 
 use std::{
     future::pending,
@@ -13,7 +13,7 @@ use std::{
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use transport_http::{ConnectionLimit, ConnectionPermit, Delivery};
+use transport_http::{ConnectionPermit, DeliveryState};
 
 use super::{ServerOptions, delivery::TrackedSocket};
 
@@ -22,6 +22,8 @@ const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// How long an idle client has to close its connection when it is evicted. This is short because a new connection is
 /// waiting to take its place.
 const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
+/// How long an evicted client may be silent before it is assumed to have read its last response.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Upper bound on the size of the frames that ask a client to disconnect. Any further output is a response.
 const GOODBYE_BYTES_MAX: u64 = 1 << 10;
 
@@ -119,9 +121,8 @@ impl ConnectionSlot {
         C: Future<Output = Result<(), E>>,
         E: Into<EarlyEnd>,
     {
-        let is_brief = |pause: Duration| pause < ConnectionLimit::STALLED_AFTER;
-        let waiting = self.socket.waiting_for();
-        if self.permit.is_pending() || !waiting.is_none_or(is_brief) {
+        let delivery = self.permit.delivery();
+        if self.permit.is_pending() || delivery == DeliveryState::Overdue {
             return Err(EVICTED.into());
         }
         let before = self.socket.activity();
@@ -129,12 +130,12 @@ impl ConnectionSlot {
         // A request may cross the GOAWAY, so a response can start after the connection was chosen.
         let is_delivering = || {
             let written = self.socket.activity().written - before.written;
-            (waiting.is_some() || written > GOODBYE_BYTES_MAX)
-                && self.socket.waiting_for().is_some_and(is_brief)
+            (delivery == DeliveryState::InProgress || written > GOODBYE_BYTES_MAX)
+                && self.permit.delivery() == DeliveryState::InProgress
         };
         let is_active = || {
             let active_at = before.sent_at.max(self.socket.activity().read_at);
-            self.permit.is_in_use() || is_brief(active_at.elapsed())
+            self.permit.is_in_use() || active_at.elapsed() < SILENCE_MAX
         };
         let closed = async {
             let mut grace_from = Instant::now();

@@ -9,6 +9,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, duplex},
     net::{TcpListener, TcpSocket},
     sync::mpsc,
+    task::JoinSet,
     time::{sleep, timeout},
 };
 use transport_http::{
@@ -128,9 +129,9 @@ impl Reader {
     }
 }
 
-fn server(listener: PeerListener, connections: usize) -> Server {
+fn server(listener: PeerListener, connections: ConnectionLimit) -> Server {
     let options = ServerOptions {
-        connections: ConnectionLimit::new("client", connections),
+        connections,
         ..server_options()
     };
     Server::on(
@@ -143,7 +144,10 @@ fn server(listener: PeerListener, connections: usize) -> Server {
 
 /// Checks that a connection with an unread response is still usable after many others have been evicted.
 async fn outlives_idle_connections(socket: ListeningSocket, connect: impl AsyncFn() -> BoxIo) {
-    let server = server(PeerListener::Socket(socket), 8);
+    let server = server(
+        PeerListener::Socket(socket),
+        ConnectionLimit::new("client", 8),
+    );
     let mut slow = Vec::new();
     for protocol in PROTOCOLS {
         let mut reader = Reader::new(connect().await, protocol).await;
@@ -196,7 +200,7 @@ struct Network {
 }
 
 impl Network {
-    fn start(limit: usize) -> Network {
+    fn start(limit: ConnectionLimit) -> Network {
         let (connections, accepted) = mpsc::channel(100);
         Network {
             server: server(PeerListener::Given(accepted), limit),
@@ -214,37 +218,56 @@ impl Network {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_reader_and_a_probe_are_served_among_clients_that_never_read() {
+async fn a_reader_may_pause_while_new_connections_wait() {
     for protocol in PROTOCOLS {
-        let network = Network::start(10);
+        let network = Network::start(ConnectionLimit::new("client", 1));
         let mut slow = network.connect(protocol, 1000).await;
         slow.request().await.unwrap();
         slow.read_head().await.unwrap();
-        let mut crowd = Vec::new();
-        // The probe waits in the middle of the crowd.
-        for _ in 0..60 {
-            let mut reader = network.connect(protocol, 1000).await;
-            reader.request().await.unwrap();
-            crowd.push(reader);
-        }
-        let probe = async {
-            crowd[30].read_head().await?;
-            crowd[30].read_body(Duration::ZERO).await
-        };
-        let (read, probed) = tokio::join!(
-            slow.read_body(Duration::from_millis(1500)),
-            timeout(PROBE_TIMEOUT, probe)
-        );
+        let mut next = network.connect(Protocol::Http1, 1000).await;
+        let read = slow.read_body(Duration::from_secs(20)).await;
         assert!(read.is_ok(), "{protocol:?}: {read:?}");
-        assert!(matches!(probed, Ok(Ok(()))), "{protocol:?}: {probed:?}");
-        drop((slow, crowd));
+        timeout(PROBE_TIMEOUT, next.fetch()).await.unwrap().unwrap();
+        drop((slow, next));
         network.server.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_probe_is_served_among_clients_that_read_slowly_or_never() {
+    for protocol in PROTOCOLS {
+        for pause in [Duration::from_millis(800), Duration::from_secs(3600)] {
+            let network = Network::start(ConnectionLimit::for_probes("metrics", 10));
+            let (mut crowd, mut probe) = (JoinSet::new(), None);
+            for number in 0..60 {
+                let mut reader = network.connect(protocol, 1000).await;
+                reader.request().await.unwrap();
+                if number == 30 {
+                    probe = Some(reader);
+                    continue;
+                }
+                crowd.spawn(async move {
+                    while reader.io.read_exact(&mut [0; 500]).await.is_ok() {
+                        sleep(pause).await;
+                    }
+                });
+            }
+            let mut probe = probe.unwrap();
+            let probed = timeout(PROBE_TIMEOUT, async {
+                probe.read_head().await?;
+                probe.read_body(Duration::ZERO).await
+            })
+            .await;
+            assert!(matches!(probed, Ok(Ok(()))), "{protocol:?}: {probed:?}");
+            drop((probe, crowd));
+            network.server.stop().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_evicted_client_may_finish_reading_a_response_that_has_left_the_server() {
-    let network = Network::start(1);
+    let network = Network::start(ConnectionLimit::new("client", 1));
     let protocol = Protocol::Http2(1 << 20);
     let mut slow = network.connect(protocol, 1 << 20).await;
     slow.request().await.unwrap();
