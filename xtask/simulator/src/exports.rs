@@ -44,7 +44,7 @@ use crate::{
 
 /// Longest time until a member has a base: the pause between two, on a slow clock.
 const BASE_MAX: Duration = Duration::from_secs(40);
-/// A base that is this much older than its history was taken without waiting for the bucket.
+/// A base taken within this time of the first attempt to create its history has not waited for the bucket.
 const EARLY_MS: u64 = 1000;
 const CACHE_BYTES: usize = 1 << 20;
 const RULE: &str = "backup: it cannot be exported";
@@ -101,7 +101,7 @@ pub async fn examine(cluster: &Arc<Cluster>) {
             });
         }
     }
-    if covers_outage {
+    if covers_outage && cluster.settings.bucket_outage_ms.is_some() {
         cluster.journal.open().count("bases from an outage");
     } else if must_cover_outage(cluster) {
         let why = "no initial member has a base from before its bucket was there";
@@ -127,7 +127,7 @@ fn read(path: &Path) -> Result<RangeResponse, Box<dyn Error>> {
     Ok(store.reader().range(&read_all())?)
 }
 
-/// The last state of all comes first. Also returns whether a base was taken during a bucket outage.
+/// The last state of all comes first. Also returns whether the first history got its base without delay.
 fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
     let url = format!("file://{BUCKET_MOUNT}");
     let mut archive = Archive::open(&url, &|_| None, Arc::new(TcpConnector::default()))?;
@@ -164,7 +164,8 @@ fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
     for history in with_base {
         archive.verify(history)?;
         let (first, _) = history.bases[0];
-        has_early_base |= first.time_ms + EARLY_MS < archive.info(history)?.began_ms;
+        has_early_base |= history.id == histories[0].id
+            && first.time_ms < archive.info(history)?.began_ms + EARLY_MS;
         if rand::random_ratio(1, 3) && !parents.contains(&Parent::of(history.id, first)) {
             let name = Name::Base(history.id, first);
             // If it stays, the history needs no other one.
