@@ -311,7 +311,8 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     // Follow the error's advice for a restored cluster.
     let error = backup.run("backup prune", "--keep 0").unwrap_err();
     let advice = format!("move everything below {}/{}/ ", backup.url, histories[1]);
-    assert!(error.contains(&advice), "{error}");
+    let (before_advice, _) = error.split_once(&advice).expect(&error);
+    assert!(before_advice.contains("runbooks/lost-data.md"), "{error}");
     let root = backup.dir.path();
     for old in &histories[..2] {
         fs::rename(root.join("bucket").join(old), root.join(old)).unwrap();
