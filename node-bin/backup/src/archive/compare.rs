@@ -253,8 +253,8 @@ impl Archive {
         let (end, (base, _)) = (pair.earlier.history.end(), pair.later.history.bases[0]);
         if base.revision < end.revision {
             let difference = format!(
-                "the revision goes back from {} to {}",
-                end.revision, base.revision
+                "the first has revision {} at entry {}, but the second has only revision {} at entry {}",
+                end.revision, end.index, base.revision, base.index
             );
             return Ok(pair.mismatch(base.index, difference));
         }
