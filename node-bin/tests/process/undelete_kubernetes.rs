@@ -344,3 +344,23 @@ fn an_encrypted_namespace_may_have_been_marked_before_the_compaction() {
     let error = kubernetes.refusal("--yes", "backup export");
     assert!(error.contains(&format!("the line with revision {marked}.")));
 }
+
+#[test]
+fn a_restore_that_finds_nothing_missing_points_to_the_backup() {
+    let kubernetes = Kubernetes::new("/registry", &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("now.db").display().to_string();
+    kubernetes.empty_namespace();
+    assert!(!kubernetes.undelete("--yes").contains("nothing was restored"));
+    assert!(kubernetes.undelete("--yes").contains("nothing was restored"));
+
+    kubernetes.empty_namespace();
+    kubernetes.delete(&[NAMESPACE]);
+    kubernetes.put(&[NAMESPACE], ACTIVE);
+    kubernetes.compact();
+    kubernetes.member.etcdctl(&format!("snapshot save {file}"));
+    let warning = kubernetes.undelete(&format!("--from {file} --yes"));
+    for part in ["recreated", "backup log", "backup export"] {
+        assert!(warning.contains(part), "{warning}");
+    }
+}

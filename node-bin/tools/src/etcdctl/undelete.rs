@@ -112,7 +112,7 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
             overwrites_up_to: cx.given.is(Switch::Overwrite).then_some(begun),
             unmarks: namespace.is_some(),
         },
-        is_namespace: namespace.is_some(),
+        namespace: namespace.as_ref(),
         is_dry_run: !cx.given.is(Switch::Yes),
         is_forced: cx.given.is(Switch::Force),
     };

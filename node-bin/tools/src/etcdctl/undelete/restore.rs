@@ -9,7 +9,11 @@ use kvstore::offline::ListedKey;
 
 use super::{
     batches::Batches,
-    kubernetes::{controllers, layout::Registry},
+    kubernetes::{
+        controllers,
+        layout::{Namespace, Registry},
+        revision,
+    },
     report::{Report, counted},
     source::Source,
     space,
@@ -28,8 +32,8 @@ pub(super) struct Restore<'a> {
     pub source: Source,
     pub registry: Registry,
     pub rules: Rules,
-    /// Whether the keys are those of a Kubernetes namespace.
-    pub is_namespace: bool,
+    /// The Kubernetes namespace that the keys belong to, if one is being restored.
+    pub namespace: Option<&'a Namespace>,
     pub is_dry_run: bool,
     pub is_forced: bool,
 }
@@ -93,7 +97,7 @@ impl Restore<'_> {
         let mut writes = self.keys.iter().zip(planned.iter());
         if writes.any(|(listed, it)| it.writes() && self.registry.contains(&listed.key)) {
             // Check even if another check has failed or is overridden, so that the user knows all that --force accepts.
-            if !self.is_namespace || self.is_dry_run {
+            if self.namespace.is_none() || self.is_dry_run {
                 note(&format!("Warning: {}", controllers::ADVICE));
             } else if controllers::are_running(&self.cx.cluster, &self.registry).await? {
                 obstacles.push(format!(
@@ -150,11 +154,18 @@ impl Restore<'_> {
 
     /// Fails if the user must do something about a key.
     fn conclude(&self, verdicts: &[Verdict]) -> Outcome {
-        if self.is_namespace && verdicts.contains(&Verdict::Changed) {
+        if self.namespace.is_some() && verdicts.contains(&Verdict::Changed) {
             note(
                 "Warning: some objects keep their newer values. If such an object was created again, it has a new \
                  UID, and Kubernetes deletes the restored dependents of the old one. --overwrite restores the old one",
             );
+        }
+        // This is not an error, because repeating a finished restore has the same result.
+        let is_settled = |it: &Verdict| matches!(it, Verdict::Unchanged | Verdict::Changed | Verdict::LeaseEnded);
+        if let Some(namespace) = self.namespace
+            && verdicts.iter().all(is_settled)
+        {
+            note(&revision::nothing_missing(self.cx, namespace, self.source.revision()));
         }
         let text = if verdicts.contains(&Verdict::TooLarge) {
             "some keys are too large for a transaction; raise --max-request-bytes of the members and of this \

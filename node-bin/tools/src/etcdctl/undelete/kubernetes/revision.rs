@@ -160,6 +160,16 @@ pub(in super::super) async fn check(
     Err(Failure::new(1, text))
 }
 
+/// Returns the warning for a restore that has found nothing to write at this revision.
+pub(in super::super) fn nothing_missing(cx: &Context, namespace: &Namespace, revision: i64) -> String {
+    format!(
+        "Warning: nothing was restored. Unless an earlier run has already restored namespace {}, it may have been \
+         deleted and recreated before revision {revision}, and its old objects are still missing. {}",
+        namespace.name,
+        export_advice(cx, namespace, Export::BeforeRemoval)
+    )
+}
+
 fn undelete_command(cx: &Context, file: &str) -> String {
     let command = command_line(&cx.given, &[]);
     match file {
