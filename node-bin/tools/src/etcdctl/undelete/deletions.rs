@@ -77,11 +77,12 @@ impl Deletions {
         let mut all: Vec<_> = all.filter(|it| it.first_revision > after).collect();
         let bursts = bursts(&all);
         if all.len() > LISTED_MAX {
-            // Do not merge the latest deletion into a series, because it is the one that the user most likely wants to
-            // undo.
-            let newest = all.pop();
+            // List the latest deletion by itself even if it ends a series, because the user may want to undo only that.
+            let newest = all.last().cloned();
             all = joined(all);
-            all.extend(newest);
+            if all.last() != newest.as_ref() {
+                all.extend(newest);
+            }
         }
         let last = all.split_off(all.len().saturating_sub(LISTED_MAX));
         let is_larger = |older: &Deletion| last.iter().all(|it| it.keys < older.keys);
@@ -101,6 +102,13 @@ impl Deletions {
             }
         }
         listed.sort_by_key(|it| (it.last_revision, it.first_revision));
+        // A user in a hurry copies the last command, so it must not undo only a small final step of a burst.
+        if let [.., whole, step] = &mut listed[..]
+            && whole.last_revision == step.last_revision
+            && whole.keys > step.keys * 2
+        {
+            std::mem::swap(whole, step);
+        }
         (listed, unlisted)
     }
 }
@@ -241,10 +249,21 @@ mod tests {
             (25, 25, 2),
             (32, 32, 1),
             (10, 490, 49),
-            (900, 900, 1),
+            (900, 901, 2),
             (901, 901, 1),
         ];
         assert_eq!(history.spans(0), expected);
+    }
+
+    #[test]
+    fn a_burst_includes_its_final_step_and_is_listed_last() {
+        for keys in [3_u8, 10, 11, 30] {
+            let (mut history, last) = (Deletions::default(), 12 + i64::from(keys));
+            history.delete_at(13..=last);
+            let spans = history.spans(0);
+            let end = [(last, last, 1), (13, last, usize::from(keys))];
+            assert!(spans.ends_with(&end), "{spans:?}");
+        }
     }
 
     #[test]
@@ -302,7 +321,7 @@ mod tests {
             history.event(EventType::Delete, "marked", revision + 1, 0);
         }
         let spans = history.spans(0);
-        let end = [(50_001, 50_059, 30), (50_059, 50_059, 1)];
+        let end = [(50_059, 50_059, 1), (50_001, 50_059, 30)];
         assert!(spans.ends_with(&end), "{spans:?}");
     }
 }
