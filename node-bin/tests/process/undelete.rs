@@ -272,6 +272,22 @@ fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
 }
 
 #[test]
+fn the_search_notes_that_a_compaction_may_hide_part_of_a_burst() {
+    let member = MemberProcess::fresh(&[]);
+    let keys = ["a/1", "a/2", "a/3"];
+    for key in keys {
+        member.put(key, OLD).unwrap();
+    }
+    for key in keys {
+        member.call(request::delete(key, "")).unwrap();
+    }
+    assert!(!member.etcdctl("undelete --prefix a/").contains("--from"));
+    member.call(request::compaction(member.revision() - 1)).unwrap();
+    let found = member.etcdctl("undelete --prefix a/");
+    assert!(found.contains("may hide earlier ones"), "{found}");
+}
+
+#[test]
 fn an_error_names_the_way_out() {
     let member = MemberProcess::fresh(&[]);
     let revision = deleted(&member, ["a", "b"]);

@@ -13,7 +13,7 @@ const LARGEST_MAX: usize = 3;
 /// Maximum number of revisions with deletions to track. The oldest are dropped first.
 const REVISIONS_MAX: usize = 1 << 20;
 /// Maximum gap between two deletions in the same series, in revisions.
-const GAP_MAX: i64 = 100;
+pub(super) const GAP_MAX: i64 = 100;
 /// Maximum gaps between two steps of a burst, in revisions. The history has no timestamps, and the gaps that a script
 /// leaves depend on how much other clients write, so bursts are detected at several scales.
 const BURST_GAPS: [i64; 3] = [GAP_MAX, 1000, 10_000];

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{
     command_line::command_line,
-    deletions::{Deletion, Deletions},
+    deletions::{Deletion, Deletions, GAP_MAX},
     history,
     kubernetes::layout::Registry,
     report::{counted, shown},
@@ -56,6 +56,13 @@ pub(super) async fn search(
             "\nEach command creates all absent keys of its revision. Without --yes, it only lists them.\n"
         }
     };
+    let is_at_edge = |it: &Deletion| it.first_revision - oldest <= GAP_MAX;
+    if oldest > 1 && deletions.iter().any(is_at_edge) {
+        text += &format!(
+            "These deletions begin close to the compaction at revision {oldest}, which may hide earlier ones. If keys \
+             are still missing afterwards, give --from a snapshot file or an export of the backup.\n"
+        );
+    }
     if (deletions.iter()).any(|deletion| registry.contains(&deletion.example)) {
         text += "Kubernetes deletes an object again if it has a deletionTimestamp. Use a revision from before that was set.\n\
                  To restore a whole namespace, use --kubernetes-namespace NAME instead of --prefix.\n";
