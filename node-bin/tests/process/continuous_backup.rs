@@ -317,7 +317,13 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     for old in &histories[..2] {
         fs::rename(root.join("bucket").join(old), root.join(old)).unwrap();
     }
-    backup.run("backup verify", "").unwrap();
+    let mut verify = program("");
+    verify.current_dir(root);
+    verify.args(["backup", "verify", "--identity=key"]);
+    let ended = verify.arg(&backup.url).output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    let notes = String::from_utf8(ended.stderr).unwrap();
+    assert!(notes.contains("Verification passed: no errors"), "{notes}");
     backup.run("backup prune", "--keep 0 --yes").unwrap();
 }
 

@@ -128,7 +128,14 @@ impl Backup {
             true => format!("{}\n", report.json),
             false => report.text,
         };
-        outcome.and(printed(io::stdout().write_all(text.as_bytes())))
+        outcome.and(printed(io::stdout().write_all(text.as_bytes())))?;
+        // A failed verification already ends with its error.
+        if matches!(self, Backup::Verify { .. }) {
+            let count = report.json.as_array().map_or(0, Vec::len);
+            let noun = if count == 1 { "history" } else { "histories" };
+            progress::note(&format!("Verification passed: no errors found in {count} {noun}."));
+        }
+        Ok(())
     }
 }
 
