@@ -193,6 +193,8 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
     assert_fails(&shell.output().unwrap(), "all other keys of their leases");
     let refused = run(&member, "--prefix b --user alice:secret");
     assert_fails(&refused, "permission denied");
+    let refused = run(&member, "--kubernetes-namespace shop --user alice:secret");
+    assert_fails(&refused, "write all keys with the prefix \"/registry/\"");
     member.etcdctl("auth disable --user root:root");
     assert_eq!(state(&member), ["a/1=old", "a/2=old", "foreign="]);
 }
@@ -298,6 +300,7 @@ fn an_error_names_the_way_out() {
         ("--rev 3", "needs --prefix"),
         ("--prefix a --yes", "needs --rev or --from"),
         ("--prefix a --rev 2", "compacted; give --from"),
+        ("--prefix a --from file:///backup", "backup export"),
         ("--prefix a --rev 5", "the cluster is at 4"),
         ("--prefix a --rev 4", "before the deletion"),
         ("--prefix a --rev 3 --yes", "alarm disarm"),

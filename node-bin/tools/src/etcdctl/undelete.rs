@@ -81,7 +81,9 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
         count_only: true,
         ..RangeRequest::default()
     };
-    let header = cx.cluster.call(probe).await?.header;
+    let probed = cx.cluster.call(probe).await;
+    let probed = probed.map_err(|error| refusal::explained_for_prefix(error, &prefixes[0]));
+    let header = probed?.header;
     let begun = header.unwrap_or_default().revision;
     // The probe has shown that the endpoint works, so use a longer timeout from here on. The remaining requests are
     // large, and may have to wait for a leader election.

@@ -3,7 +3,7 @@
 use kvstore::ApplyError;
 use node_client::{Code, Error};
 
-use crate::{client::is_status, etcdctl::Failure};
+use crate::{client::is_status, etcdctl::Failure, quotes::quoted};
 
 /// Whether a request or its response exceeds a limit of the member or of the client.
 pub(super) fn is_too_large(error: &Error) -> bool {
@@ -29,9 +29,20 @@ pub(super) fn explained(error: Error) -> Failure {
         "free space, and run `etcdctl alarm disarm`. A compaction also removes the deleted keys, so \
          first save a snapshot for --from FILE --rev REVISION"
     } else if is_status(&error, ApplyError::PermissionDenied) {
-        "the user needs the rights to read and write all keys with these prefixes"
+        "the user needs the rights to read and write all keys with these prefixes. For a namespace, the prefix is \
+         /registry/, or the value of --kubernetes-prefix"
     } else {
         return error.into();
     };
     Failure::new(1, format!("{error}; {advice}"))
+}
+
+/// Names the prefix if the user has no permission for it.
+pub(super) fn explained_for_prefix(error: Error, prefix: &[u8]) -> Failure {
+    if !is_status(&error, ApplyError::PermissionDenied) {
+        return error.into();
+    }
+    let prefix = quoted(prefix);
+    let text = format!("{error}; the user needs the rights to read and write all keys with the prefix {prefix}");
+    Failure::new(1, text)
 }

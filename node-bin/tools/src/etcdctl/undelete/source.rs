@@ -14,6 +14,7 @@ use kvstore::{
 use node_client::{Client, Error, keys::prefix};
 
 use super::{
+    command_line::backup_command,
     refusal::{explained, is_too_large},
     spool::Spool,
 };
@@ -64,6 +65,14 @@ impl Source {
 
     /// Opens a snapshot file at this revision, or at its latest revision if none is given.
     pub(super) fn file(path: &str, revision: Option<i64>) -> Outcome<Source> {
+        if path.starts_with("file://") || path.starts_with("s3://") {
+            let text = format!(
+                "--from needs the path of a snapshot file, not a backup URL. Find the deletion with `{backup} log URL \
+                 --deletes`, and create the file with `{backup} export URL HISTORY FILE --before INDEX`",
+                backup = backup_command()
+            );
+            return Err(Failure::new(1, text));
+        }
         let _spinner = progress::spinner("checking the file");
         let file = SnapshotReader::open(Path::new(path));
         let file = file.map_err(|error| Failure::new(1, format!("cannot use --from: {error}")))?;
