@@ -284,7 +284,9 @@ fn the_search_notes_that_a_compaction_may_hide_part_of_a_burst() {
         member.call(request::delete(key, "")).unwrap();
     }
     assert!(!member.etcdctl("undelete --prefix a/").contains("--from"));
-    member.call(request::compaction(member.revision() - 1)).unwrap();
+    member
+        .call(request::compaction(member.revision() - 1))
+        .unwrap();
     let found = member.etcdctl("undelete --prefix a/");
     assert!(found.contains("may hide earlier ones"), "{found}");
 }

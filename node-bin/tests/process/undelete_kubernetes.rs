@@ -351,8 +351,16 @@ fn a_restore_that_finds_nothing_missing_points_to_the_backup() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("now.db").display().to_string();
     kubernetes.empty_namespace();
-    assert!(!kubernetes.undelete("--yes").contains("nothing was restored"));
-    assert!(kubernetes.undelete("--yes").contains("nothing was restored"));
+    assert!(
+        !kubernetes
+            .undelete("--yes")
+            .contains("nothing was restored")
+    );
+    assert!(
+        kubernetes
+            .undelete("--yes")
+            .contains("nothing was restored")
+    );
 
     kubernetes.empty_namespace();
     kubernetes.delete(&[NAMESPACE]);

@@ -133,7 +133,9 @@ impl Backup {
         if matches!(self, Backup::Verify { .. }) {
             let count = report.json.as_array().map_or(0, Vec::len);
             let noun = if count == 1 { "history" } else { "histories" };
-            progress::note(&format!("Verification passed: no errors found in {count} {noun}."));
+            progress::note(&format!(
+                "Verification passed: no errors found in {count} {noun}."
+            ));
         }
         Ok(())
     }

@@ -43,6 +43,8 @@ pub(super) fn explained_for_prefix(error: Error, prefix: &[u8]) -> Failure {
         return error.into();
     }
     let prefix = quoted(prefix);
-    let text = format!("{error}; the user needs the rights to read and write all keys with the prefix {prefix}");
+    let text = format!(
+        "{error}; the user needs the rights to read and write all keys with the prefix {prefix}"
+    );
     Failure::new(1, text)
 }

@@ -161,11 +161,20 @@ impl Restore<'_> {
             );
         }
         // This is not an error, because repeating a finished restore has the same result.
-        let is_settled = |it: &Verdict| matches!(it, Verdict::Unchanged | Verdict::Changed | Verdict::LeaseEnded);
+        let is_settled = |it: &Verdict| {
+            matches!(
+                it,
+                Verdict::Unchanged | Verdict::Changed | Verdict::LeaseEnded
+            )
+        };
         if let Some(namespace) = self.namespace
             && verdicts.iter().all(is_settled)
         {
-            note(&revision::nothing_missing(self.cx, namespace, self.source.revision()));
+            note(&revision::nothing_missing(
+                self.cx,
+                namespace,
+                self.source.revision(),
+            ));
         }
         let text = if verdicts.contains(&Verdict::TooLarge) {
             "some keys are too large for a transaction; raise --max-request-bytes of the members and of this \

@@ -161,7 +161,11 @@ pub(in super::super) async fn check(
 }
 
 /// Returns the warning for a restore that has found nothing to write at this revision.
-pub(in super::super) fn nothing_missing(cx: &Context, namespace: &Namespace, revision: i64) -> String {
+pub(in super::super) fn nothing_missing(
+    cx: &Context,
+    namespace: &Namespace,
+    revision: i64,
+) -> String {
     format!(
         "Warning: nothing was restored. Unless an earlier run has already restored namespace {}, it may have been \
          deleted and recreated before revision {revision}, and its old objects are still missing. {}",
