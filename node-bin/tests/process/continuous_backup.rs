@@ -9,6 +9,7 @@ use std::{
     io::ErrorKind,
     net::TcpListener,
     process::Command,
+    sync::LazyLock,
     time::{Duration, SystemTime},
 };
 
@@ -58,13 +59,14 @@ impl Backup {
     /// Makes a member send this backup.
     fn sent_by(&self, mut member: Command) -> Command {
         // Only the first recipient's key is kept, so a repeated flag must add up.
-        let other = pq::Identity::generate().to_public().to_string();
+        static OTHER: LazyLock<String> =
+            LazyLock::new(|| pq::Identity::generate().to_public().to_string());
         member.args([FAST, "--backup-url", &self.url]);
         member.args([
             "--backup-recipient",
             &self.recipient,
             "--backup-recipient",
-            &other,
+            OTHER.as_str(),
         ]);
         member.env_clear().envs(self.variables.clone());
         member

@@ -118,6 +118,8 @@ async fn prune_keeps_a_parent_until_the_member_has_stayed_up_for_a_full_base() {
     member.put("key");
     member.speed = 500;
     member.start(&folder);
+    // The test's clock stands still, so only the index can order the full base after the delta.
+    member.put("later");
     until("a full base", || folder.newest().bases.len() == 2).await;
     member.stop().await;
     assert_eq!((prune(), parent.exists()), (1, false));

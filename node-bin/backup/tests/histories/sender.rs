@@ -29,7 +29,9 @@ async fn nothing_is_covered_without_a_base_and_a_corrupt_member_makes_none() {
     member.start(&folder);
     member.put("refused");
     until("waiting", || {
-        member.failures("database") > 1.0 && !folder.newest().segments.is_empty()
+        let histories = folder.archive().histories().unwrap();
+        let has_segments = histories.iter().any(|history| !history.segments.is_empty());
+        member.failures("database") > 1.0 && has_segments
     })
     .await;
     assert_eq!(member.metric("covered_timestamp_seconds"), 0.0);
