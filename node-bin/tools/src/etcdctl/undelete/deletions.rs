@@ -103,11 +103,15 @@ impl Deletions {
         }
         listed.sort_by_key(|it| (it.last_revision, it.first_revision));
         // A user in a hurry copies the last command, so it must not undo only a small final step of a burst.
-        if let [.., whole, step] = &mut listed[..]
-            && whole.last_revision == step.last_revision
-            && whole.keys > step.keys * 2
-        {
-            std::mem::swap(whole, step);
+        let whole = listed.last().and_then(|step| {
+            let contains_step = |(_, it): &(usize, &Deletion)| {
+                it.last_revision == step.last_revision && it.keys > step.keys * 2
+            };
+            let containing = listed.iter().enumerate().filter(contains_step);
+            containing.max_by_key(|(_, it)| it.keys).map(|(at, _)| at)
+        });
+        if let Some(at) = whole {
+            listed[at..].rotate_left(1);
         }
         (listed, unlisted)
     }
@@ -253,6 +257,21 @@ mod tests {
             (901, 901, 1),
         ];
         assert_eq!(history.spans(0), expected);
+    }
+
+    #[test]
+    fn a_burst_that_ends_with_a_series_is_listed_last() {
+        for last in [46, 47] {
+            let mut history = Deletions::default();
+            history.delete_at((35..=44).flat_map(|revision| [revision; 3]));
+            history.delete_at(45..=last);
+            let spans = history.spans(0);
+            assert_eq!(
+                spans.last(),
+                Some(&(35, last, last as usize - 14)),
+                "{spans:?}"
+            );
+        }
     }
 
     #[test]
