@@ -68,8 +68,17 @@ struct Schedule {
     /// Whether the last stored base is a delta. A full base follows if the member stays up, so that the history no
     /// longer depends on another one.
     is_delta: bool,
-    /// A first base that gave way to that of a later history. It is tried again once the bucket accepts bases.
-    displaced: Option<(Sent, LocalBase)>,
+    displaced: Option<Displaced>,
+}
+
+/// A first base that gave way to that of a later history. It is retried on its own schedule, because its local copy may
+/// occupy the disk space that the later base needs.
+struct Displaced {
+    sent: Sent,
+    base: LocalBase,
+    retry_at: Instant,
+    /// The backoff after the next failure.
+    pause: Duration,
 }
 
 enum Upload {
@@ -102,7 +111,11 @@ impl Sender {
             };
             self.send_base(due, &mut schedule).await;
         }
-        while let Some(due) = (self.draining.run_until_cancelled(self.next_due(&schedule))).await {
+        while let Some(due) = (self
+            .draining
+            .run_until_cancelled(self.next_due(&mut schedule)))
+        .await
+        {
             // At shutdown, only a base without which the segments are useless is worth waiting for.
             if due.is_first {
                 self.send_base(due, &mut schedule).await;
@@ -111,10 +124,31 @@ impl Sender {
                 self.draining.run_until_cancelled(send).await;
             }
         }
+        self.retry_displaced(&mut schedule).await;
+    }
+
+    /// Makes one attempt to upload the displaced base, if its backoff has elapsed or the member is stopping.
+    async fn retry_displaced(&self, schedule: &mut Schedule) {
+        let now = Instant::now();
+        let is_due = |it: &&mut Displaced| now >= it.retry_at || self.draining.is_cancelled();
+        let Some(displaced) = schedule.displaced.as_mut().filter(is_due) else {
+            return;
+        };
+        match self
+            .upload(displaced.sent, displaced.base.clone(), now)
+            .await
+        {
+            Upload::Displaced(base) => {
+                displaced.base = base;
+                displaced.retry_at = Instant::now() + self.scaled(displaced.pause);
+                displaced.pause = PAUSE.min(2 * displaced.pause);
+            }
+            Upload::Stored | Upload::Hopeless => schedule.displaced = None,
+        }
     }
 
     /// Waits until a base is due and its image is available.
-    async fn next_due(&self, schedule: &Schedule) -> Due {
+    async fn next_due(&self, schedule: &mut Schedule) -> Due {
         loop {
             let run = self.queue.run();
             let sent = self.coverage.lock().history_of(run);
@@ -126,6 +160,7 @@ impl Sender {
                 (is_first || is_stale || has_stayed_up) && may_copy
             });
             if !is_due || !self.queue.has_applied() {
+                self.retry_displaced(schedule).await;
                 self.next_event().await;
                 continue;
             }
@@ -144,6 +179,7 @@ impl Sender {
                 Err((reason, error)) => {
                     self.failures
                         .report(reason, &format!("the next base waits: {error}"));
+                    self.retry_displaced(schedule).await;
                     sleep(self.scaled(INTERVAL)).await;
                 }
             }
@@ -220,14 +256,22 @@ impl Sender {
         match self.upload(sent, base, next).await {
             Upload::Stored => {
                 (schedule.settled, schedule.is_delta) = (doubts, is_delta);
-                if let Some((sent, base)) = schedule.displaced.take()
-                    && let Upload::Displaced(base) = self.upload(sent, base, time).await
-                {
-                    schedule.displaced = Some((sent, base));
+                if let Some(displaced) = &mut schedule.displaced {
+                    displaced.retry_at = Instant::now();
                 }
             }
             // Only a first base is worth the disk space, because its history's segments are useless without it.
-            Upload::Displaced(base) if !sent.has_base => schedule.displaced = Some((sent, base)),
+            Upload::Displaced(base) if !sent.has_base => {
+                let displaced = Displaced {
+                    sent,
+                    base,
+                    retry_at: Instant::now() + self.scaled(INTERVAL),
+                    pause: INTERVAL,
+                };
+                if let Some(Displaced { sent, .. }) = schedule.displaced.replace(displaced) {
+                    tracing::warn!(history = %sent.history, "gave up on the first base of a backup history, which cannot be exported");
+                }
+            }
             Upload::Displaced(_) | Upload::Hopeless => {}
         }
     }

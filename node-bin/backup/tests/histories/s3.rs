@@ -11,7 +11,10 @@ use std::{
 };
 
 use http::Method;
-use kvstore::Request as Change;
+use kvstore::{
+    Request as Change,
+    pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+};
 use node_backup::Target;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 use testkit::request;
@@ -135,6 +138,33 @@ async fn a_failing_first_base_does_not_hold_up_the_copy_for_the_next_history() {
         let exported = export(&archive, history, Target::Before(index + 1));
         assert_eq!(exported.unwrap(), member.after(index));
     }
+}
+
+#[tokio::test]
+async fn a_first_base_that_was_set_aside_is_stored_even_if_no_later_base_can_be_taken() {
+    let (service, mut member) = (Arc::<StandIn>::default(), small());
+    service
+        .behave(|request| (request.path.contains("/base/")).then(|| refusal(403, "AccessDenied")));
+    member.speed = 20;
+    start(&mut member, &service, KEYS);
+    until("failing", || member.failures("denied") > 0.0).await;
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: 1,
+        alarm: AlarmType::Corrupt as i32,
+    };
+    member.install(|member| {
+        member.request("", Change::Alarm(alarm));
+    });
+    until("waiting", || member.failures("database") > 0.0).await;
+    service.behave(|_| None);
+    until("stored", || has_base(&service)).await;
+    member.stop().await;
+}
+
+fn has_base(service: &Arc<StandIn>) -> bool {
+    let histories = service.archive(KEYS).histories().unwrap();
+    histories.iter().any(|history| !history.bases.is_empty())
 }
 
 #[tokio::test]
