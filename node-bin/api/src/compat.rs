@@ -9,7 +9,10 @@ use tokio::net::TcpListener;
 use crate::{
     client_port::{Security, ServerOptions},
     client_urls::serve_router_within,
-    grpc::{error::ServerError, services::Call},
+    grpc::{
+        error::{Result, ServerError},
+        services::Call,
+    },
 };
 
 /// Recovers the type of a fault that a released function returned as text. The server's own faults never take this path,
