@@ -88,7 +88,18 @@ impl Plan {
                 }
             }
         }
-        if seed.is_multiple_of(3) {
+        // Every start copies the database, and the simulated disks keep each copy in memory. With a large database, a
+        // crash loop would need more than 10 GB.
+        let has_large_puts = plan.steps.iter().any(|step| {
+            matches!(
+                step.what,
+                What::Client(Work {
+                    client: Task::Put { bytes: 1_000_000.. },
+                    ..
+                })
+            )
+        });
+        if seed.is_multiple_of(3) && !has_large_puts {
             let mut draft = Draft::new(!seed);
             let (first_ms, fault) = (
                 SETTLED_MS + draft.time() / 2,
