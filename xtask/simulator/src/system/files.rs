@@ -111,7 +111,11 @@ replace! {
     fn mkdir(drive, name: *const c_char, mode: mode_t) -> c_int => {
         // SAFETY: the caller passes a name.
         let path = unsafe { path(name) };
-        drive.change_names(path, |disk| disk.create_dir(path)).map(|()| 0)
+        // Unlike `Disk::create_dir`, the system call fails if the name exists.
+        match drive.kind(libc::AT_FDCWD, path) {
+            Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
+            Err(_) => drive.change_names(path, |disk| disk.create_dir(path)).map(|()| 0),
+        }
     }
     fn rename(drive, from: *const c_char, to: *const c_char) -> c_int, before {
         // SAFETY: the caller passes two names.
