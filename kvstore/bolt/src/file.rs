@@ -222,8 +222,8 @@ pub(super) struct Leaves<'f> {
 }
 
 impl<'f> Leaves<'f> {
-    /// Creates a cursor over the tree rooted at page `root`, starting at the leaf that covers the key `from`. It ends
-    /// with the last leaf that starts within the bound `to`.
+    /// Creates a cursor over the tree rooted at page `root`, starting at the leaf that covers the key `from`. It stops
+    /// after the last leaf whose first key is within the bound `to`.
     pub(crate) fn new(
         file: &'f PageFile,
         root: u64,
