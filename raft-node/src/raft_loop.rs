@@ -209,7 +209,7 @@ impl<R> RaftLoop<R> {
         to.backlogged
             .store(self.driver.is_backlogged(), Ordering::Relaxed);
         to.holds_proposals
-            .store(self.driver.must_wait(), Ordering::Relaxed);
+            .store(self.driver.holds_proposals(), Ordering::Relaxed);
         to.unpersisted
             .store(self.driver.unpersisted(), Ordering::Relaxed);
         to.committed.store(from.committed, Ordering::Relaxed);

@@ -64,8 +64,8 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let metrics = shared.metrics.clone();
     let mut driver = Driver::new(config, log, applied, durable, is_removed, metrics)
         .map_err(|error| StartError::Config(error.to_string()))?;
-    driver.continues_snapshots = transport.continues_snapshots();
-    driver.persists_on_snapshot = machine.persists_on_snapshot();
+    driver.snapshot_sender.survives_elections = transport.continues_snapshots();
+    driver.snapshots.persists_on_snapshot = machine.persists_on_snapshot();
     let apply = ApplyLoop::new(shared.clone(), machine, transport.clone(), log_end);
     let outputs = Outputs {
         send: send.clone(),

@@ -12,11 +12,12 @@ use std::{collections::BTreeMap, mem, time::Duration};
 
 use transport_core::MemberId;
 
-use super::Driver;
+use super::context::Context;
 
 /// A follower that stores nothing for this long no longer catches up. A broken snapshot gets as long to resume.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
+/// Tracks the entries that lagging followers still need.
 #[derive(Default)]
 pub(super) struct CatchUp {
     /// The log would be compacted up to here, if no follower needed more.
@@ -90,49 +91,39 @@ impl CatchUp {
             }
         }
     }
-}
 
-impl Driver {
-    /// Frees the entries that followers no longer need. Call it once per tick.
-    pub(super) fn tick_catch_up(&mut self, now: Duration) {
-        if now >= self.catch_up.sample.at + self.config.election_timeout() {
-            let followers = self.progress().into_iter().filter(|(id, _)| *id != self.id);
-            self.catch_up.observe(Sample {
+    /// Frees the entries that followers no longer need.
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Duration) {
+        if now >= self.sample.at + cx.config.election_timeout() {
+            let followers = cx.progress().into_iter().filter(|(id, _)| *id != cx.id());
+            self.observe(Sample {
                 at: now,
-                committed: self.raw.raft.raft_log.committed,
+                committed: cx.raw.raft.raft_log.committed,
                 matched: followers.collect(),
             });
         }
-        let follows = self.leader().is_some_and(|leader| leader != self.id);
-        let goes_on = |advanced_at| !follows && now < advanced_at + STALLED_AFTER;
-        let needs = &mut self.catch_up.needs;
-        needs.retain(|_, need| need.advanced_at.is_none_or(goes_on));
-        self.compact();
+        let is_advancing = |advanced_at| !cx.is_following() && now < advanced_at + STALLED_AFTER;
+        let needs = &mut self.needs;
+        needs.retain(|_, need| need.advanced_at.is_none_or(is_advancing));
+        self.compact(cx);
     }
 
-    /// Compacts as far as the followers allow. Beyond the limit, the one that lags most loses its entries first.
-    pub(super) fn compact(&mut self) {
-        let (target, base) = (self.catch_up.target, self.raw.store().first() - 1);
-        let needs = self
-            .catch_up
-            .needs
-            .iter()
-            .map(|(id, need)| (need.index, Some(*id)));
+    /// Compacts as far as the followers allow. If the log is too large, the slowest follower loses its entries first.
+    pub(super) fn compact(&mut self, cx: &mut Context) {
+        let (target, base) = (self.target, cx.raw.store().first() - 1);
+        let needs = self.needs.iter().map(|(id, need)| (need.index, Some(*id)));
         let mut stops = Vec::from_iter(needs.filter(|(index, _)| (base..target).contains(index)));
         stops.sort_unstable();
         for (index, follower) in stops.into_iter().chain([(target, None)]) {
-            if let Err(error) = self.raw.mut_store().compact(index) {
-                return self.fatal(error);
+            if let Err(error) = cx.raw.mut_store().compact(index) {
+                return cx.fatal(error);
             }
-            let (bytes, bytes_max) = (
-                self.raw.store().bytes() as u64,
-                self.config.kept_bytes_max(),
-            );
+            let (bytes, bytes_max) = (cx.raw.store().bytes() as u64, cx.config.kept_bytes_max());
             let Some(follower) = follower.filter(|_| bytes > bytes_max) else {
                 return;
             };
             tracing::warn!(
-                local_member_id = %self.id, remote_peer_id = %follower, bytes, bytes_max,
+                local_member_id = %cx.id(), remote_peer_id = %follower, bytes, bytes_max,
                 "a follower lacks more entries than the log may keep, and may need another snapshot; it needs a faster link \
                  or fewer writes"
             );

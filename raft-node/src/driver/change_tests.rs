@@ -1,13 +1,13 @@
 //! Changes of the configuration: members that are added or removed.
 
 use testkit::raftpb;
-use transport_core::raftpb::{Entry, MessageType};
+use transport_core::raftpb::{Entry, Message, MessageType};
 
 use super::{
     harness::{Harness, append, change, from, proposal},
     *,
 };
-use crate::exchange::Proposal;
+use crate::ProposeError;
 
 #[test]
 fn a_leader_survives_its_own_removal() {
@@ -90,7 +90,7 @@ fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
 
     let mut alone = leaving();
     alone.receive(from(2, MessageType::AppendResponse, term));
-    for _ in 0..10 * alone.driver.config.election_ticks {
+    for _ in 0..10 * alone.driver.cx.config.election_ticks {
         alone.tick();
     }
     assert!(alone.conf_states.is_empty() && !alone.driver.is_leader());
@@ -167,7 +167,7 @@ fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
         [1, 2, 3, 4],
         "the configuration at that index"
     );
-    assert!(!harness.driver.raw.raft.prs().conf().voters().contains(4));
+    assert!(!harness.driver.cx.raw.raft.prs().conf().voters().contains(4));
     harness.persist();
     harness.event(Event::Applied { index: 3, bytes: 0 });
     harness.event(Event::Applied {
@@ -176,5 +176,5 @@ fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
     });
     harness.event(Event::ConfChange(change(0, 5)));
     assert_eq!(harness.conf_states[1].voters, [1, 2, 5]);
-    assert!(harness.driver.raw.raft.prs().conf().voters().contains(5));
+    assert!(harness.driver.cx.raw.raft.prs().conf().voters().contains(5));
 }

@@ -1,140 +1,85 @@
-//! How the commit index gets from a leader to the followers.
+//! Decides when the leader sends a new commit index to its followers.
 //!
-//! raft-rs would send an empty append after each commit, and every follower would answer it. With one client, that is
-//! half of all messages of a put. Appends and heartbeats carry the commit index anyway, so it waits a moment for one
-//! of them. It is sent at once if the client of a follower waits for the entry, and during a configuration change.
-//! A follower mostly does not answer an append that only brings the commit index.
+//! raft-rs would send an empty append after each commit, and every follower would respond to it. With one client, that is
+//! half of a put's messages. Appends and heartbeats carry the commit index anyway, so the leader briefly waits for one of
+//! them. It does not wait if a follower's client needs the entry, or during a configuration change.
 //!
-//! Invariants:
-//!
-//! * A reachable follower with room in its window learns of a commit at most `commit_delay` after the leader.
-//! * The first append after a heartbeat is answered, and so is one that commits a configuration change.
+//! Invariant: a reachable follower with room in its window learns of a commit at most `commit_delay` after the leader.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
-use raft::{
-    GetEntriesContext, StateRole,
-    eraftpb::{self, EntryType},
-};
+use super::context::Context;
 
-use super::Driver;
-
-/// What the followers know of the commit index.
+/// Tracks the commit index that followers should know.
 #[derive(Default)]
-pub(super) struct Commits {
+pub(super) struct CommitNotifier {
+    announced: u64,
     /// The last entry that a follower proposed.
     awaited_by_follower: u64,
-    /// When a new commit index must be sent.
     due: Option<Duration>,
 }
 
-impl Driver {
-    /// When the next iteration is due even if nothing arrives.
-    pub(crate) fn due(&self) -> Option<Duration> {
-        self.commits.due
+impl CommitNotifier {
+    /// Returns the commit index that must be sent to every follower, in an empty append if necessary.
+    pub(super) fn announced(&self) -> u64 {
+        self.announced
     }
 
-    /// Lets the next Ready send the commit index to the followers that do not have it.
-    pub(super) fn announce_commit(&mut self) {
-        self.flows.announced = self.raw.raft.raft_log.committed;
-        self.commits.due = None;
+    /// Returns the deadline for announcing the current commit index.
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.due
     }
 
-    /// The newest entries came from a follower, whose client waits for them.
-    pub(super) fn proposed_by_follower(&mut self) {
-        self.commits.awaited_by_follower = self.raw.raft.raft_log.last_index();
+    /// Makes the next Ready send the commit index to the followers that do not have it.
+    pub(super) fn announce(&mut self, cx: &Context) {
+        self.announced = cx.log().committed;
+        self.due = None;
     }
 
-    /// Sends the commit index if it is due or a follower waits for it.
-    pub(super) fn flush_commit(&mut self, now: Duration) {
-        let raft = &self.raw.raft;
-        let committed = raft.raft_log.committed;
-        if raft.state != StateRole::Leader {
-            self.commits = Commits::default();
+    /// Records that the newest entries came from a follower, whose client is waiting for them.
+    pub(super) fn proposed_by_follower(&mut self, cx: &Context) {
+        self.awaited_by_follower = cx.log().last_index();
+    }
+
+    /// Announces the commit index if it is due or a follower is waiting for it.
+    pub(super) fn flush(&mut self, cx: &Context, now: Duration) {
+        if !cx.is_leader() {
+            (self.awaited_by_follower, self.due) = (0, None);
             return;
         }
-        if committed <= self.flows.announced {
+        if cx.log().committed <= self.announced {
             return;
         }
-        let due = *self
-            .commits
-            .due
-            .get_or_insert(now + self.config.commit_delay);
-        let is_awaited = self.flows.announced < self.commits.awaited_by_follower;
+        let due = *self.due.get_or_insert(now + cx.config.commit_delay);
+        let is_awaited = self.announced < self.awaited_by_follower;
         // Without followers, a delay would only cost a timer.
-        let is_alone = raft.prs().iter().len() == 1;
-        if now >= due || is_awaited || is_alone || raft.has_pending_conf() {
-            self.announce_commit();
+        let is_alone = cx.raw.raft.prs().iter().len() == 1;
+        if now >= due || is_awaited || is_alone || cx.raw.raft.has_pending_conf() {
+            self.announce(cx);
         }
     }
+}
 
-    /// Steps an append, and drops the response if the append has only raised the commit index.
-    ///
-    /// The leader needs no such response: an entry of its own term came with an earlier append, which had one. If that was
-    /// lost, the leader asks again after a heartbeat.
-    pub(super) fn step_append(&mut self, append: eraftpb::Message) -> raft::Result<()> {
-        let may_be_probe = mem::take(&mut self.follows_heartbeat);
-        let is_known = append.entries.is_empty() && append.log_term == append.term;
-        let raft = &self.raw.raft;
-        let (before, messages) = (raft.raft_log.committed, raft.msgs.len());
-        self.raw.step(append)?;
-        let raft = &mut self.raw.raft;
-        let log = &raft.raft_log;
-        if may_be_probe || !is_known || log.committed == before {
-            return Ok(());
-        }
-        // A leader that removes itself waits for the commit index in the response; see `changes`.
-        let is_normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
-        let committed = log.slice(
-            before + 1,
-            log.committed + 1,
-            None,
-            GetEntriesContext::empty(false),
-        );
-        if committed.is_ok_and(|entries| entries.iter().all(is_normal)) {
-            raft.msgs.truncate(messages);
-        }
-        Ok(())
+/// Whether more entries would be committed if all entries of this leader were durable.
+pub(super) fn depends_on_own_write(cx: &Context) -> bool {
+    let raft = &cx.raw.raft;
+    let (prs, log) = (raft.prs(), &raft.raft_log);
+    let voters = prs.conf().to_conf_state();
+    if !voters.get_voters_outgoing().is_empty() {
+        return true;
     }
-
-    /// Whether the raft loop can continue as soon as the disk has finished its current work.
-    ///
-    /// A follower mostly cannot: its other messages have left, and the commit index comes with a later message. A
-    /// leader's own write mostly ends before that of the first follower, and completes no majority.
-    pub(crate) fn awaits_disk(&self) -> bool {
-        let raft = &self.raw.raft;
-        let log = &raft.raft_log;
-        let waits = log.committed > log.persisted
-            || self.deferred_timeout_now.is_some()
-            || self.changes.is_waiting();
-        match raft.state {
-            StateRole::Follower => waits,
-            StateRole::Leader => waits || self.commits_with_own_write(),
-            StateRole::Candidate | StateRole::PreCandidate => true,
-        }
-    }
-
-    /// Whether more entries would be committed if all entries of this leader were durable.
-    fn commits_with_own_write(&self) -> bool {
-        let raft = &self.raw.raft;
-        let (prs, log) = (raft.prs(), &raft.raft_log);
-        let voters = prs.conf().to_conf_state();
-        if !voters.get_voters_outgoing().is_empty() {
-            return true;
-        }
-        let mut matched: Vec<u64> = voters
-            .get_voters()
-            .iter()
-            .map(|id| match prs.get(*id) {
-                _ if *id == raft.id => log.last_index(),
-                progress => progress.map_or(0, |p| p.matched),
-            })
-            .collect();
-        matched.sort_unstable();
-        // The index that a majority has reached.
-        let reached = matched.len().checked_sub(1).map(|last| matched[last / 2]);
-        reached.is_some_and(|reached| reached > log.committed)
-    }
+    let mut matched: Vec<u64> = voters
+        .get_voters()
+        .iter()
+        .map(|id| match prs.get(*id) {
+            _ if *id == raft.id => log.last_index(),
+            progress => progress.map_or(0, |p| p.matched),
+        })
+        .collect();
+    matched.sort_unstable();
+    // The index that a majority has reached.
+    let reached = matched.len().checked_sub(1).map(|last| matched[last / 2]);
+    reached.is_some_and(|reached| reached > log.committed)
 }
 
 #[cfg(test)]
@@ -177,7 +122,7 @@ mod tests {
         harness.acknowledge(3, 3);
         harness.sent.clear();
         let due = harness.driver.due().expect("an iteration is due");
-        assert_eq!(due, harness.now + harness.driver.config.commit_delay);
+        assert_eq!(due, harness.now + harness.driver.cx.config.commit_delay);
         harness.now = due;
         harness.settle();
         assert_eq!(appended(&mut harness), [(2, 0, 3), (3, 0, 3)]);

@@ -1,19 +1,38 @@
-//! Randomized election timeouts (Raft thesis, §3.4). PreVote (§9.6) and CheckQuorum (§6.2) are left to raft-rs.
+//! Decides when this member campaigns (Raft thesis, §3.4). PreVote (§9.6) and CheckQuorum (§6.2) are left to raft-rs.
 //!
 //! raft-rs draws a random timeout at each reset. This module replaces it with one of its own, so that a seed makes
 //! elections reproducible.
 
-use raft::{Raft, StateRole};
+use std::time::Duration;
+
+use raft::{Raft, StateRole, eraftpb};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-use crate::log::Log;
+use super::{context::Context, persistence::Persistence};
+use crate::{Health, Trouble, log::Log};
 
-/// The election timeouts of one member.
+/// Number of election timeouts without a leader after which a member with corrupt data campaigns. Healthy members start
+/// within two, so they are preferred.
+const DAMAGED_TIMEOUTS: usize = 3;
+
+/// The election timer.
 pub(crate) struct Election {
     rng: SmallRng,
     ticks: usize,
     timeout: usize,
     seen: Option<(u64, StateRole)>,
+    /// Ticks since the last message from a leader.
+    leaderless_ticks: usize,
+    deferred: Option<DeferredTimeoutNow>,
+}
+
+/// A leader's request to campaign (`MsgTimeoutNow`) that is waiting for the local log to become durable.
+///
+/// It expires with the leadership transfer: after an election timeout, or when the leader appends entries again.
+struct DeferredTimeoutNow {
+    message: eraftpb::Message,
+    last_index: u64,
+    until: Duration,
 }
 
 impl Election {
@@ -28,6 +47,61 @@ impl Election {
             ticks,
             timeout: ticks,
             seen: None,
+            leaderless_ticks: 0,
+            deferred: None,
+        }
+    }
+
+    /// Ticks raft, unless that could start an election that this member must not start now.
+    pub(super) fn tick(&mut self, cx: &mut Context, health: Health, persistence: &Persistence) {
+        let raft = &cx.raw.raft;
+        // raft's own counter restarts with each vote request for a higher term.
+        self.leaderless_ticks = if cx.leader().is_some() && raft.election_elapsed < self.ticks {
+            raft.election_elapsed
+        } else {
+            self.leaderless_ticks.saturating_add(1)
+        };
+        let is_follower = raft.state == StateRole::Follower;
+        let abstains = is_follower
+            && health == Health::Unwell(Trouble::Damaged)
+            && self.leaderless_ticks < DAMAGED_TIMEOUTS * self.ticks;
+        if cx.is_leader() || (persistence.is_all_durable(cx) && !abstains) {
+            // A member that replays an old configuration, or has lost its log, must not depose a working leader.
+            if cx.leader().is_none_or(|leader| (cx.is_removed)(leader)) {
+                self.advance_alone(&mut cx.raw.raft);
+            }
+            cx.raw.tick();
+            self.restore_timeout(&mut cx.raw.raft);
+        } else if is_follower {
+            // A lost leader's lease must still expire, or this member would not vote for anyone else.
+            cx.raw.raft.election_elapsed += 1;
+        }
+    }
+
+    /// Postpones a `MsgTimeoutNow` until [`resume`](Self::resume) finds everything durable.
+    pub(super) fn defer(&mut self, cx: &Context, now: Duration, message: eraftpb::Message) {
+        self.deferred = Some(DeferredTimeoutNow {
+            message,
+            last_index: cx.log().last_index(),
+            until: now + cx.config.election_timeout(),
+        });
+    }
+
+    pub(super) fn is_deferred(&self) -> bool {
+        self.deferred.is_some()
+    }
+
+    /// Steps a deferred `MsgTimeoutNow` if everything is durable, or drops it if it has expired.
+    pub(super) fn resume(&mut self, cx: &mut Context, now: Duration, persistence: &Persistence) {
+        self.deferred.take_if(|request| {
+            now >= request.until
+                || cx.term() != request.message.term
+                || cx.log().last_index() != request.last_index
+        });
+        if let Some(request) = self.deferred.take_if(|_| persistence.is_all_durable(cx)) {
+            // raft returns no error for a message that was admitted.
+            let _ = cx.raw.step(request.message);
+            self.restore_timeout(&mut cx.raw.raft);
         }
     }
 
@@ -37,7 +111,7 @@ impl Election {
     }
 
     /// Replaces raft's timeout. Call it after anything that may reset raft; each reset changes the term or the role.
-    pub(super) fn settle(&mut self, raft: &mut Raft<Log>) {
+    pub(super) fn restore_timeout(&mut self, raft: &mut Raft<Log>) {
         let now = Some((raft.term, raft.state));
         if self.seen != now {
             self.seen = now;
@@ -60,7 +134,7 @@ impl Election {
     }
 
     /// Lets the only voter start an election with the next tick.
-    pub(super) fn advance_alone(&self, raft: &mut Raft<Log>) {
+    fn advance_alone(&self, raft: &mut Raft<Log>) {
         if raft.state == StateRole::Follower && raft.promotable() && raft.prs().is_singleton() {
             raft.election_elapsed = raft.election_elapsed.max(self.timeout);
         }

@@ -7,7 +7,7 @@
 //!
 //! * The unacknowledged entries of a follower exceed the window by at most one append.
 //! * An entry is sent again only after a rejection, or in another term. The entries of a probe count as lost if the
-//!   empty probe after it is answered first; Go's members send only the last of several answers.
+//!   empty probe after it is answered first; etcd members send only the last of several responses.
 //! * A follower that lacks entries and answers heartbeats gets an append in each tick. So a loss ends in a rejection.
 
 use std::{
@@ -19,7 +19,7 @@ use std::{
 use raft::{GetEntriesContext, Progress, ProgressState, RaftLog, eraftpb};
 use transport_core::raftpb::{Message, MessageType};
 
-use super::Driver;
+use super::context::Context;
 use crate::{
     NodeConfig,
     log::{Log, entry_bytes},
@@ -30,16 +30,16 @@ const FIRST_APPENDS: u64 = 4;
 /// The smoothed time of an acknowledgement covers about this many of them.
 const SMOOTHING: u32 = 8;
 
-/// The flows of one term of leadership.
+/// The leader's flow control state for the current term.
 #[derive(Default)]
 pub(super) struct Flows {
     term: u64,
     by_id: BTreeMap<u64, Flow>,
-    /// The commit index that all followers are to know.
-    pub announced: u64,
+    /// A reusable buffer for the followers' IDs. It is empty between calls.
+    followers: Vec<u64>,
 }
 
-/// What is on its way to one follower.
+/// The flow control state for one follower.
 #[derive(Default)]
 struct Flow {
     /// Unacknowledged appends, oldest first.
@@ -54,7 +54,7 @@ struct Flow {
     /// The transport has lost a message, and no answer has shown since where the follower's log ends. It gets no entries,
     /// because it would reject those after a gap.
     is_unreachable: bool,
-    /// Ticks since the follower has answered. After a lost message, as many as possible.
+    /// Ticks since the follower's last response, or `usize::MAX` after a lost message.
     silent_ticks: usize,
     /// Whether it got an append in this tick.
     is_served: bool,
@@ -87,6 +87,106 @@ impl Flows {
     pub(super) fn latency(&self, id: u64) -> Duration {
         let latency = self.by_id.get(&id).and_then(|flow| flow.latency);
         latency.unwrap_or(Duration::MAX)
+    }
+
+    /// Updates the sender's flow. Call this before the leader steps a message.
+    pub(super) fn observe(&mut self, cx: &mut Context, kind: MessageType, message: &Message) {
+        let raft = &mut cx.raw.raft;
+        let (term, last_index) = (raft.term, raft.raft_log.last_index());
+        let progress = raft.mut_prs().get_mut(message.from);
+        let Some(progress) = progress.filter(|_| message.term == term) else {
+            return;
+        };
+        let flow = self.of(term, message.from);
+        flow.silent_ticks = 0;
+        match kind {
+            MessageType::HeartbeatResponse => {
+                let is_in_doubt = progress.matched < last_index || flow.is_unreachable;
+                flow.is_due |= is_in_doubt && !flow.is_served;
+            }
+            MessageType::AppendResponse => {
+                flow.is_unreachable &=
+                    !message.reject && message.index < progress.next_idx.saturating_sub(1);
+                progress.ins.set_cap(0);
+                use_response(progress, message);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a lost message. Appends that are in flight may still arrive, so the follower is probed with an empty one.
+    pub(super) fn unreachable(&mut self, cx: &Context, id: u64) {
+        let raft = &cx.raw.raft;
+        if cx.is_leader() && raft.prs().get(id).is_some() {
+            let flow = self.of(raft.term, id);
+            flow.silent_ticks = usize::MAX;
+            flow.is_due |= !mem::replace(&mut flow.is_unreachable, true) && !flow.is_served;
+        }
+    }
+
+    pub(super) fn tick(&mut self, cx: &Context) {
+        let (is_leader, members) = (cx.is_leader(), cx.raw.raft.prs());
+        self.by_id.retain(|id, flow| {
+            flow.is_served = false;
+            flow.silent_ticks = flow.silent_ticks.saturating_add(1);
+            is_leader && members.get(*id).is_some()
+        });
+    }
+
+    /// Adds the appends that are due to raft's messages. Call this once before each Ready. `announced` is the commit
+    /// index that every follower must receive.
+    pub(super) fn flush_appends(&mut self, cx: &mut Context, now: Duration, announced: u64) {
+        if !cx.is_leader() {
+            return;
+        }
+        let raft = &mut cx.raw.raft;
+        let (own, term) = (raft.id, raft.term);
+        let mut appends = Vec::new();
+        let mut followers = mem::take(&mut self.followers);
+        followers.extend(raft.prs().iter().map(|(id, _)| *id));
+        for to in followers.drain(..).filter(|id| *id != own) {
+            let flow = self.of(term, to);
+            while let Some(progress) = raft.prs().get(to) {
+                flow.update(now, progress);
+                let (next, log) = (progress.next_idx, &raft.raft_log);
+                let has_room = flow.has_room(&cx.config);
+                let has_news = next <= log.last_index() || flow.commit < announced;
+                if progress.state != ProgressState::Replicate
+                    || !(flow.is_due || has_room && has_news)
+                {
+                    break;
+                }
+                let append = append_at(log, next, has_room.then_some(cx.config.append_bytes_max));
+                let Some(progress) = raft.mut_prs().get_mut(to) else {
+                    break;
+                };
+                let Some(mut append) = append else {
+                    // raft finds that it needs a snapshot.
+                    progress.become_probe();
+                    raft.send_append(to);
+                    break;
+                };
+                (append.from, append.to, append.term) = (own, to, term);
+                flow.add(now, &append, progress);
+                appends.push(append);
+            }
+        }
+        self.followers = followers;
+        let mut messages = mem::take(&mut raft.msgs);
+        messages.retain_mut(|message| {
+            if message.get_msg_type() != eraftpb::MessageType::MsgAppend || message.term != term {
+                return true;
+            }
+            // A later response of the same batch may have made it needless.
+            let is_current = raft.prs().get(message.to).is_some_and(|progress| {
+                progress.state == ProgressState::Probe && progress.next_idx == message.index + 1
+            });
+            let flow = self.of(term, message.to);
+            is_current && flow.admit_probe(message, &raft.raft_log, cx.config.append_bytes_max)
+        });
+        // First, so that a successor has the commit index before it is told to campaign.
+        messages.splice(..0, appends);
+        raft.msgs = messages;
     }
 }
 
@@ -137,7 +237,7 @@ impl Flow {
         true
     }
 
-    /// Notes an append that leaves.
+    /// Records an outgoing append.
     fn add(&mut self, now: Duration, append: &eraftpb::Message, progress: &mut Progress) {
         (self.commit, self.probed) = (append.commit, None);
         (self.is_served, self.is_due) = (true, false);
@@ -151,107 +251,6 @@ impl Flow {
                 at: now,
             });
         }
-    }
-}
-
-impl Driver {
-    /// Call it before a leader steps a message.
-    pub(super) fn notice_response(&mut self, kind: MessageType, message: &Message) {
-        let raft = &mut self.raw.raft;
-        let (term, last_index) = (raft.term, raft.raft_log.last_index());
-        let progress = raft.mut_prs().get_mut(message.from);
-        let Some(progress) = progress.filter(|_| message.term == term) else {
-            return;
-        };
-        let flow = self.flows.of(term, message.from);
-        flow.silent_ticks = 0;
-        match kind {
-            MessageType::HeartbeatResponse => {
-                let is_in_doubt = progress.matched < last_index || flow.is_unreachable;
-                flow.is_due |= is_in_doubt && !flow.is_served;
-            }
-            MessageType::AppendResponse => {
-                flow.is_unreachable &=
-                    !message.reject && message.index < progress.next_idx.saturating_sub(1);
-                progress.ins.set_cap(0);
-                use_response(progress, message);
-            }
-            _ => {}
-        }
-    }
-
-    /// The transport has lost a message. What is in flight may still arrive, so an empty append finds that out.
-    pub(super) fn unreachable(&mut self, id: u64) {
-        let raft = &self.raw.raft;
-        if self.is_leader() && raft.prs().get(id).is_some() {
-            let flow = self.flows.of(raft.term, id);
-            flow.silent_ticks = usize::MAX;
-            flow.is_due |= !mem::replace(&mut flow.is_unreachable, true) && !flow.is_served;
-        }
-    }
-
-    pub(super) fn tick_flows(&mut self) {
-        let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
-        self.flows.by_id.retain(|id, flow| {
-            flow.is_served = false;
-            flow.silent_ticks = flow.silent_ticks.saturating_add(1);
-            is_leader && members.get(*id).is_some()
-        });
-    }
-
-    /// Adds the appends that are due to raft's messages. Call it once before each Ready.
-    pub(super) fn flush_appends(&mut self, now: Duration) {
-        if !self.is_leader() {
-            return;
-        }
-        let (raft, flows) = (&mut self.raw.raft, &mut self.flows);
-        let (own, term, announced) = (raft.id, raft.term, flows.announced);
-        let mut appends = Vec::new();
-        let mut followers = mem::take(&mut self.followers);
-        followers.extend(raft.prs().iter().map(|(id, _)| *id));
-        for to in followers.drain(..).filter(|id| *id != own) {
-            let flow = flows.of(term, to);
-            while let Some(progress) = raft.prs().get(to) {
-                flow.update(now, progress);
-                let (next, log) = (progress.next_idx, &raft.raft_log);
-                let has_room = flow.has_room(&self.config);
-                let has_news = next <= log.last_index() || flow.commit < announced;
-                if progress.state != ProgressState::Replicate
-                    || !(flow.is_due || has_room && has_news)
-                {
-                    break;
-                }
-                let append = append_at(log, next, has_room.then_some(self.config.append_bytes_max));
-                let Some(progress) = raft.mut_prs().get_mut(to) else {
-                    break;
-                };
-                let Some(mut append) = append else {
-                    // raft finds that it needs a snapshot.
-                    progress.become_probe();
-                    raft.send_append(to);
-                    break;
-                };
-                (append.from, append.to, append.term) = (own, to, term);
-                flow.add(now, &append, progress);
-                appends.push(append);
-            }
-        }
-        self.followers = followers;
-        let mut messages = mem::take(&mut raft.msgs);
-        messages.retain_mut(|message| {
-            if message.get_msg_type() != eraftpb::MessageType::MsgAppend || message.term != term {
-                return true;
-            }
-            // A later response of the same batch may have made it needless.
-            let is_current = raft.prs().get(message.to).is_some_and(|progress| {
-                progress.state == ProgressState::Probe && progress.next_idx == message.index + 1
-            });
-            let flow = flows.of(term, message.to);
-            is_current && flow.admit_probe(message, &raft.raft_log, self.config.append_bytes_max)
-        });
-        // First, so that a successor has the commit index before it is told to campaign.
-        messages.splice(..0, appends);
-        raft.msgs = messages;
     }
 }
 

@@ -11,13 +11,14 @@ use testkit::raftpb;
 use tokio::sync::oneshot;
 use transport_core::{
     ClusterId,
-    raftpb::{Entry, EntryType as EntryKind, MessageType, Snapshot},
+    raftpb::{
+        ConfChange, ConfState, Entry, EntryType as EntryKind, Message, MessageType, Snapshot,
+    },
 };
 
 use super::*;
 use crate::{
     admit,
-    exchange::Proposal,
     sim::{
         machine::{Machine, MachineDisk, Outbox},
         store::LogDisk,
@@ -91,7 +92,7 @@ impl Fuzz {
 
     /// An index near the end of the log, its beginning or the commit index.
     fn position(&mut self) -> u64 {
-        let log = &self.driver().raw.raft.raft_log;
+        let log = &self.driver().cx.raw.raft.raft_log;
         let centers = [
             log.last_index(),
             log.committed,
@@ -104,7 +105,7 @@ impl Fuzz {
     }
 
     fn term_at(&mut self, index: u64) -> u64 {
-        let known = self.driver().raw.raft.raft_log.term(index).unwrap_or(0);
+        let known = self.driver().cx.raw.raft.raft_log.term(index).unwrap_or(0);
         if self.rng.random_range(0..10) > 0 {
             known
         } else {
@@ -233,7 +234,8 @@ impl Fuzz {
     fn receive(&mut self) {
         let message = self.message();
         let verdict = self.driver().admit(&message);
-        if self.driver().sign_of_lost_log(&message, verdict).is_some() {
+        let Driver { cx, membership, .. } = self.driver();
+        if lost_log::evidence(cx, membership.voters(), &message, verdict).is_some() {
             return;
         }
         self.admitted += usize::from(verdict.is_ok());

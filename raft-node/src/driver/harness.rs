@@ -3,11 +3,14 @@
 use bytes::Bytes;
 use transport_core::{
     ClusterId,
-    raftpb::{Entry, MessageType},
+    raftpb::{ConfChange, ConfState, Entry, HardState, Message, MessageType},
 };
 
 use super::*;
-use crate::exchange::{Job, Proposal};
+use crate::{
+    ProposeError,
+    exchange::{ApplyTask, FileTask, Job, WalTask},
+};
 
 /// Member 1 of a cluster whose configuration is applied, and the effects of its driver.
 pub(super) struct Harness {
@@ -100,7 +103,7 @@ impl Harness {
     }
 
     pub(super) fn tick(&mut self) {
-        self.now += self.driver.config.tick;
+        self.now += self.driver.cx.config.tick;
         self.driver.tick(self.now, self.trouble);
         self.settle();
     }
@@ -148,14 +151,15 @@ impl Harness {
 
     /// Wins an election. The entry of the new term is neither durable nor committed.
     pub(super) fn elect(mut self) -> Self {
-        let latest = self.now + 3 * self.driver.config.election_timeout();
+        let latest = self.now + 3 * self.driver.cx.config.election_timeout();
         while self.sent(MessageType::RequestPreVote).is_empty() && !self.driver.is_leader() {
             assert!(self.now < latest, "it does not ask for votes");
             self.tick();
             self.persist();
         }
         let term = self.driver.status().term;
-        let supporters = 2..=(self.driver.configuration.voters.len() as u64 / 2 + 1).max(2);
+        let supporters =
+            2..=(self.driver.membership.configuration.voters.len() as u64 / 2 + 1).max(2);
         for peer in supporters.clone() {
             self.receive(from(peer, MessageType::RequestPreVoteResponse, term + 1));
         }

@@ -1,64 +1,48 @@
-//! Signs that this member's log is not the one that the cluster knows: its directory was wiped, or an old copy was put back.
+//! Detects that this member has lost log entries, because its directory was wiped or replaced with an old copy.
 //!
 //! Such a member has forgotten votes and acknowledgements. It could help to elect a leader that lacks committed entries, or
-//! lead a second cluster (split brain). Invariant: after the first sign, raft handles no further message.
+//! lead a second cluster (split brain). Invariant: once a loss is detected, no further message reaches raft.
 
 use transport_core::{
     MemberId,
     raftpb::{Message, MessageType},
 };
 
-use super::Driver;
+use super::context::Context;
 use crate::admit::DropReason;
 
-impl Driver {
-    /// Ends the node if a message proves that the log is lost. `verdict` is that of the rules for messages.
-    pub(super) fn notice_lost_log(
-        &mut self,
-        message: &Message,
-        verdict: Result<MessageType, DropReason>,
-    ) {
-        if let Some(sign) = self.sign_of_lost_log(message, verdict) {
-            self.log_lost = true;
-            self.fatal(format!("this member has lost data: {sign}"));
+/// Describes how a message proves that the log is lost, if it does. `verdict` is the result of validating the message.
+pub(super) fn evidence(
+    cx: &Context,
+    voters: &[u64],
+    message: &Message,
+    verdict: Result<MessageType, DropReason>,
+) -> Option<String> {
+    let from = MemberId(message.from);
+    Some(match verdict {
+        Err(DropReason::LogLost) => format!(
+            "leader {from} counts entry {} as stored here, but the log ends at {}",
+            message.commit,
+            cx.raw.raft.raft_log.last_index()
+        ),
+        Err(DropReason::ConflictsCommitted) => {
+            format!("leader {from} has other entries than those that are committed here")
         }
-    }
+        Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
+            if excludes_leader_in(cx, voters, message.term) =>
+        {
+            format!("{from} also leads this cluster, in term {}", message.term)
+        }
+        _ => return None,
+    })
+}
 
-    /// How a message proves that the log is lost, if it does.
-    pub(super) fn sign_of_lost_log(
-        &self,
-        message: &Message,
-        verdict: Result<MessageType, DropReason>,
-    ) -> Option<String> {
-        let from = MemberId(message.from);
-        Some(match verdict {
-            Err(DropReason::LogLost) => format!(
-                "leader {from} counts entry {} as stored here, but the log ends at {}",
-                message.commit,
-                self.raw.raft.raft_log.last_index()
-            ),
-            Err(DropReason::ConflictsCommitted) => {
-                format!("leader {from} has other entries than those that are committed here")
-            }
-            Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
-                if self.excludes_leader_in(message.term) =>
-            {
-                format!("{from} also leads this cluster, in term {}", message.term)
-            }
-            _ => return None,
-        })
-    }
-
-    /// Whether no other member can lead in `term`. A term has one leader, and the only voter has no successor.
-    fn excludes_leader_in(&self, term: u64) -> bool {
-        let raft = &self.raw.raft;
-        let is_alone = || {
-            self.configuration.voters == [self.id.0]
-                && !raft.has_pending_conf()
-                && raft.commit_to_current_term()
-        };
-        self.is_leader() && (term == raft.term || (term > raft.term && is_alone()))
-    }
+/// Whether no other member can lead in `term`. A term has one leader, and the only voter has no successor.
+fn excludes_leader_in(cx: &Context, voters: &[u64], term: u64) -> bool {
+    let raft = &cx.raw.raft;
+    let is_alone =
+        || voters == [cx.id().0] && !raft.has_pending_conf() && raft.commit_to_current_term();
+    cx.is_leader() && (term == raft.term || (term > raft.term && is_alone()))
 }
 
 #[cfg(test)]
@@ -139,6 +123,6 @@ mod tests {
             ..from(3, MessageType::RequestVote, 5)
         };
         harness.driver.message(harness.now, request);
-        assert_eq!(harness.driver.raw.raft.vote, 0);
+        assert_eq!(harness.driver.cx.raw.raft.vote, 0);
     }
 }

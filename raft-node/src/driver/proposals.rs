@@ -1,4 +1,4 @@
-//! Local proposals on their way to raft.
+//! Bookkeeping for local proposals that are queued, appended or forwarded.
 //!
 //! Invariant: an error that says "never applied" is returned only when no log can contain the entry any more.
 
@@ -9,11 +9,11 @@ use transport_core::raftpb::EntryType;
 
 use crate::exchange::Proposal;
 
-/// Forwarded proposals to remember; as many as may wait by default. If there are more, the oldest ones end with a
-/// timeout.
+/// Maximum number of forwarded proposals to track, which matches the default limit on pending proposals. If it is
+/// exceeded, the loss of the oldest ones is only detected by their timeout.
 const FORWARDED_MAX: usize = 100_000;
 
-/// Largest size of the entries in one message to raft.
+/// Maximum total size of the entries in one message to raft.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Proposals that wait for raft. As in etcd, they wait for a leader if there is none, and fail after a timeout. The

@@ -6,16 +6,23 @@
 use std::{collections::VecDeque, mem, time::Duration};
 
 use bytes::Bytes;
-use transport_core::MemberId;
+use raft::StateRole;
+use transport_core::{
+    MemberId,
+    raftpb::{Entry, EntryType, Message, MessageType},
+};
 
-/// Requests without an answer; further readers wait for the next request.
+use super::context::Context;
+use crate::{ReadError, conf_change};
+
+/// Maximum number of outstanding requests. Further readers wait for the next request.
 const REQUESTS_MAX: usize = 2;
 /// A second request is sent only after the first has waited this long. Each request costs up to six messages, and on a
 /// fast network a second one saves no time.
 const OVERLAP_AFTER: Duration = Duration::from_millis(10);
-/// Contexts that a repeated request remembers; an answer to an older one is ignored.
+/// Maximum number of contexts that a retried request remembers. A response to an older one is ignored.
 const CONTEXTS_MAX: usize = 8;
-/// Requests of other members that wait at a leader. Further ones are dropped, and their senders repeat them.
+/// Maximum number of other members' requests that a leader queues. Further ones are dropped, and their senders retry.
 const REMOTE_MAX: usize = 1024;
 
 /// Who waits for an index.
@@ -84,9 +91,59 @@ impl ReadIndex {
         self.waiting.push(Waiting { origin, since: now });
     }
 
+    /// Sends the requests that are due, if the leader can respond to them.
+    pub(super) fn flush(&mut self, cx: &mut Context, now: Duration) {
+        if !can_answer_reads(cx) {
+            return;
+        }
+        while let Some(context) = self.next_request(now) {
+            cx.raw.read_index(context);
+        }
+    }
+
+    /// Passes a confirmed read index to the local readers and the other members that are waiting for it.
+    pub(super) fn confirmed(&mut self, cx: &mut Context, context: &[u8], index: u64) {
+        for origin in self.answered(context) {
+            match origin {
+                Origin::Local(ticket) => cx.effects.confirmed_reads.push((ticket, index)),
+                Origin::Remote { from, context } => cx.effects.send.push(Message {
+                    msg_type: MessageType::ReadIndexResponse as i32,
+                    to: from.0,
+                    from: cx.id().0,
+                    term: cx.raw.raft.term,
+                    index,
+                    entries: vec![Entry {
+                        entry_type: EntryType::Normal as i32,
+                        data: context,
+                        ..Entry::default()
+                    }],
+                    ..Message::default()
+                }),
+            }
+        }
+    }
+
+    /// Fails the reads that have timed out, and schedules a retry for slow requests.
+    pub(super) fn expire(&mut self, cx: &mut Context, now: Duration) {
+        let (expired, slow) = self.tick(now);
+        cx.metrics.slow_read_indexes.increment(slow as u64);
+        if slow > 0 {
+            let retry_timeout = cx.config.read_retry;
+            tracing::warn!(
+                ?retry_timeout,
+                "waiting for ReadIndex response took too long, retrying"
+            );
+        }
+        cx.metrics
+            .read_indexes_failed
+            .increment(expired.len() as u64);
+        let failed = expired.into_iter().map(|id| (id, ReadError::Timeout));
+        cx.effects.failed_reads.extend(failed);
+    }
+
     /// The context of the next request to send, if there is one. Call it until it returns `None`, but only while a
     /// leader can answer.
-    pub(super) fn next_request(&mut self, now: Duration) -> Option<Vec<u8>> {
+    fn next_request(&mut self, now: Duration) -> Option<Vec<u8>> {
         if mem::take(&mut self.repeat_all) {
             self.repeat(|_| true);
         }
@@ -122,7 +179,7 @@ impl ReadIndex {
 
     /// Returns the readers that can use the answer to `context`: those of that request and of all earlier ones. Returns
     /// none for an unknown context.
-    pub(super) fn answered(&mut self, context: &[u8]) -> Vec<Origin> {
+    fn answered(&mut self, context: &[u8]) -> Vec<Origin> {
         let number = self.number(context);
         let at = number.and_then(|number| {
             self.requests
@@ -148,7 +205,7 @@ impl ReadIndex {
 
     /// Removes expired readers, and marks slow requests for repetition. Returns the expired tickets and the number of
     /// slow requests.
-    pub(super) fn tick(&mut self, now: Duration) -> (Vec<u64>, usize) {
+    fn tick(&mut self, now: Duration) -> (Vec<u64>, usize) {
         let timeout = self.timeout;
         let mut expired = Vec::new();
         let mut keep = |w: &Waiting| {
@@ -194,6 +251,17 @@ impl ReadIndex {
         let (rest, number) = context.split_last_chunk::<8>()?;
         let number = u64::from_be_bytes(*number);
         (self.context(number)[..16] == *rest).then_some(number)
+    }
+}
+
+/// Whether a leader can answer a read now. A new leader cannot before an entry of its term is committed: raft-rs
+/// would drop the request silently. A removed leader cannot either: it would not ask the last other voter.
+fn can_answer_reads(cx: &Context) -> bool {
+    let raft = &cx.raw.raft;
+    match raft.state {
+        StateRole::Leader => raft.commit_to_current_term() && conf_change::is_voter(&cx.raw),
+        StateRole::Follower => raft.leader_id != raft::INVALID_ID,
+        StateRole::Candidate | StateRole::PreCandidate => false,
     }
 }
 

@@ -1,11 +1,15 @@
 //! A member whose disk or state machine is slow.
 
 use testkit::raftpb;
-use transport_core::raftpb::MessageType;
+use transport_core::raftpb::{ConfState, Message, MessageType};
 
 use super::{
     harness::{Harness, append, from},
     *,
+};
+use crate::{
+    Health,
+    exchange::{ApplyTask, FileTask},
 };
 
 /// A member that received a snapshot up to index 50 in term 2. It is durable, but not installed.
@@ -63,7 +67,7 @@ fn the_database_of_a_snapshot_is_released_only_after_its_installation() {
 #[test]
 fn a_member_votes_for_another_leader_while_it_installs_a_snapshot() {
     let mut harness = installing();
-    for _ in 0..harness.driver.config.election_ticks {
+    for _ in 0..harness.driver.cx.config.election_ticks {
         harness.tick();
     }
     harness.persist();
@@ -92,7 +96,7 @@ fn a_member_can_win_an_election_while_it_installs_a_snapshot() {
 fn a_member_with_a_stalled_disk_lets_others_lead() {
     let mut harness = Harness::new(3);
     harness.receive(append(2, 1, 1, 2));
-    for _ in 0..harness.driver.config.election_ticks {
+    for _ in 0..harness.driver.cx.config.election_ticks {
         harness.tick();
     }
     assert_eq!(harness.driver.status().role, Role::Follower);
@@ -121,7 +125,7 @@ fn a_deferred_timeout_now_expires_with_its_transfer() {
     };
     // The leader gives up a transfer after an election timeout.
     let mut late = called();
-    for _ in 0..late.driver.config.election_ticks {
+    for _ in 0..late.driver.cx.config.election_ticks {
         late.tick();
         late.receive(from(2, MessageType::Heartbeat, 2));
     }
@@ -205,11 +209,11 @@ fn the_successor_answers_and_has_the_most_of_the_log() {
     for (member, has) in [(2, 3), (3, 6), (4, 5), (5, 4)] {
         harness.acknowledge(member, has);
     }
-    assert_eq!(harness.driver.successor(|_, _| true), Some(3));
+    assert_eq!(harness.driver.successors().best(|_, _| true), Some(3));
     harness.event(Event::Unreachable(MemberId(3)));
-    assert_eq!(harness.driver.successor(|_, _| true), Some(4));
-    assert_eq!(harness.driver.successor(|id, _| id != 4), Some(5));
-    assert_eq!(Harness::new(3).driver.successor(|_, _| true), None);
+    assert_eq!(harness.driver.successors().best(|_, _| true), Some(4));
+    assert_eq!(harness.driver.successors().best(|id, _| id != 4), Some(5));
+    assert_eq!(Harness::new(3).driver.successors().best(|_, _| true), None);
 }
 
 /// Proposes an entry that reaches no follower. Returns the tick at which the leader first tells one to campaign, and that one.

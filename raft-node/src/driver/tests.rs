@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use testkit::raftpb;
-use transport_core::raftpb::{MessageType, Snapshot};
+use transport_core::raftpb::{Message, MessageType, Snapshot};
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +10,10 @@ use super::{
     harness::{Harness, append, from, proposal},
     *,
 };
-use crate::exchange::Proposal;
+use crate::{
+    ProposeError,
+    exchange::{ApplyTask, FileTask, WalTask},
+};
 
 #[test]
 fn a_leader_sends_one_append_per_batch_in_parallel_with_its_write() {
@@ -170,7 +173,7 @@ fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
         let term = harness.driver.status().term;
         harness.receive(from(3, MessageType::HeartbeatResponse, term));
         successors = harness.sent(MessageType::TimeoutNow);
-        assert!(harness.now < began + 2 * harness.driver.config.disk_stall_max);
+        assert!(harness.now < began + 2 * harness.driver.cx.config.disk_stall_max);
     }
     assert_eq!(successors[0].to, 3, "its log is complete");
     harness.propose(2);
@@ -215,13 +218,13 @@ fn a_single_member_leads_after_its_first_tick() {
 fn the_first_election_can_be_advanced_but_not_forced() {
     let mut harness = Harness::new(3);
     harness.event(Event::AdvanceElection { ticks: 8 });
-    assert_eq!(harness.driver.raw.raft.election_elapsed, 8);
+    assert_eq!(harness.driver.cx.raw.raft.election_elapsed, 8);
     harness.event(Event::AdvanceElection { ticks: 1000 });
-    assert_eq!(harness.driver.raw.raft.election_elapsed, 9);
+    assert_eq!(harness.driver.cx.raw.raft.election_elapsed, 9);
     harness.receive(from(2, MessageType::Heartbeat, 2));
     harness.event(Event::AdvanceElection { ticks: 8 });
     assert_eq!(
-        harness.driver.raw.raft.election_elapsed, 0,
+        harness.driver.cx.raw.raft.election_elapsed, 0,
         "there is a leader"
     );
 }
@@ -281,7 +284,7 @@ fn leadership_is_announced_after_all_earlier_entries() {
 }
 
 fn snapshot(harness: &Harness, index: u64) -> Box<Snapshot> {
-    let members = harness.driver.configuration.clone();
+    let members = harness.driver.membership.configuration.clone();
     Box::new(raftpb::snapshot(index, 2, members, ""))
 }
 
@@ -327,7 +330,7 @@ fn a_snapshot_is_asked_for_once_enough_is_durable() {
 #[test]
 fn a_state_machine_that_persists_on_snapshot_is_asked_before_its_state_is_durable() {
     let mut harness = applied(5, |_| {});
-    harness.driver.persists_on_snapshot = true;
+    harness.driver.snapshots.persists_on_snapshot = true;
     harness.durable.store(3, Ordering::SeqCst);
     harness.event(Event::ForceSnapshot { index: 7 });
     harness.tick();
@@ -382,7 +385,7 @@ fn a_snapshot_file_that_cannot_be_written_is_tried_again() {
         let taken = snapshot(&harness, 12);
         harness.event(Event::SnapshotTaken(Some(taken)));
         harness.event(Event::SnapshotFile(None));
-        for _ in 1..harness.driver.config.election_ticks {
+        for _ in 1..harness.driver.cx.config.election_ticks {
             harness.tick();
         }
         assert!(harness.tasks.is_empty(), "not at once");
@@ -406,13 +409,13 @@ fn only_durable_entries_are_compacted() {
     let effects = harness.driver.settle(harness.now);
     assert!(matches!(effects.wal.last(), Some(WalTask::Snapshot(_))));
     assert_eq!(
-        harness.driver.raw.store().first(),
+        harness.driver.cx.raw.store().first(),
         1,
         "the record is not durable yet"
     );
     harness.event(Event::SnapshotSaved { index: 8 });
     assert_eq!(
-        harness.driver.raw.store().first(),
+        harness.driver.cx.raw.store().first(),
         6,
         "three entries are kept for slow followers"
     );
@@ -424,12 +427,13 @@ fn the_pause_after_a_failed_snapshot_grows() {
     let mut harness = Harness::new(3).lead();
     let to = MemberId(2);
     let mut ticks_until_retry = |ok| {
-        let progress = harness.driver.raw.raft.mut_prs().get_mut(2);
+        let progress = harness.driver.cx.raw.raft.mut_prs().get_mut(2);
         progress.expect("a member").become_snapshot(2);
         harness.event(Event::SnapshotReport { to, ok });
         let mut ticks = 0;
         while harness
             .driver
+            .cx
             .raw
             .raft
             .prs()

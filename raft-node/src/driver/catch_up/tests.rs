@@ -15,7 +15,7 @@ const KEPT_MAX: u64 = 8000;
 fn leader() -> Harness {
     let bytes = KEPT_MAX / 8 * (ENTRY_BYTES as u64 + 4);
     let mut harness = Harness::with(3, |config| config.catch_up_bytes = bytes).lead();
-    harness.driver.continues_snapshots = true;
+    harness.driver.snapshot_sender.survives_elections = true;
     harness
 }
 
@@ -27,16 +27,16 @@ fn write(harness: &mut Harness, ticks: u64) -> u64 {
         harness.acknowledge(3, last);
         harness.persist();
         harness.apply();
-        harness.driver.catch_up.target = last;
+        harness.driver.snapshot_sender.catch_up.target = last;
         harness.tick();
         harness.sent.clear();
     }
-    harness.driver.raw.store().first() - 1
+    harness.driver.cx.raw.store().first() - 1
 }
 
 /// Lets member 2 answer that its log is short. Returns whether the state machine is asked for an image.
 fn asks_for_snapshot(harness: &mut Harness) -> bool {
-    let raft = &harness.driver.raw.raft;
+    let raft = &harness.driver.cx.raw.raft;
     let (term, index) = (raft.term, raft.prs().get(2).unwrap().next_idx - 1);
     harness.receive(Message {
         reject: true,
@@ -44,7 +44,7 @@ fn asks_for_snapshot(harness: &mut Harness) -> bool {
         reject_hint: 2,
         ..from(2, MessageType::AppendResponse, term)
     });
-    let state = harness.driver.raw.raft.prs().get(2).unwrap().state;
+    let state = harness.driver.cx.raw.raft.prs().get(2).unwrap().state;
     assert_eq!(state, ProgressState::Snapshot);
     harness
         .tasks
@@ -94,7 +94,7 @@ fn the_limit_holds_while_a_snapshot_is_on_the_way() {
 fn a_leader_that_is_elected_again_goes_on_with_its_snapshot_if_the_transport_can() {
     for continues in [true, false] {
         let mut harness = sending();
-        harness.driver.continues_snapshots = continues;
+        harness.driver.snapshot_sender.survives_elections = continues;
         write(&mut harness, 10);
         while harness.driver.is_leader() {
             harness.tick();

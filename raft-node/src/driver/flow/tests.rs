@@ -88,10 +88,10 @@ fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
     (0..30).for_each(|id| harness.propose(id));
     appends(&mut harness);
     harness.apply();
-    harness.driver.raw.mut_store().compact(25).unwrap();
+    harness.driver.cx.raw.mut_store().compact(25).unwrap();
     harness.tick();
     heartbeat_response(&mut harness);
-    let state = harness.driver.raw.raft.prs().get(2).unwrap().state;
+    let state = harness.driver.cx.raw.raft.prs().get(2).unwrap().state;
     assert_eq!(state, ProgressState::Snapshot);
 }
 

@@ -1,9 +1,9 @@
-//! Which of raft's messages leave when. A leader replicates in parallel with its own write (Raft thesis, §10.2.1).
+//! Decides when each outgoing message is sent. A leader replicates in parallel with its own write (Raft thesis, §10.2.1).
 //!
 //! Invariant: messages keep raft's order. (etcd 3.7 reverses it, which is correct but slow.) etcd:
 //! server/etcdserver/raft.go, `processMessages`.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, mem, time::Duration};
 
 use raft::Ready;
 use transport_core::{
@@ -11,78 +11,114 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 
-use super::Driver;
-use crate::append_responses::keep_newest;
+use super::{context::Context, persistence::Persistence, snapshot_sender::SnapshotSender};
+use crate::{NodeConfig, append_responses::keep_newest};
 
-impl Driver {
-    /// Sends the messages that may leave at once. Returns those that must wait until this Ready is durable.
+/// Routes outgoing messages.
+pub(super) struct Outbox {
+    /// The leader's messages that are waiting for its term to become durable.
+    deferred: Vec<Message>,
+    heartbeats: Heartbeats,
+    /// When late heartbeats were last logged.
+    late_logged_at: Option<Duration>,
+}
+
+impl Outbox {
+    pub(super) fn new(config: &NodeConfig) -> Self {
+        Outbox {
+            deferred: Vec::new(),
+            heartbeats: Heartbeats::new(config.tick * config.heartbeat_ticks as u32),
+            late_logged_at: None,
+        }
+    }
+
+    /// Splits a Ready's messages into those that can be sent immediately, and those that must wait until the Ready is
+    /// durable. `removed` is a member whose removal is committed but not yet durable.
     ///
     /// A leader sends in parallel with its own write, once its term is durable. At a follower, only promises of
     /// durability wait. raft-rs would hold back all messages of a follower, and delay every linearizable read by an
     /// fsync.
-    pub(super) fn send(&mut self, now: Duration, ready: &mut Ready) -> Vec<Message> {
-        // The write of this Ready is not among the jobs yet.
-        let durable = self.durable().min(self.number - 1);
-        let removed = self.changes.unsynced_removal(durable);
-        let tells_removal = |m: &Message| Some(m.to) == removed && m.commit > 0;
-        let mut leaders: Vec<Message> = self.convert(ready.take_messages());
-        let mut waiting: Vec<_> = leaders.extract_if(.., |m| tells_removal(m)).collect();
-        if self.ballot.is_durable() {
-            self.dispatch(now, leaders);
-        } else {
+    pub(super) fn split(
+        &mut self,
+        cx: &mut Context,
+        ready: &mut Ready,
+        persistence: &Persistence,
+        removed: Option<u64>,
+    ) -> (Vec<Message>, Vec<Message>) {
+        let reveals_removal = |m: &Message| Some(m.to) == removed && m.commit > 0;
+        let mut immediate: Vec<Message> = cx.convert(ready.take_messages());
+        let mut waiting: Vec<_> = immediate.extract_if(.., |m| reveals_removal(m)).collect();
+        if !persistence.is_vote_durable() {
             // Only a sole voter leads before its own vote is durable. After a crash, it would lead again in the same
-            // term, but with other entries than its learners have. Heartbeats need not wait: the next tick sends new
-            // ones.
-            let unsent = leaders.into_iter();
-            let unsent = unsent.filter(|m| m.kind() != Some(MessageType::Heartbeat));
-            self.unsent.extend(unsent);
+            // term, but with different entries than its learners have. Heartbeats are dropped, because the next tick
+            // sends new ones.
+            immediate.retain(|m| m.kind() != Some(MessageType::Heartbeat));
+            self.deferred.append(&mut immediate);
         }
-        let mut free: Vec<Message> = self.convert(ready.take_persisted_messages());
-        waiting.extend(free.extract_if(.., |m| promises_durability(m) || tells_removal(m)));
-        self.dispatch(now, free);
-        waiting
+        let mut others: Vec<Message> = cx.convert(ready.take_persisted_messages());
+        waiting.extend(others.extract_if(.., |m| promises_durability(m) || reveals_removal(m)));
+        immediate.append(&mut others);
+        (immediate, waiting)
     }
 
-    /// Sends messages. Those with a snapshot go to the state machine, which adds the image.
-    pub(super) fn dispatch(&mut self, now: Duration, messages: Vec<Message>) {
-        let mut messages = self.without_removed(messages);
+    /// Sends messages. Snapshot messages go to `snapshots`, because they still need the state machine's image.
+    pub(super) fn send(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        messages: Vec<Message>,
+        snapshots: &mut SnapshotSender,
+    ) {
+        let mut messages = cx.without_removed(messages);
         keep_newest(&mut messages);
         for message in messages {
             match message.kind() {
                 Some(MessageType::Snapshot) => {
-                    self.send_snapshot(message);
+                    snapshots.send(cx, message);
                     continue;
                 }
-                Some(MessageType::Heartbeat) => self.check_heartbeat(now, MemberId(message.to)),
+                Some(MessageType::Heartbeat) => self.check_heartbeat(cx, now, MemberId(message.to)),
                 _ => {}
             }
-            self.effects.send.push(message);
+            cx.effects.send.push(message);
         }
     }
 
-    /// Drops messages to removed members.
-    pub(super) fn without_removed(&self, mut messages: Vec<Message>) -> Vec<Message> {
-        messages.retain(|message| message.to != 0 && !(self.is_removed)(MemberId(message.to)));
-        messages
+    /// Sends the messages that were waiting for the term to become durable.
+    pub(super) fn release(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        snapshots: &mut SnapshotSender,
+    ) {
+        let deferred = mem::take(&mut self.deferred);
+        self.send(cx, now, deferred, snapshots);
+    }
+
+    pub(super) fn leader_changed(&mut self, cx: &Context) {
+        if !cx.is_leader() {
+            self.deferred.clear();
+        }
+        self.heartbeats.reset();
     }
 
     /// Counts a late heartbeat, and logs late ones every ten seconds.
-    fn check_heartbeat(&mut self, now: Duration, to: MemberId) {
+    fn check_heartbeat(&mut self, cx: &Context, now: Duration, to: MemberId) {
         let Some(since) = self.heartbeats.observe(to, now) else {
             return;
         };
-        self.metrics.heartbeat_send_failures.increment(1);
+        cx.metrics.heartbeat_send_failures.increment(1);
         let is_quiet = |at| now > at && now < at + Duration::from_secs(10);
         if self.late_logged_at.is_some_and(is_quiet) {
             return;
         }
         self.late_logged_at = Some(now);
         tracing::warn!(
-            local_member_id = %self.id,
+            local_member_id = %cx.id(),
             %to,
-            heartbeat_interval = ?self.config.tick,
-            expected_duration = ?(self.config.tick * 2),
-            exceeded_duration = ?since.saturating_sub(self.config.tick * 2),
+            heartbeat_interval = ?cx.config.tick,
+            expected_duration = ?(cx.config.tick * 2),
+            exceeded_duration = ?since.saturating_sub(cx.config.tick * 2),
             "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
         );
     }
@@ -105,22 +141,22 @@ fn promises_durability(message: &Message) -> bool {
 /// When the last heartbeat was sent to each member.
 ///
 /// etcd: pkg/contention/contention.go.
-pub(crate) struct Heartbeats {
+struct Heartbeats {
     late_after: Duration,
     last: HashMap<MemberId, Duration>,
 }
 
 impl Heartbeats {
     /// A heartbeat is late after two intervals.
-    pub(super) fn new(interval: Duration) -> Self {
+    fn new(interval: Duration) -> Self {
         Heartbeats {
             late_after: interval * 2,
             last: HashMap::new(),
         }
     }
 
-    /// Leader or term changed: the next heartbeats cannot be late.
-    pub(super) fn reset(&mut self) {
+    /// Forgets earlier heartbeats, so that the first ones of a new term do not count as late.
+    fn reset(&mut self) {
         self.last.clear();
     }
 
@@ -132,7 +168,7 @@ impl Heartbeats {
 
 #[cfg(test)]
 mod tests {
-    use std::{mem, sync::Arc};
+    use std::sync::Arc;
 
     use super::*;
     use crate::{driver::harness::Harness, exchange::ApplyTask};
@@ -150,9 +186,14 @@ mod tests {
     /// The messages that are sent, and those that go to the state machine. Member 9 was removed.
     fn dispatch(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
         let mut driver = Harness::new(3).driver;
-        driver.is_removed = Arc::new(|id| id == MemberId(9));
-        driver.dispatch(Duration::ZERO, messages);
-        let effects = mem::take(&mut driver.effects);
+        driver.cx.is_removed = Arc::new(|id| id == MemberId(9));
+        driver.outbox.send(
+            &mut driver.cx,
+            Duration::ZERO,
+            messages,
+            &mut driver.snapshot_sender,
+        );
+        let effects = mem::take(&mut driver.cx.effects);
         let snapshots = effects.apply.into_iter().map(|task| match task {
             ApplyTask::Send(message) => *message,
             _ => panic!("another task"),

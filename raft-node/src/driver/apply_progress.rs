@@ -1,0 +1,110 @@
+//! Passes committed entries and leadership changes to the state machine, and tracks how far it has got.
+//!
+//! Invariant: the state machine learns that this member leads only after it has received every entry of earlier terms.
+
+use std::mem;
+
+use raft::{StateRole, eraftpb};
+
+use super::{context::Context, logger};
+use crate::{Leadership, exchange::ApplyTask, log::entry_bytes};
+
+/// The driver's view of the apply loop.
+#[derive(Default)]
+pub(super) struct ApplyProgress {
+    index: u64,
+    pending_bytes: usize,
+    leadership: Leadership,
+    /// Whether the state machine has yet to be told that this member leads.
+    unannounced: bool,
+}
+
+impl ApplyProgress {
+    pub(super) fn new(index: u64) -> Self {
+        ApplyProgress {
+            index,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the last index that the state machine has published. While a snapshot is being installed, raft's applied
+    /// index is higher.
+    pub(super) fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Returns the size of the committed entries that are not applied yet.
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.pending_bytes
+    }
+
+    /// Passes committed entries to the apply loop.
+    pub(super) fn submit(&mut self, cx: &mut Context, committed: Vec<eraftpb::Entry>) {
+        let Some(last) = committed.last() else {
+            return;
+        };
+        let is_current_term = last.term == self.leadership.term;
+        let bytes = committed.iter().map(entry_bytes).sum();
+        self.pending_bytes += bytes;
+        let entries = cx.convert(committed);
+        cx.effects.apply.push(ApplyTask::Entries { entries, bytes });
+        if is_current_term && mem::take(&mut self.unannounced) {
+            self.announce(cx, true);
+        }
+    }
+
+    /// Records that the entries up to `index` are applied. Returns whether the index has advanced.
+    pub(super) fn advance(&mut self, cx: &mut Context, index: u64, bytes: usize) -> bool {
+        self.pending_bytes = self.pending_bytes.saturating_sub(bytes);
+        let log = cx.log();
+        if index > log.committed.min(log.persisted) {
+            cx.fatal(format!(
+                "the state machine reports index {index} as applied, but only {} is committed and {} durable",
+                log.committed, log.persisted
+            ));
+            return false;
+        }
+        if index > log.applied {
+            cx.raw.advance_apply_to(index);
+        }
+        let has_advanced = index > self.index;
+        self.index = self.index.max(index);
+        has_advanced
+    }
+
+    /// Publishes a change of leader, term or role. Returns whether there was one.
+    pub(super) fn observe_leadership(&mut self, cx: &mut Context) -> bool {
+        let raft = &cx.raw.raft;
+        let is_self = raft.state == StateRole::Leader;
+        let now = Leadership {
+            leader: cx.leader(),
+            term: raft.term,
+            is_self,
+        };
+        let before = mem::replace(&mut self.leadership, now);
+        if before == now {
+            return false;
+        }
+        if now.leader.is_some() && now.leader != before.leader {
+            cx.metrics.leader_changes.increment(1);
+        }
+        let flag = |is_set| if is_set { 1.0 } else { 0.0 };
+        cx.metrics.has_leader.set(flag(now.leader.is_some()));
+        cx.metrics.is_leader.set(flag(is_self));
+        logger::leadership(cx.id(), raft.state, before, now);
+        cx.effects.leadership = Some(now);
+        let was_announced = before.is_self && !self.unannounced;
+        self.unannounced = is_self;
+        if was_announced {
+            self.announce(cx, false);
+        }
+        true
+    }
+
+    fn announce(&self, cx: &mut Context, is_leader: bool) {
+        let term = self.leadership.term;
+        cx.effects
+            .apply
+            .push(ApplyTask::Leadership { is_leader, term });
+    }
+}

@@ -1,0 +1,105 @@
+//! How a follower learns the leader's commit index.
+//!
+//! Neither raft's own commit index nor the one in a heartbeat ever exceeds the end of the follower's log. Without separate
+//! tracking, a follower that needs a snapshot but cannot store it would appear to be up to date.
+//!
+//! Invariant: a follower responds to the first append after a heartbeat, and to one that commits a configuration change.
+
+use std::mem;
+
+use raft::{
+    GetEntriesContext,
+    eraftpb::{self, EntryType},
+};
+use transport_core::raftpb::{Message, MessageType};
+
+use super::{context::Context, read_index::ReadIndex};
+use crate::admit::DropReason;
+
+/// Number of election timeouts without an update after which a follower asks for the commit index.
+const ASK_AFTER_TIMEOUTS: usize = 2;
+
+/// A follower's knowledge of the leader's commit index.
+#[derive(Default)]
+pub(super) struct LeaderCommit {
+    index: u64,
+    /// Ticks since the index was last received or requested.
+    silent_ticks: usize,
+    /// Whether a heartbeat has arrived since the last append.
+    follows_heartbeat: bool,
+}
+
+impl LeaderCommit {
+    /// Returns the highest commit index that a leader has reported.
+    pub(super) fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Records the commit index in a leader's message, even if this member cannot accept the message's entries.
+    pub(super) fn observe(
+        &mut self,
+        cx: &Context,
+        message: &Message,
+        verdict: Result<MessageType, DropReason>,
+    ) {
+        self.follows_heartbeat |= verdict == Ok(MessageType::Heartbeat);
+        let reported = match verdict {
+            Ok(MessageType::Append) | Err(DropReason::ApplyBacklog | DropReason::WalBacklog)
+                if message.kind() == Some(MessageType::Append) =>
+            {
+                message.commit
+            }
+            Ok(MessageType::ReadIndexResponse) => message.index,
+            _ => return,
+        };
+        if message.term >= cx.term() {
+            self.index = self.index.max(reported);
+            self.silent_ticks = 0;
+        }
+    }
+
+    /// Asks for the commit index if the leader has only sent heartbeats for a while.
+    pub(super) fn tick(&mut self, cx: &mut Context, reads: &mut ReadIndex) {
+        if !cx.is_following() {
+            return;
+        }
+        self.silent_ticks += 1;
+        if self.silent_ticks >= ASK_AFTER_TIMEOUTS * cx.config.election_ticks {
+            self.silent_ticks = 0;
+            cx.raw.read_index(reads.unused_context());
+        }
+    }
+
+    /// Steps an append, and drops the response if the append has only raised the commit index.
+    ///
+    /// The leader needs no such response: an entry of its own term came with an earlier append, which had one. If that was
+    /// lost, the leader asks again after a heartbeat.
+    pub(super) fn step_append(
+        &mut self,
+        cx: &mut Context,
+        append: eraftpb::Message,
+    ) -> raft::Result<()> {
+        let may_be_probe = mem::take(&mut self.follows_heartbeat);
+        let is_known = append.entries.is_empty() && append.log_term == append.term;
+        let raft = &cx.raw.raft;
+        let (before, messages) = (raft.raft_log.committed, raft.msgs.len());
+        cx.raw.step(append)?;
+        let raft = &mut cx.raw.raft;
+        let log = &raft.raft_log;
+        if may_be_probe || !is_known || log.committed == before {
+            return Ok(());
+        }
+        // A leader that removes itself waits for the commit index in the response; see `membership`.
+        let is_normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
+        let committed = log.slice(
+            before + 1,
+            log.committed + 1,
+            None,
+            GetEntriesContext::empty(false),
+        );
+        if committed.is_ok_and(|entries| entries.iter().all(is_normal)) {
+            raft.msgs.truncate(messages);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,192 @@
+//! The cluster configuration, and how committed membership changes (`ConfChange`) take effect.
+//!
+//! Once a two-member cluster has shrunk to one, the remaining member has nobody to ask what was committed. If it still
+//! counted the removed member, it could never elect a leader again.
+//!
+//! Invariants:
+//!
+//! * A change takes effect, its proposer gets a result, and a removed member learns of it, only after the commit index
+//!   that covers it is durable on this member.
+//! * A member leaves a two-member cluster only after the other member has confirmed that commit, unless the other member
+//!   runs etcd.
+//!
+//! That wait has no deadline, because nothing can be committed without the other member. If that member has completed the
+//! removal and its confirmation is lost, it rejects all connections from this one, and the transport reports that.
+
+use std::collections::VecDeque;
+
+use raft::eraftpb::{Entry, EntryType, Snapshot};
+use transport_core::raftpb::{ConfChange, ConfChangeType, ConfState, Message, MessageType};
+
+use super::context::Context;
+use crate::{
+    admit::parse_conf_change,
+    conf_change,
+    exchange::{ApplyTask, FileTask},
+};
+
+/// The applied configuration, and the progress of the latest change.
+#[derive(Default)]
+pub(super) struct Membership {
+    /// The configuration at the state machine's index. While a snapshot is being installed, raft's own is newer.
+    pub configuration: ConfState,
+    /// The index and configuration of each received snapshot that is not installed yet.
+    installing: VecDeque<(u64, ConfState)>,
+    /// The index of the latest change.
+    index: u64,
+    /// The Ready that writes its commit.
+    committed_in: u64,
+    /// The member of the newest removal, and the Ready that writes its commit.
+    removal: (u64, u64),
+    /// Set while the state machine waits for the answer.
+    waiting: Option<ConfChange>,
+    /// The highest commit index that another voter knows.
+    known: u64,
+    /// Whether the voter that acknowledged entries last runs etcd, which never reports its commit index.
+    never_confirms: bool,
+}
+
+impl Membership {
+    pub(super) fn new(configuration: &ConfState) -> Self {
+        Membership {
+            configuration: normalized(configuration),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn voters(&self) -> &[u64] {
+        &self.configuration.voters
+    }
+
+    /// Remembers the configuration in a Ready's snapshot, if there is one, until the snapshot is installed.
+    pub(super) fn observe_snapshot(&mut self, snapshot: &Snapshot) {
+        if !snapshot.is_empty() {
+            let metadata = snapshot.get_metadata();
+            let configuration = metadata.get_conf_state().clone().into();
+            self.installing.push_back((metadata.index, configuration));
+        }
+    }
+
+    pub(super) fn is_installing_snapshot(&self) -> bool {
+        !self.installing.is_empty()
+    }
+
+    /// Adopts the configurations of the snapshots up to `index`, which the state machine has installed.
+    pub(super) fn applied(&mut self, cx: &mut Context, index: u64) {
+        while let Some((at, state)) = self.installing.pop_front_if(|(at, _)| *at <= index) {
+            self.configuration = normalized(&state);
+            cx.metrics.snapshot_applying.set(0.0);
+            // The installation needed the snapshot's database file until now.
+            cx.effects.files.push(FileTask::Release(at));
+        }
+    }
+
+    /// Records configuration changes among the committed entries of the Ready `number`. Returns whether there is one;
+    /// the commit index must then be synced.
+    pub(super) fn committed(&mut self, number: u64, entries: &[Entry]) -> bool {
+        let is_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
+        for entry in entries.iter().filter(is_change) {
+            (self.index, self.committed_in) = (entry.index, number);
+            if let Some(change) = parse_conf_change(&entry.data)
+                && change.kind() == Some(ConfChangeType::RemoveNode)
+            {
+                self.removal = (change.node_id, number);
+            }
+        }
+        self.committed_in == number
+    }
+
+    /// The member whose removal is committed, but not durable with the Ready `durable`. It must not hear of that yet.
+    pub(super) fn unsynced_removal(&self, durable: u64) -> Option<u64> {
+        let (member, committed_in) = self.removal;
+        (committed_in > durable).then_some(member)
+    }
+
+    /// Whether a change waits for the disk or for another member.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Records the commit index in a received message. etcd members send none with their responses.
+    pub(super) fn received(&mut self, kind: MessageType, message: &Message) {
+        use MessageType as T;
+        let tells = matches!(
+            kind,
+            T::Append | T::Heartbeat | T::AppendResponse | T::HeartbeatResponse
+        );
+        if tells && self.voters().contains(&message.from) {
+            self.known = self.known.max(message.commit);
+            // Without an index, the response only tells of a newer term.
+            if kind == T::AppendResponse && !message.reject && message.index > 0 {
+                self.never_confirms = message.commit == 0;
+            }
+        }
+    }
+
+    /// Whether the other voter of two has nothing more to confirm.
+    fn is_confirmed(&self) -> bool {
+        self.known >= self.index || self.never_confirms
+    }
+
+    /// Queues a committed change that the state machine has validated. The state machine waits for the result.
+    pub(super) fn validated(&mut self, change: ConfChange) {
+        self.waiting = Some(change);
+    }
+
+    /// Applies the queued change if it may take effect now. `durable` is the number of the last durable Ready.
+    pub(super) fn resume(&mut self, cx: &mut Context, durable: u64) {
+        let is_durable = durable >= self.committed_in;
+        let Some(change) = self.waiting.take_if(|_| is_durable) else {
+            return;
+        };
+        if !self.leaves_one_behind(cx, &change) || self.is_confirmed() {
+            return self.configure(cx, &change);
+        }
+        self.waiting = Some(change);
+        // This member may have to lead again to tell the other one, but raft-rs does not campaign before all changes are
+        // applied. The old configuration is safe: its only majority contains the remaining member.
+        let log = &cx.raw.raft.raft_log;
+        let index = log.committed.min(log.persisted);
+        if !cx.is_leader() && index > log.applied {
+            cx.raw.advance_apply_to(index);
+        }
+    }
+
+    /// Whether this member leaves, and only one voter remains.
+    fn leaves_one_behind(&self, cx: &Context, change: &ConfChange) -> bool {
+        let voters = &self.configuration.voters;
+        let leaves =
+            change.kind() == Some(ConfChangeType::RemoveNode) && change.node_id == cx.id().0;
+        leaves && voters.len() == 2 && voters.contains(&cx.id().0)
+    }
+
+    /// Applies a change to raft, and answers the state machine.
+    fn configure(&mut self, cx: &mut Context, change: &ConfChange) {
+        let next = conf_change::next_conf_state(&self.configuration, change);
+        let pending = cx.raw.raft.raft_log.unstable_snapshot().is_some();
+        // After a snapshot was stepped, raft has the configuration of a later index already.
+        if self.installing.is_empty() && !pending {
+            match conf_change::apply(&mut cx.raw, change) {
+                Ok(state) if state == next => {}
+                Ok(state) => {
+                    cx.fatal(format!(
+                        "{change:?} changed raft's configuration to {state:?}, expected {next:?}"
+                    ));
+                    return;
+                }
+                Err(error) => {
+                    cx.fatal(error);
+                    return;
+                }
+            }
+            cx.raw.mut_store().set_conf_state(next.clone().into());
+        }
+        self.configuration = next.clone();
+        cx.effects.apply.push(ApplyTask::ConfState(next));
+    }
+}
+
+/// Returns the configuration in the form that applying a change produces, so that the two can be compared.
+fn normalized(state: &ConfState) -> ConfState {
+    conf_change::next_conf_state(state, &ConfChange::default())
+}

@@ -1,0 +1,138 @@
+//! Decides when a leader gives up leadership on its own.
+//!
+//! An *unfit* leader has a fault of its own. If it is [behind](crate::Health::Behind), its clients wait and leases do not
+//! expire. If its log must not grow, nothing is committed, and if its data is corrupt, it cannot send a snapshot. A member
+//! is only behind if the others are faster, so a cluster in which all disks hang keeps its leader.
+//!
+//! A *blocked* leader looks healthy but commits nothing. It may still be the cause, for example if the network drops its
+//! large packets, so it lets another member try.
+//!
+//! Invariants:
+//!
+//! * An unfit member does not accept leadership. A lack of commits alone does not make a member unfit.
+//! * A blocked leader steps down once, until some leader has been committing for a while.
+
+use std::{mem, time::Duration};
+
+use raft::GetEntriesContext;
+use transport_core::{
+    MemberId,
+    raftpb::{Message, MessageType},
+};
+
+use super::context::Context;
+use crate::{Health, Trouble, log::entry_bytes};
+
+/// Delay after the first attempt, in election timeouts. It doubles with each attempt that follows soon after.
+const PAUSE_TIMEOUTS: u32 = 2;
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A leader counts as working if it still commits after this many request timeouts.
+const WORKING_TIMEOUTS: u32 = 8;
+/// The throughput of a 1 Mbit/s link, which all followers may have to share.
+const SLOWEST_LINK_BYTES_PER_SECOND: u64 = 100_000;
+
+/// Limits the rate of attempts to step down, because each one briefly stops all proposals.
+#[derive(Default)]
+pub(super) struct StepDown {
+    last: Option<Attempt>,
+    /// Whether this member has forced an election while it was blocked, and whether another member has led since.
+    has_forced_election: bool,
+    has_stepped_down: bool,
+    /// The last tick at which this term's leader did not count as blocked.
+    unblocked_at: Duration,
+    /// The current term, and when it started.
+    term: (u64, Duration),
+    /// The commit index at the last tick.
+    committed: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Attempt {
+    at: Duration,
+    /// Minimum time until the next attempt.
+    pause: Duration,
+    term: u64,
+    target: u64,
+}
+
+impl StepDown {
+    /// Returns whether commits have been blocked for long enough that this member should step down if it leads.
+    pub(super) fn tick(&mut self, cx: &Context, now: Duration, health: Health) -> bool {
+        if self.term.0 != cx.term() {
+            self.term = (cx.term(), now);
+        }
+        let (age, timeout) = (now - self.term.1, cx.config.request_timeout);
+        self.has_stepped_down |= self.has_forced_election && cx.is_following();
+        let committed = cx.log().committed;
+        if mem::replace(&mut self.committed, committed) < committed
+            && age >= timeout.saturating_mul(WORKING_TIMEOUTS)
+        {
+            (self.has_forced_election, self.has_stepped_down) = (false, false);
+        }
+        if health != Health::Unwell(Trouble::NoCommits) || age < timeout {
+            self.unblocked_at = now;
+            return false;
+        }
+        !self.has_stepped_down && now >= self.unblocked_at + transmission_time(cx)
+    }
+
+    /// Records and logs an attempt, or returns false if the previous one was too recent.
+    pub(super) fn try_begin(
+        &mut self,
+        cx: &Context,
+        now: Duration,
+        target: u64,
+        reason: Trouble,
+    ) -> bool {
+        let pause = match self.last {
+            Some(last) if now < last.at + last.pause => return false,
+            Some(last) if now < last.at + last.pause * 2 => (last.pause * 2).min(PAUSE_MAX),
+            _ => cx.config.election_timeout() * PAUSE_TIMEOUTS,
+        };
+        self.last = Some(Attempt {
+            at: now,
+            pause,
+            term: cx.term(),
+            target,
+        });
+        tracing::warn!(
+            local_member_id = %cx.id(),
+            transferee = %MemberId(target),
+            %reason,
+            "this member holds up the cluster; transferring leadership"
+        );
+        true
+    }
+
+    /// Tells a follower to campaign. An ordinary transfer would first wait for the entries that are not reaching it.
+    pub(super) fn force_election(&mut self, cx: &mut Context, to: u64) {
+        self.has_forced_election = true;
+        cx.effects.send.push(Message {
+            msg_type: MessageType::TimeoutNow as i32,
+            from: cx.id().0,
+            to,
+            term: cx.term(),
+            ..Message::default()
+        });
+    }
+
+    /// Returns the target of the last attempt in `term`. If this member still leads in that term, the attempt has failed.
+    pub(super) fn failed_target(&self, term: u64) -> Option<u64> {
+        self.last
+            .filter(|last| last.term == term)
+            .map(|last| last.target)
+    }
+}
+
+/// Returns how long the next append can take on a slow link. A new leader would discard it, so it gets time to arrive.
+fn transmission_time(cx: &Context) -> Duration {
+    let (log, bytes_max) = (cx.log(), cx.config.append_bytes_max);
+    let next = log.entries(
+        log.committed + 1,
+        bytes_max,
+        GetEntriesContext::empty(false),
+    );
+    let bytes: usize = next.iter().flatten().map(entry_bytes).sum();
+    let followers = cx.raw.raft.prs().iter().skip(1).count();
+    Duration::from_secs((bytes * followers) as u64 / SLOWEST_LINK_BYTES_PER_SECOND)
+}

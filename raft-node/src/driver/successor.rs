@@ -1,0 +1,84 @@
+//! Chooses the target of a leadership transfer.
+//!
+//! Invariant: a leader steps down on its own only in favour of a voter that has all committed entries and can be elected.
+
+use std::cmp::Reverse;
+
+use transport_core::MemberId;
+
+use super::{catch_up::CatchUp, context::Context, flow::Flows, persistence::Persistence};
+
+/// A follower that has missed more heartbeats than this may have just crashed.
+const MISSED_HEARTBEATS: usize = 3;
+
+/// The leader's view of its possible successors.
+pub(super) struct Successors<'a> {
+    pub cx: &'a Context,
+    pub flows: &'a Flows,
+    pub voters: &'a [u64],
+    /// The target of a transfer that has failed in this term.
+    pub failed: Option<u64>,
+}
+
+impl Successors<'_> {
+    /// Returns the responsive voter with the most up-to-date log, preferring the fastest in a tie. `eligible` filters the
+    /// voters by ID and match index.
+    pub(super) fn best(&self, eligible: impl Fn(u64, u64) -> bool) -> Option<u64> {
+        let rank = |&(id, matched): &(u64, u64)| {
+            let missing = self.cx.log().committed.saturating_sub(matched);
+            let is_quiet =
+                self.flows.silent_ticks(id) > MISSED_HEARTBEATS * self.cx.config.heartbeat_ticks;
+            let is_doubtful = is_quiet || self.failed == Some(id);
+            (
+                missing,
+                is_doubtful,
+                Reverse(matched),
+                self.flows.latency(id),
+                id,
+            )
+        };
+        let candidates = self
+            .responsive()
+            .filter(|(id, matched)| eligible(*id, *matched));
+        candidates.min_by_key(rank).map(|(id, _)| id)
+    }
+
+    /// Chooses the successor of a leader that has a fault of its own.
+    pub(super) fn for_unfit_leader(&self, persistence: &Persistence) -> Option<u64> {
+        // The leader can vote only if it can write the vote to disk.
+        let votes = self.responsive().count() + usize::from(persistence.oldest_sync().is_none());
+        if votes < self.quorum() {
+            return None;
+        }
+        self.best(|_, matched| matched >= self.cx.log().committed)
+    }
+
+    /// Chooses the successor of a leader that cannot commit. That leader has the longest log, so it rejects the vote.
+    pub(super) fn for_blocked_leader(&self, catch_up: &CatchUp) -> Option<u64> {
+        // A follower that is catching up would have to start over.
+        let votes = self
+            .responsive()
+            .filter(|(id, _)| !catch_up.has(MemberId(*id)));
+        if votes.count() < self.quorum() {
+            return None;
+        }
+        // Choose a follower that stores no entries. If its disk is the cause, it cannot campaign.
+        self.best(|_, matched| matched == self.cx.log().committed)
+    }
+
+    fn quorum(&self) -> usize {
+        self.voters.len() / 2 + 1
+    }
+
+    /// Returns the ID and match index of each other voter that has responded within an election timeout.
+    fn responsive(&self) -> impl Iterator<Item = (u64, u64)> {
+        let members = self.cx.progress().into_iter();
+        members
+            .map(|(id, matched)| (id.0, matched))
+            .filter(|(id, _)| {
+                *id != self.cx.id().0
+                    && self.voters.contains(id)
+                    && self.flows.silent_ticks(*id) <= self.cx.config.election_ticks
+            })
+    }
+}
