@@ -43,6 +43,7 @@ mod step_down;
 mod successor;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::{
     mem,
@@ -71,6 +72,7 @@ use self::{
     snapshots::Snapshots,
     step_down::StepDown,
     successor::Successors,
+    transfer::Transfer,
 };
 pub(crate) use self::{context::Effects, snapshots::ALL_APPLIED};
 use crate::{
@@ -106,6 +108,7 @@ pub(crate) struct Driver {
 
     // Leadership.
     election: Election,
+    transfer: Transfer,
     step_down: StepDown,
 
     // Health.
@@ -143,6 +146,7 @@ impl Driver {
             snapshots: Snapshots::new(log, durable),
             snapshot_sender: SnapshotSender::default(),
             election,
+            transfer: Transfer::default(),
             step_down: StepDown::default(),
             monitor: Monitor::new(config),
             drop_log: DropLog::default(),
@@ -154,11 +158,15 @@ impl Driver {
     /// Runs the Ready loop until raft has nothing left to do.
     pub(crate) fn settle(&mut self, now: Duration) -> Effects {
         loop {
+            for proposal in self.transfer.release(&self.cx) {
+                self.message(now, proposal);
+            }
             let cx = &mut self.cx;
             self.snapshot_sender.report_unsent(cx);
             self.membership.resume(cx, self.persistence.durable());
             self.election.resume(cx, now, &self.persistence);
             self.proposer.flush(cx, now, &mut self.commits);
+            self.transfer.advance(cx, &self.flows, &mut self.commits);
             self.reads.flush(cx, now);
             self.commits.flush(cx, now);
             self.flows.flush_appends(cx, now, self.commits.announced());
@@ -223,6 +231,7 @@ impl Driver {
         let cx = &mut self.cx;
         self.election
             .tick(cx, self.monitor.health(), &self.persistence);
+        self.transfer.tick(cx);
         self.flows.tick(cx);
         self.leader_commit.tick(cx, &mut self.reads);
         self.check_health(reported);
@@ -235,7 +244,7 @@ impl Driver {
             self.apply.pending_bytes(),
             self.persistence.pending_bytes(),
         );
-        self.proposer.expire(cx, now);
+        self.proposer.tick(cx, now, self.apply.index());
         self.reads.expire(cx, now);
         self.persistence.tick(cx);
         self.snapshots.tick(cx, now);
@@ -257,9 +266,7 @@ impl Driver {
         if !self.cx.raw.raft.prs().conf().voters().contains(to.0) {
             return Err(TransferError::NotVoter(to));
         }
-        // If the successor loses contact with the other members, it has no other way to learn the commit index.
-        self.commits.announce(&self.cx);
-        self.cx.raw.transfer_leader(to.0);
+        self.transfer.begin(&mut self.cx, to.0);
         Ok(())
     }
 
@@ -279,13 +286,13 @@ impl Driver {
             _ => self.successors().for_unfit_leader(&self.persistence),
         };
         if let Some(to) = successor
-            && self.cx.raw.raft.lead_transferee.is_none()
+            && self.transfer.target(&self.cx).is_none()
             && self.step_down.try_begin(&self.cx, now, to, trouble)
         {
             self.commits.announce(&self.cx);
             match trouble {
                 Trouble::NoCommits => self.step_down.force_election(&mut self.cx, to),
-                _ => self.cx.raw.transfer_leader(to),
+                _ => self.transfer.begin(&mut self.cx, to),
             }
         }
     }
@@ -379,7 +386,7 @@ impl Driver {
 
     /// Returns whether local proposals currently stay in their queue.
     pub(crate) fn holds_proposals(&self) -> bool {
-        proposer::must_wait(&self.cx)
+        self.proposer.must_wait(&self.cx)
     }
 
     /// Returns when the next iteration must run, even if no input arrives.

@@ -42,6 +42,9 @@ transport_core::declare_metrics! {
     TICK_DELAY = Histogram Seconds "raft_node_tick_delay_seconds" [] in Buckets::Exponential(0.000_25, 2.0, 16),
         "Delay between when a Raft tick was due and when it ran.",
         "Delays close to the election timeout trigger elections; the process is starved of CPU or was paused.";
+    HELD_PROPOSAL_BYTES = Gauge Bytes "raft_node_held_proposal_bytes" [],
+        "Size of the proposals from other members that this member is holding while it transfers leadership.",
+        "It returns to 0 within an election timeout. Proposals that would take it above 16 MiB are dropped.";
     TROUBLE = Gauge Flag "raft_node_trouble" [cause],
         "1 while this member has a fault with the given cause, 0 otherwise.",
         "1 indicates a full or stalled disk, a corrupt database, or that entries are not being applied or committed.";
@@ -71,6 +74,7 @@ pub(crate) struct Metrics {
     pub read_indexes_failed: Counter,
     pub slow_read_indexes: Counter,
     pub snapshot_applying: Gauge,
+    pub held_proposal_bytes: Gauge,
     pub tick_delay: Histogram,
     behind: Gauge,
     troubles: [Gauge; Trouble::ALL.len()],
@@ -102,6 +106,7 @@ impl Metrics {
             read_indexes_failed: counter(READ_INDEXES_FAILED),
             slow_read_indexes: counter(SLOW_READ_INDEXES),
             snapshot_applying: gauge(SNAPSHOT_APPLYING),
+            held_proposal_bytes: gauge(HELD_PROPOSAL_BYTES),
             tick_delay: TICK_DELAY.histogram(recorder, &[]),
             behind: gauge(BEHIND),
             troubles: std::array::from_fn(|at| {

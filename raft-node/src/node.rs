@@ -280,6 +280,8 @@ impl<R: Send + 'static> Node<R> {
 
     /// Starts transferring leadership to `to`. Only the leader can do this, and the transfer is aborted after one
     /// election timeout. Watch [`leadership`](Node::leadership) for the outcome.
+    ///
+    /// Proposals on all members wait until the transfer has succeeded or failed.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), TransferError> {
         let (reply, waiting) = oneshot::channel();
         self.event(Event::Transfer { to, reply });

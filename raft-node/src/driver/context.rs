@@ -89,6 +89,11 @@ impl Context {
         self.leader().is_some_and(|leader| leader != self.id())
     }
 
+    /// Returns whether raft would append or forward a proposal. It drops them without a leader and during a transfer.
+    pub(super) fn accepts_proposals(&self) -> bool {
+        self.leader().is_some() && self.raw.raft.lead_transferee.is_none()
+    }
+
     /// Returns each member's match index, or nothing if this member is not the leader.
     pub(super) fn progress(&self) -> Vec<(MemberId, u64)> {
         if !self.is_leader() {

@@ -29,6 +29,8 @@ use crate::{
 const FIRST_APPENDS: u64 = 4;
 /// The smoothed time of an acknowledgement covers about this many of them.
 const SMOOTHING: u32 = 8;
+/// A follower that has missed more heartbeats than this may have just crashed.
+const MISSED_HEARTBEATS: usize = 3;
 
 /// The leader's flow control state for the current term.
 #[derive(Default)]
@@ -81,6 +83,11 @@ impl Flows {
     /// Ticks since a follower has answered.
     pub(super) fn silent_ticks(&self, id: u64) -> usize {
         self.by_id.get(&id).map_or(0, |flow| flow.silent_ticks)
+    }
+
+    /// Returns whether a follower is unreachable or has missed several heartbeats.
+    pub(super) fn is_quiet(&self, cx: &Context, id: u64) -> bool {
+        self.silent_ticks(id) > MISSED_HEARTBEATS * cx.config.heartbeat_ticks
     }
 
     /// How long a follower takes to store entries, with the round trip. Without a measurement it comes last.

@@ -25,6 +25,8 @@ pub(super) struct Harness {
     pub files: Vec<FileTask>,
     pub durable: Arc<AtomicU64>,
     pub trouble: Option<Trouble>,
+    /// Whether the other members immediately respond to the announcement of a transfer.
+    pub echoes_announcements: bool,
 }
 
 impl Harness {
@@ -79,6 +81,7 @@ impl Harness {
             files: Vec::new(),
             durable,
             trouble: None,
+            echoes_announcements: true,
         }
     }
 
@@ -100,6 +103,20 @@ impl Harness {
         }
         self.failed.extend(effects.failed_proposals);
         self.reads.extend(effects.confirmed_reads);
+        let is_announcement = |m: &Message| {
+            m.kind() == Some(MessageType::Heartbeat) && m.context == transfer::ANNOUNCEMENT
+        };
+        if self.echoes_announcements
+            && let Some(at) = self.sent.iter().position(is_announcement)
+        {
+            let Message {
+                to, term, context, ..
+            } = self.sent.remove(at);
+            self.receive(Message {
+                context,
+                ..from(to, MessageType::HeartbeatResponse, term)
+            });
+        }
     }
 
     pub(super) fn tick(&mut self) {

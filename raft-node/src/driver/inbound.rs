@@ -8,7 +8,9 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 
-use super::{Driver, lost_log, proposer::append_as_leader, read_index::Origin};
+use super::{
+    Driver, lost_log, proposer::append_as_leader, read_index::Origin, transfer::ANNOUNCEMENT,
+};
 use crate::admit::{self, DropReason, View};
 
 /// Smaller payloads are copied, because a slice keeps the whole receive buffer in memory.
@@ -73,6 +75,18 @@ impl Driver {
             _ => {}
         }
         let cx = &mut self.cx;
+        match kind {
+            MessageType::Propose if self.transfer.is_holding(cx) => {
+                return self.transfer.hold(cx, message);
+            }
+            MessageType::Heartbeat if message.context == ANNOUNCEMENT => {
+                self.proposer.transfer_announced(cx, message.term)
+            }
+            MessageType::HeartbeatResponse if message.context == ANNOUNCEMENT => {
+                self.transfer.acknowledged(&message)
+            }
+            _ => {}
+        }
         let Ok(mut message) = raft::eraftpb::Message::try_from(message) else {
             return cx.metrics.message_dropped(DropReason::UnknownType);
         };

@@ -18,6 +18,14 @@ pub(super) struct Proposer {
     pub queue: ProposalQueue,
     appended: Appended,
     forwarded: Forwarded,
+    transfer: Option<AnnouncedTransfer>,
+}
+
+/// A leadership transfer that another member has announced. Raft abandons a transfer after one election timeout.
+#[derive(Clone, Copy)]
+struct AnnouncedTransfer {
+    term: u64,
+    ticks_left: usize,
 }
 
 impl Proposer {
@@ -28,12 +36,28 @@ impl Proposer {
         }
         let outdated = self.queue.refuse(cx.is_leader().then_some(cx.term()));
         fail(cx, outdated, &ProposeError::TermOver);
-        while !self.queue.is_empty() && !must_wait(cx) {
+        while !self.queue.is_empty() && !self.must_wait(cx) {
             let proposals = self.queue.take_message();
             let ids: Vec<u64> = proposals.iter().map(|p| p.id).collect();
             if let Err(error) = self.propose_now(cx, now, proposals, &ids, commits) {
                 fail(cx, ids, &error);
             }
+        }
+    }
+
+    /// Returns whether proposals must stay queued, because there is no leader or leadership is being transferred.
+    pub(super) fn must_wait(&self, cx: &Context) -> bool {
+        let is_announced = self
+            .transfer
+            .is_some_and(|transfer| transfer.term == cx.term());
+        !is_removed_leader(cx) && (is_announced || !cx.accepts_proposals())
+    }
+
+    /// Stops forwarding proposals to the leader of `term`, which is about to transfer leadership.
+    pub(super) fn transfer_announced(&mut self, cx: &Context, term: u64) {
+        if self.transfer.is_none_or(|known| known.term <= term) {
+            let ticks_left = cx.config.election_ticks;
+            self.transfer = Some(AnnouncedTransfer { term, ticks_left });
         }
     }
 
@@ -99,8 +123,13 @@ impl Proposer {
     }
 
     /// Fails the proposals that were forwarded in an earlier term than that of the entry at `applied`. They are most likely
-    /// lost, so their clients should not have to wait for a timeout.
+    /// lost, so their clients should not have to wait for a timeout. They must never be resent, because they may still be
+    /// in transit to a member that forwards them.
     pub(super) fn fail_lost(&mut self, cx: &mut Context, applied: u64) {
+        if self.transfer.is_some() {
+            // The old leader may be holding them.
+            return;
+        }
         let term = cx.raw.store().term_at(applied).unwrap_or_default();
         fail(
             cx,
@@ -109,18 +138,19 @@ impl Proposer {
         );
     }
 
-    /// Fails the proposals that have been queued for longer than the request timeout.
-    pub(super) fn expire(&mut self, cx: &mut Context, now: Duration) {
+    /// Expires an announced transfer, and fails the proposals that have been queued for longer than the request timeout.
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Duration, applied: u64) {
+        if let Some(transfer) = &mut self.transfer {
+            transfer.ticks_left -= 1;
+            if transfer.ticks_left == 0 {
+                self.transfer = None;
+                self.fail_lost(cx, applied);
+            }
+        }
         let since = now.saturating_sub(cx.config.request_timeout);
         self.forwarded.forget(since);
         fail(cx, self.queue.expire(since), &ProposeError::NoLeader);
     }
-}
-
-/// Returns whether raft would drop a proposal, because there is no leader or leadership is being transferred.
-pub(super) fn must_wait(cx: &Context) -> bool {
-    let is_transferring = cx.is_leader() && cx.raw.raft.lead_transferee.is_some();
-    !is_removed_leader(cx) && (cx.leader().is_none() || is_transferring)
 }
 
 fn is_removed_leader(cx: &Context) -> bool {

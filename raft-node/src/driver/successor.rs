@@ -8,9 +8,6 @@ use transport_core::MemberId;
 
 use super::{catch_up::CatchUp, context::Context, flow::Flows, persistence::Persistence};
 
-/// A follower that has missed more heartbeats than this may have just crashed.
-const MISSED_HEARTBEATS: usize = 3;
-
 /// The leader's view of its possible successors.
 pub(super) struct Successors<'a> {
     pub cx: &'a Context,
@@ -26,9 +23,7 @@ impl Successors<'_> {
     pub(super) fn best(&self, eligible: impl Fn(u64, u64) -> bool) -> Option<u64> {
         let rank = |&(id, matched): &(u64, u64)| {
             let missing = self.cx.log().committed.saturating_sub(matched);
-            let is_quiet =
-                self.flows.silent_ticks(id) > MISSED_HEARTBEATS * self.cx.config.heartbeat_ticks;
-            let is_doubtful = is_quiet || self.failed == Some(id);
+            let is_doubtful = self.flows.is_quiet(self.cx, id) || self.failed == Some(id);
             (
                 missing,
                 is_doubtful,

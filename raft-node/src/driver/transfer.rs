@@ -1,0 +1,172 @@
+//! Leadership transfer (Raft thesis, §3.10) without lost proposals.
+//!
+//! Raft drops the proposals that reach a leader during a transfer, and their origin cannot resend them, because it has no
+//! proof that they were dropped. Two measures prevent that loss. The leader first *announces* the transfer in a heartbeat,
+//! which makes followers queue their proposals, and waits for their responses. It then *holds* any proposals that still
+//! arrive, for example from etcd members, and passes them on when the transfer has succeeded or failed.
+//!
+//! Invariants:
+//!
+//! * A held proposal is released at most once, and in the order of arrival.
+//! * No proposal is held for more than one election timeout, and the held proposals never exceed [`HELD_BYTES_MAX`].
+//! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals.
+
+use std::{collections::VecDeque, mem};
+
+use bytes::Bytes;
+use raft::eraftpb;
+use transport_core::{lane::footprint, raftpb::Message};
+
+use super::{commits::CommitNotifier, context::Context, flow::Flows};
+use crate::admit::DropReason;
+
+/// The heartbeat context that announces a transfer. Every Raft implementation echoes a context without interpreting it.
+pub(super) const ANNOUNCEMENT: &[u8] = b"leadership transfer";
+/// How long to wait for the responses to an announcement. A heartbeat interval is meant to cover a round trip.
+const ANNOUNCE_HEARTBEATS: usize = 3;
+/// Maximum total size of the held proposals. They are forwarded together, so they should fit into the transport's queue.
+const HELD_BYTES_MAX: usize = 16 << 20;
+
+/// The old leader's side of a transfer.
+#[derive(Default)]
+pub(super) struct Transfer {
+    state: State,
+    ticks: usize,
+    /// Forwarded proposals, each with the tick at which it expires.
+    held: VecDeque<(usize, Message)>,
+    held_bytes: usize,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Idle,
+    /// The leader still accepts proposals. A follower responds after it has sent its last one, so when nobody is `awaited`
+    /// any more, they are normally all in the log that the successor inherits.
+    Announcing {
+        to: u64,
+        term: u64,
+        awaited: Vec<u64>,
+        until: usize,
+    },
+    /// Raft drops proposals, because it is transferring leadership or the election is in progress.
+    Transferring,
+}
+
+impl Transfer {
+    /// Starts a transfer to the voter `to`, which replaces any other. This member must be the leader.
+    pub(super) fn begin(&mut self, cx: &mut Context, to: u64) {
+        let (from, term) = (cx.id().0, cx.term());
+        if self.target(cx) == Some(to) {
+            return;
+        }
+        cx.raw.raft.abort_leader_transfer();
+        self.state = State::Idle;
+        if to == from {
+            return;
+        }
+        let members = cx.progress().into_iter().map(|(id, _)| id.0);
+        let awaited: Vec<u64> = members.filter(|id| *id != from).collect();
+        for &follower in &awaited {
+            let mut heartbeat = eraftpb::Message::default();
+            heartbeat.set_msg_type(eraftpb::MessageType::MsgHeartbeat);
+            (heartbeat.from, heartbeat.to, heartbeat.term) = (from, follower, term);
+            heartbeat.context = Bytes::from_static(ANNOUNCEMENT);
+            cx.raw.raft.msgs.push(heartbeat);
+        }
+        let until = self.ticks + ANNOUNCE_HEARTBEATS * cx.config.heartbeat_ticks;
+        self.state = State::Announcing {
+            to,
+            term,
+            awaited,
+            until,
+        };
+    }
+
+    /// Returns the member to which this leader is transferring leadership.
+    pub(super) fn target(&self, cx: &Context) -> Option<u64> {
+        match self.state {
+            State::Announcing { to, .. } => Some(to),
+            _ => cx.raw.raft.lead_transferee,
+        }
+    }
+
+    /// Records a follower's response to the announcement.
+    pub(super) fn acknowledged(&mut self, response: &Message) {
+        if let State::Announcing { term, awaited, .. } = &mut self.state
+            && response.term == *term
+        {
+            awaited.retain(|id| *id != response.from);
+        }
+    }
+
+    /// Moves to the next state, if it is due.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Context,
+        flows: &Flows,
+        commits: &mut CommitNotifier,
+    ) {
+        match &self.state {
+            State::Announcing { term, .. } if !cx.is_leader() || cx.term() != *term => {
+                self.state = State::Idle
+            }
+            State::Announcing {
+                to, awaited, until, ..
+            } if self.ticks >= *until || awaited.iter().all(|id| flows.is_quiet(cx, *id)) => {
+                // If the successor loses contact with the other members, it has no other way to learn the commit index.
+                commits.announce(cx);
+                cx.raw.transfer_leader(*to);
+                self.state = State::Transferring;
+            }
+            State::Transferring if cx.accepts_proposals() => self.state = State::Idle,
+            _ => {}
+        }
+    }
+
+    /// Returns whether an incoming proposal must be passed to [`hold`](Self::hold) instead of raft.
+    pub(super) fn is_holding(&self, cx: &Context) -> bool {
+        !self.held.is_empty()
+            || (matches!(self.state, State::Transferring) && !cx.accepts_proposals())
+    }
+
+    /// Holds a forwarded proposal, or drops it if too many are held.
+    pub(super) fn hold(&mut self, cx: &Context, proposal: Message) {
+        let bytes = self.held_bytes + footprint(&proposal);
+        if bytes > HELD_BYTES_MAX {
+            return cx.metrics.message_dropped(DropReason::ProposalDropped);
+        }
+        self.set_held_bytes(cx, bytes);
+        self.held
+            .push_back((self.ticks + cx.config.election_ticks, proposal));
+    }
+
+    /// Returns the held proposals if raft accepts proposals again. It will append them, or forward them to the new leader.
+    pub(super) fn release(&mut self, cx: &Context) -> Vec<Message> {
+        if self.held.is_empty() || !cx.accepts_proposals() {
+            return Vec::new();
+        }
+        self.set_held_bytes(cx, 0);
+        let held = mem::take(&mut self.held).into_iter();
+        held.map(|(_, proposal)| proposal).collect()
+    }
+
+    /// Drops expired proposals. Call this after raft's tick, so that a transfer that times out releases them instead.
+    pub(super) fn tick(&mut self, cx: &Context) {
+        self.ticks += 1;
+        while !cx.accepts_proposals()
+            && let Some((_, expired)) = self.held.pop_front_if(|(at, _)| *at <= self.ticks)
+        {
+            self.set_held_bytes(cx, self.held_bytes - footprint(&expired));
+            cx.metrics.message_dropped(DropReason::ProposalDropped);
+        }
+    }
+
+    fn set_held_bytes(&mut self, cx: &Context, bytes: usize) {
+        self.held_bytes = bytes;
+        cx.metrics.held_proposal_bytes.set(bytes as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,188 @@
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use transport_core::{
+    MemberId,
+    raftpb::{Entry, MessageType as T},
+};
+
+use super::*;
+use crate::{
+    ProposeError,
+    driver::harness::{Harness, append, from},
+    exchange::Event,
+};
+
+/// The term in which the harness leads.
+const TERM: u64 = 2;
+
+fn forwarded(data: impl Into<Bytes>) -> Message {
+    let entry = Entry {
+        data: data.into(),
+        ..Entry::default()
+    };
+    Message {
+        entries: vec![entry],
+        ..from(3, T::Propose, 0)
+    }
+}
+
+fn announcement(peer: u64, kind: T) -> Message {
+    Message {
+        context: ANNOUNCEMENT.into(),
+        ..from(peer, kind, TERM)
+    }
+}
+
+/// A leader that has begun a transfer to member 2.
+fn leader(followers_respond: bool) -> Harness {
+    let mut harness = Harness::new(3).lead();
+    harness.echoes_announcements = followers_respond;
+    harness.driver.transfer(MemberId(2)).unwrap();
+    harness.settle();
+    harness
+}
+
+fn vote_for_successor(harness: &mut Harness) {
+    harness.receive(Message {
+        index: harness.driver.status().last_index,
+        log_term: TERM,
+        context: "CampaignTransfer".into(),
+        ..from(2, T::RequestVote, TERM + 1)
+    });
+}
+
+#[test]
+fn proposals_sent_before_the_announcement_reach_the_successor() {
+    let mut harness = leader(false);
+    harness.receive(announcement(2, T::HeartbeatResponse));
+    harness.receive(forwarded("a"));
+    harness.acknowledge(2, 3);
+    assert_eq!(harness.sent(T::TimeoutNow), []);
+    harness.receive(announcement(3, T::HeartbeatResponse));
+    assert_eq!(harness.sent(T::TimeoutNow).len(), 1);
+    assert_eq!(harness.driver.status().last_index, 3);
+}
+
+#[test]
+fn a_follower_that_does_not_respond_delays_the_transfer_only_briefly() {
+    let mut silent = leader(false);
+    (0..ANNOUNCE_HEARTBEATS).for_each(|_| silent.tick());
+    assert_eq!(silent.sent(T::TimeoutNow).len(), 1);
+
+    let mut down = leader(false);
+    down.receive(announcement(2, T::HeartbeatResponse));
+    down.event(Event::Unreachable(MemberId(3)));
+    assert_eq!(down.sent(T::TimeoutNow).len(), 1);
+}
+
+#[test]
+fn late_proposals_are_forwarded_to_the_new_leader() {
+    let mut harness = leader(true);
+    harness.receive(forwarded("a"));
+    vote_for_successor(&mut harness);
+    harness.receive(forwarded("b"));
+    harness.receive(from(2, T::Heartbeat, TERM + 1));
+    let expected = ["a", "b"].map(|data| Message {
+        to: 2,
+        ..forwarded(data)
+    });
+    assert_eq!(harness.sent(T::Propose), expected);
+    assert_eq!(harness.driver.status().last_index, 2);
+}
+
+#[test]
+fn a_failed_transfer_appends_the_held_proposals() {
+    let mut harness = leader(true);
+    harness.receive(forwarded("a"));
+    for _ in 0..10 {
+        assert_eq!(harness.driver.status().last_index, 2);
+        harness.tick();
+    }
+    assert_eq!(harness.driver.status().last_index, 3);
+}
+
+#[test]
+fn held_proposals_are_bounded_in_size_and_age() {
+    let mut harness = leader(true);
+    vote_for_successor(&mut harness);
+    let large = Bytes::from(vec![0; HELD_BYTES_MAX / 4]);
+    (0..10).for_each(|_| harness.receive(forwarded(large.clone())));
+    assert_eq!(harness.driver.transfer.held.len(), 3);
+    (0..10).for_each(|_| harness.tick());
+    assert_eq!(harness.driver.transfer.held_bytes, 0);
+    harness.receive(from(2, T::Heartbeat, TERM + 1));
+    assert_eq!(harness.sent(T::Propose), []);
+}
+
+#[test]
+fn every_proposal_leaves_at_most_once_in_order_and_in_time() {
+    for seed in 0..300 {
+        let (mut harness, mut random) = (leader(seed % 2 == 0), SmallRng::seed_from_u64(seed));
+        let (mut arrivals, mut last) = (Vec::new(), None);
+        for _ in 0..100 {
+            match random.random_range(0..40) {
+                0 => vote_for_successor(&mut harness),
+                1 => harness.receive(from(2, T::Heartbeat, TERM + 1)),
+                2..4 => drop(
+                    harness
+                        .driver
+                        .transfer(MemberId(random.random_range(1..=3))),
+                ),
+                4..10 => harness.receive(from(3, T::HeartbeatResponse, TERM)),
+                10..25 => harness.tick(),
+                _ => {
+                    harness.receive(forwarded(vec![arrivals.len() as u8]));
+                    arrivals.push(harness.now);
+                }
+            }
+            let relayed = harness.sent(T::Propose).into_iter().flat_map(|m| m.entries);
+            let appended = harness.jobs.iter().flat_map(|job| job.entries.clone());
+            for number in appended.chain(relayed).map(|entry| entry.data[0]) {
+                assert!(last.replace(number) < Some(number), "seed {seed}");
+                let age = harness.now - arrivals[usize::from(number)];
+                assert!(
+                    age <= harness.driver.cx.config.election_timeout(),
+                    "seed {seed}"
+                );
+            }
+            harness.persist();
+        }
+    }
+}
+
+#[test]
+fn a_follower_queues_proposals_until_the_transfer_succeeds_or_times_out() {
+    for (leader, term, ticks) in [(3, TERM + 1, 1), (2, TERM, 10)] {
+        let mut harness = Harness::new(3);
+        harness.receive(announcement(2, T::Heartbeat));
+        assert_eq!(harness.sent(T::HeartbeatResponse)[0].context, ANNOUNCEMENT);
+        harness.propose(1);
+        for _ in 0..ticks {
+            assert_eq!(harness.sent(T::Propose), []);
+            harness.receive(from(leader, T::Heartbeat, term));
+            harness.tick();
+        }
+        assert_eq!(harness.sent(T::Propose)[0].to, leader);
+    }
+}
+
+#[test]
+fn a_follower_waits_for_a_proposal_that_may_be_held_but_never_resends_it() {
+    let mut harness = Harness::new(3);
+    harness.receive(from(2, T::Heartbeat, TERM));
+    harness.propose(1);
+    harness.receive(announcement(2, T::Heartbeat));
+    harness.receive(Message {
+        from: 3,
+        commit: 2,
+        ..append(TERM + 1, 1, 1, 1)
+    });
+    harness.persist();
+    harness.apply();
+    for _ in 0..10 {
+        assert_eq!(harness.failed, []);
+        harness.receive(from(3, T::Heartbeat, TERM + 1));
+        harness.tick();
+    }
+    assert_eq!(harness.failed, [(1, ProposeError::LeaderLost)]);
+    assert_eq!(harness.sent(T::Propose).len(), 1);
+}
