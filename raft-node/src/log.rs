@@ -12,7 +12,7 @@ use raft::{
 };
 
 /// Memory overhead of an entry in addition to its payload, in bytes.
-pub(crate) const ENTRY_BYTES: usize = 64;
+pub(crate) const ENTRY_BYTES: usize = size_of::<Entry>();
 /// Compaction shrinks the ring buffer if less than `1 / SLACK_SHARE` of its capacity is in use.
 const SLACK_SHARE: usize = 4;
 
@@ -270,7 +270,10 @@ mod tests {
         log.append(&[entry(6, 3, 10), entry(7, 3, 10)])
             .expect("fits");
         assert_eq!((log.last(), log.term_at(6)), (7, Some(3)));
-        assert_eq!(log.bytes(), 2 * 164 + 2 * 74);
+        assert_eq!(
+            log.bytes(),
+            2 * (ENTRY_BYTES + 100) + 2 * (ENTRY_BYTES + 10)
+        );
         assert!(log.append(&[entry(9, 3, 0)]).is_err());
         assert!(log.append(&[entry(3, 3, 0)]).is_err());
         log.append(&[]).expect("nothing");
@@ -280,7 +283,7 @@ mod tests {
     fn reads_are_limited_in_bytes_but_never_empty() {
         let log = log();
         assert_eq!(indexes(&log, 4, 9, u64::MAX), [4, 5, 6, 7, 8]);
-        assert_eq!(indexes(&log, 5, 9, 2 * 164), [5, 6]);
+        assert_eq!(indexes(&log, 5, 9, 2 * (ENTRY_BYTES as u64 + 100)), [5, 6]);
         assert_eq!(indexes(&log, 5, 9, 0), [5]);
     }
 
@@ -292,7 +295,7 @@ mod tests {
             (log.first(), log.term_at(6), log.term_at(5)),
             (7, Some(2), None)
         );
-        assert_eq!(log.bytes(), 2 * 164);
+        assert_eq!(log.bytes(), 2 * (ENTRY_BYTES + 100));
         log.compact(2).expect("long gone");
         assert!(log.compact(9).is_err());
         log.restore((20, 4));
@@ -313,7 +316,7 @@ mod tests {
     fn the_catch_up_tail_is_limited_in_entries_and_bytes() {
         let log = log();
         assert_eq!(log.catch_up_from(8, 2, u64::MAX), 6);
-        assert_eq!(log.catch_up_from(8, 100, 3 * 164), 5);
+        assert_eq!(log.catch_up_from(8, 100, 3 * (ENTRY_BYTES as u64 + 100)), 5);
         assert_eq!(log.catch_up_from(8, 100, 10), 8);
         assert_eq!(log.catch_up_from(8, 100, u64::MAX), 3);
     }
