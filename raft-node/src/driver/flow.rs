@@ -58,6 +58,8 @@ struct Flow {
     is_unreachable: bool,
     /// Ticks since the follower's last response, or `usize::MAX` after a lost message.
     silent_ticks: usize,
+    /// Whether its last heartbeat response reported entries that are waiting for its disk.
+    is_syncing: bool,
     /// Whether it got an append in this tick.
     is_served: bool,
     /// Whether it needs an append even if there are no entries for it.
@@ -90,6 +92,11 @@ impl Flows {
         self.silent_ticks(id) > MISSED_HEARTBEATS * cx.config.heartbeat_ticks
     }
 
+    /// Returns whether a follower has received entries that are still waiting for its disk.
+    pub(super) fn is_syncing(&self, id: u64) -> bool {
+        self.by_id.get(&id).is_some_and(|flow| flow.is_syncing)
+    }
+
     /// How long a follower takes to store entries, with the round trip. Without a measurement it comes last.
     pub(super) fn latency(&self, id: u64) -> Duration {
         let latency = self.by_id.get(&id).and_then(|flow| flow.latency);
@@ -108,6 +115,7 @@ impl Flows {
         flow.silent_ticks = 0;
         match kind {
             MessageType::HeartbeatResponse => {
+                flow.is_syncing = message.index > progress.matched;
                 let is_in_doubt = progress.matched < last_index || flow.is_unreachable;
                 flow.is_due |= is_in_doubt && !flow.is_served;
             }

@@ -71,11 +71,17 @@ impl Outbox {
     ) {
         let mut messages = cx.without_removed(messages);
         keep_newest(&mut messages);
-        for message in messages {
+        for mut message in messages {
             match message.kind() {
                 Some(MessageType::Snapshot) => {
                     snapshots.send(cx, message);
                     continue;
+                }
+                // This lets the leader tell a slow disk from lost entries. Raft itself ignores the field.
+                Some(MessageType::HeartbeatResponse)
+                    if cx.log().persisted < cx.log().last_index() =>
+                {
+                    message.index = cx.log().last_index();
                 }
                 Some(MessageType::Heartbeat) => self.check_heartbeat(cx, now, MemberId(message.to)),
                 _ => {}

@@ -232,7 +232,7 @@ fn gives_way_at(harness: &mut Harness, answering: &[u64]) -> Option<(u64, u64)> 
 }
 
 #[test]
-fn a_leader_that_commits_nothing_gives_way_once_until_a_leader_works() {
+fn a_leader_that_commits_nothing_steps_down_with_exponential_backoff() {
     assert_eq!(
         gives_way_at(&mut Harness::new(3).lead(), &[2]),
         None,
@@ -241,14 +241,12 @@ fn a_leader_that_commits_nothing_gives_way_once_until_a_leader_works() {
     let mut harness = Harness::new(3).lead();
     assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some((71, 2)));
 
-    let term = harness.driver.status().term;
-    harness.receive(from(2, MessageType::Heartbeat, term + 1));
-    let mut harness = harness.lead();
-    assert_eq!(
-        gives_way_at(&mut harness, &[2, 3]),
-        None,
-        "it has not helped"
-    );
+    for expected in [140, 280, 560] {
+        let term = harness.driver.status().term;
+        harness.receive(from(2, MessageType::Heartbeat, term + 1));
+        harness = harness.lead();
+        assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some((expected, 2)));
+    }
 
     harness.acknowledge(3, harness.driver.status().last_index);
     harness.apply();
@@ -262,6 +260,39 @@ fn a_working_minority_is_not_asked_to_take_over_from_a_leader_that_commits_nothi
     harness.acknowledge(2, harness.driver.status().last_index);
     let asked = gives_way_at(&mut harness, &[2, 3, 4, 5]);
     assert_eq!(asked, Some((71, 3)));
+}
+
+#[test]
+fn a_blocked_leader_asks_only_a_follower_that_can_win() {
+    let mut harness = Harness::new(5).lead();
+    harness.propose(2);
+    harness.acknowledge(4, harness.driver.status().last_index);
+    // Member 5 is down, and member 4 would not vote for a shorter log.
+    assert_eq!(gives_way_at(&mut harness, &[2, 3, 4]), Some((71, 4)));
+}
+
+#[test]
+fn a_leader_stays_while_its_followers_are_waiting_for_their_disks() {
+    let mut follower = Harness::new(3);
+    follower.receive(append(2, 1, 1, 2));
+    follower.receive(from(2, MessageType::Heartbeat, 2));
+    let response = follower.sent(MessageType::HeartbeatResponse).remove(0);
+
+    let mut leader = Harness::new(3).lead();
+    leader.propose(1);
+    for from in [2, 3].repeat(200) {
+        leader.persist();
+        leader.receive(Message {
+            from,
+            ..response.clone()
+        });
+        leader.tick();
+    }
+    assert_eq!(
+        leader.driver.monitor.health(),
+        Health::Unwell(Trouble::NoCommits)
+    );
+    assert_eq!(leader.sent(MessageType::TimeoutNow), []);
 }
 
 #[test]

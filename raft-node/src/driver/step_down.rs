@@ -10,7 +10,8 @@
 //! Invariants:
 //!
 //! * An unfit member does not accept leadership. A lack of commits alone does not make a member unfit.
-//! * A blocked leader steps down once, until some leader has been committing for a while.
+//! * A blocked leader always steps down eventually if another member can be elected. Each time that does not help, it waits
+//!   twice as long.
 
 use std::{mem, time::Duration};
 
@@ -28,6 +29,8 @@ const PAUSE_TIMEOUTS: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A leader counts as working if it still commits after this many request timeouts.
 const WORKING_TIMEOUTS: u32 = 8;
+/// Maximum number of times that a blocked leader doubles its wait. With the default timeouts, it then waits four minutes.
+const DOUBLINGS_MAX: u32 = 5;
 /// The throughput of a 1 Mbit/s link, which all followers may have to share.
 const SLOWEST_LINK_BYTES_PER_SECOND: u64 = 100_000;
 
@@ -35,9 +38,10 @@ const SLOWEST_LINK_BYTES_PER_SECOND: u64 = 100_000;
 #[derive(Default)]
 pub(super) struct StepDown {
     last: Option<Attempt>,
-    /// Whether this member has forced an election while it was blocked, and whether another member has led since.
+    /// Whether this member has forced an election and has not followed another leader since.
     has_forced_election: bool,
-    has_stepped_down: bool,
+    /// How often this member has stepped down for a lack of commits since a leader last worked.
+    doublings: u32,
     /// The last tick at which this term's leader did not count as blocked.
     unblocked_at: Duration,
     /// The current term, and when it started.
@@ -62,18 +66,22 @@ impl StepDown {
             self.term = (cx.term(), now);
         }
         let (age, timeout) = (now - self.term.1, cx.config.request_timeout);
-        self.has_stepped_down |= self.has_forced_election && cx.is_following();
+        if cx.is_following() && mem::take(&mut self.has_forced_election) {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        }
         let committed = cx.log().committed;
         if mem::replace(&mut self.committed, committed) < committed
             && age >= timeout.saturating_mul(WORKING_TIMEOUTS)
         {
-            (self.has_forced_election, self.has_stepped_down) = (false, false);
+            (self.has_forced_election, self.doublings) = (false, 0);
         }
         if health != Health::Unwell(Trouble::NoCommits) || age < timeout {
             self.unblocked_at = now;
             return false;
         }
-        !self.has_stepped_down && now >= self.unblocked_at + transmission_time(cx)
+        // It took one timeout to detect the fault.
+        let backoff = timeout.saturating_mul((1 << self.doublings) - 1);
+        now - self.unblocked_at >= backoff.saturating_add(transmission_time(cx))
     }
 
     /// Records and logs an attempt, or returns false if the previous one was too recent.

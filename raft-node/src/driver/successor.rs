@@ -50,15 +50,16 @@ impl Successors<'_> {
 
     /// Chooses the successor of a leader that cannot commit. That leader has the longest log, so it rejects the vote.
     pub(super) fn for_blocked_leader(&self, catch_up: &CatchUp) -> Option<u64> {
-        // A follower that is catching up would have to start over.
-        let votes = self
-            .responsive()
-            .filter(|(id, _)| !catch_up.has(MemberId(*id)));
-        if votes.count() < self.quorum() {
-            return None;
-        }
-        // Choose a follower that stores no entries. If its disk is the cause, it cannot campaign.
-        self.best(|_, matched| matched == self.cx.log().committed)
+        // A follower that is catching up would have to start over. One that is waiting for its disk does receive entries,
+        // so another leader would not help it, and it could not store its vote.
+        let can_vote = |id| !catch_up.has(MemberId(id)) && !self.flows.is_syncing(id);
+        let voters = self.responsive().filter(|(id, _)| can_vote(*id));
+        let mut logs: Vec<u64> = voters.map(|(_, matched)| matched).collect();
+        logs.sort_unstable();
+        // Voters reject a candidate whose log is shorter than theirs. Choose the shortest log that can still win: etcd
+        // members do not report a slow disk, but if that is what holds this one back, it cannot campaign either.
+        let needed = self.cx.log().committed.max(*logs.get(self.quorum() - 1)?);
+        self.best(|id, matched| can_vote(id) && matched == needed)
     }
 
     fn quorum(&self) -> usize {
