@@ -19,6 +19,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
 };
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
     entry,
@@ -115,6 +116,7 @@ impl<S: Application> Replica<S> {
     ///
     /// Commands are blocked while `read` runs, so keep it short.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+        let _request = self.begin_request()?;
         let deadline = self.deadline();
         while let Err(kind) = self.catch_up(deadline).await {
             self.pause_after(kind.into(), deadline).await?;
@@ -209,13 +211,20 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Stops this member without removing it from the cluster. A leader transfers leadership first. On return, the
-    /// state has been dropped and the directory and port are released. This waits for the disk and the application,
-    /// with no timeout.
+    /// Stops this member without removing it from the cluster. A leader transfers leadership first. Commands and
+    /// reads in progress then get up to an election timeout to finish. New ones fail with [`ErrorKind::Ended`] and are not
+    /// applied, so it is safe to send them to another member.
+    ///
+    /// On return, the state has been dropped and the directory and port are released. This waits for the disk and the
+    /// application, with no timeout.
     ///
     /// Returns an error if the member failed, either earlier or during shutdown.
     pub async fn stop(&self) -> Result<(), Error> {
         self.step_down().await;
+        // The supervisor takes it from here, so that the stop completes even if this future is dropped.
+        self.running.requests.close();
+        self.running.stopping.cancel();
+        self.ended().await;
         self.close().await
     }
 
@@ -234,6 +243,7 @@ impl<S: Application> Replica<S> {
     }
 
     async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
+        let _request = self.begin_request()?;
         let (node, deadline) = (&self.running.node, self.deadline());
         // All attempts use the same request ID, so that a response to any attempt completes the call.
         let request = self.running.shared.request_id();
@@ -391,6 +401,17 @@ impl<S: Application> Replica<S> {
             error.causes = self.members().iter().filter_map(cause).collect();
         }
         error
+    }
+
+    /// Registers a request that a graceful stop must wait for.
+    fn begin_request(&self) -> Result<TaskTrackerToken, ErrorKind> {
+        // Register before checking, so that a concurrent stop either waits for the request or rejects it.
+        let request = self.running.requests.token();
+        if self.running.requests.is_closed() {
+            self.check_running()?;
+            return Err(ErrorKind::Ended(Ended::Stopped));
+        }
+        Ok(request)
     }
 
     fn check_running(&self) -> Result<(), ErrorKind> {

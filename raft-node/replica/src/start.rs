@@ -288,6 +288,8 @@ impl<S: Application> Opened<S> {
             metrics,
             snapshots,
             has_lost_data: false.into(),
+            requests: Default::default(),
+            stopping: CancellationToken::new(),
             closed: CancellationToken::new(),
         })
     }

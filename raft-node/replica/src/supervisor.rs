@@ -16,7 +16,7 @@ use std::{
 use futures_util::FutureExt;
 use raft_node::{Damage, FatalError, Health, MemberId, Node, Role, Trouble};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     directory::{self, Tombstone},
@@ -48,6 +48,10 @@ pub(crate) struct Running<S: Application> {
     pub snapshots: Snapshots,
     /// Set once the log is known to be inconsistent with the cluster.
     pub has_lost_data: AtomicBool,
+    /// The commands and linearizable reads in progress. A graceful stop closes it, which rejects new ones.
+    pub requests: TaskTracker,
+    /// Cancelled when a graceful stop starts to wait for `requests`.
+    pub stopping: CancellationToken,
     /// Cancelled when the files and the port are closed.
     pub closed: CancellationToken,
 }
@@ -112,6 +116,7 @@ impl<S: Application> Running<S> {
                 other => return Ended::Failed(other.to_string()),
             },
             ended = self.shared.ended() => return ended,
+            () = self.drained() => return Ended::Stopped,
             _ = self.peers.critical_error() => return Ended::Removed,
             refusal = refused => match refusal {
                 StartError::LostData(reason) => reason,
@@ -138,6 +143,12 @@ impl<S: Application> Running<S> {
         // Fails only if the runtime is shutting down.
         let _ = noted.await;
         Ended::Failed(lost)
+    }
+
+    /// Waits for a graceful stop, and then for the requests in progress. Without a quorum, they would not finish.
+    async fn drained(&self) {
+        self.stopping.cancelled().await;
+        let _ = timeout(self.settings.election_timeout, self.requests.wait()).await;
     }
 
     /// Fetches reports from the URLs of the other members for which `chosen` returns true.
