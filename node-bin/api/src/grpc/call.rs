@@ -168,7 +168,9 @@ impl<B: ServerBackend> Services<B> {
             return Err(error);
         }
         let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
-        let interrupted = self.interruptions.of_stream(rule, &caller, backend, pause);
+        let interrupted = self
+            .interruptions
+            .of_stream(method, &caller, backend, pause);
         let account = (traffic == Traffic::Events).then(|| caller.account().clone());
         let run = |responses| {
             let service = serve(caller, responses);

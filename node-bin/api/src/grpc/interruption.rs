@@ -9,10 +9,16 @@ use parking_lot::Mutex;
 use raft_node::Trouble;
 use tokio_util::sync::CancellationToken;
 
-use super::{caller::Caller, error::ServerError};
+use super::{caller::Caller, error::ServerError, metrics::MethodMetrics};
 
 /// Number of consecutive checks without a leader after which a stream that requires a leader is closed.
 const LEADERLESS_MAX: u32 = 3;
+/// The streams that a shutdown does not interrupt, because clients would report that as a failed request. Like unary RPCs,
+/// they may finish within the shutdown deadline.
+const DRAINED_STREAMS: [&str; 2] = [
+    "/etcdserverpb.KV/RangeStream",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+];
 
 /// Notifies long-running RPCs when they must terminate.
 pub(super) struct Interruptions {
@@ -78,13 +84,17 @@ impl Interruptions {
     /// Resolves when a stream must be closed even though neither its client nor its handler has finished.
     pub(super) fn of_stream<B: ServerBackend>(
         self: &Arc<Self>,
-        rule: WhenBehind,
+        method: &MethodMetrics,
         caller: &Caller,
         backend: Arc<B>,
         election_timeout: Duration,
     ) -> impl Future<Output = ServerError> + Send + use<B> {
         let (deadline, requires_leader) = (caller.deadline(), caller.requires_leader());
-        let ended = self.ended(rule);
+        let ended = self.ended(method.properties.when_behind);
+        let drains = DRAINED_STREAMS.contains(&method.path);
+        let ended = async move {
+            Some(ended.await).filter(|error| !drains || *error != ServerError::Stopped)
+        };
         async move {
             let expired = async {
                 match deadline {
@@ -93,7 +103,7 @@ impl Interruptions {
                 }
             };
             tokio::select! {
-                error = ended => error,
+                Some(error) = ended => error,
                 () = expired => ServerError::DeadlineExceeded,
                 () = leader_lost(&*backend, election_timeout), if requires_leader => ServerError::NoLeader,
             }

@@ -16,9 +16,10 @@ use kvstore::{
     quota::LEASE_COST,
 };
 use node_member::{backend::ServerBackend, error::MemberError};
+use tokio::time::{Instant, sleep_until};
 
 use super::{
-    error::Result,
+    error::{Result, ServerError},
     outcome::completed,
     services::Call,
     stream::{Requests, Responses},
@@ -50,16 +51,31 @@ impl<B: ServerBackend> Call<'_, B> {
         completed!(self.backend, response, LeaseRevoke)
     }
 
-    /// Renews leases until the client closes the stream.
+    /// Renews leases until the client closes the stream. A shutdown closes it only between renewals.
     pub async fn lease_keep_alive(
         &self,
         mut requests: Requests<LeaseKeepAliveRequest>,
         responses: Responses<LeaseKeepAliveResponse>,
     ) -> Result<()> {
-        while let Some(request) =
-            self.on_stream("receive", "lease-keepalive", requests.next().await)?
-        {
-            let LeaseKeepAliveRequest { id } = request;
+        let stop = self.services.stop.child_token();
+        // clientv3's `KeepAliveOnce` does not retry if its stream is closed, so a new stream gets time for one request.
+        let mut grace = Some(Instant::now() + self.services.options.election_timeout);
+        loop {
+            let stopped = async {
+                stop.cancelled().await;
+                if let Some(until) = grace {
+                    sleep_until(until).await;
+                }
+            };
+            let next = tokio::select! {
+                biased;
+                () = stopped => return Err(ServerError::Stopped),
+                next = requests.next() => self.on_stream("receive", "lease-keepalive", next)?,
+            };
+            let Some(request @ LeaseKeepAliveRequest { id }) = next else {
+                return Ok(());
+            };
+            grace = None;
             self.check_renewal(id).await?;
             // Read the revision before renewing, so that a successful renewal is never reported with a revision at
             // which the lease had already expired.
@@ -74,7 +90,6 @@ impl<B: ServerBackend> Call<'_, B> {
                 .send(&LeaseKeepAliveResponse { header, id, ttl })
                 .await?;
         }
-        Ok(())
     }
 
     /// Checks that the client may renew a lease, which requires write permission on all of the lease's keys.

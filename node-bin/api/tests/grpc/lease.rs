@@ -1,6 +1,6 @@
 //! Tests of the Lease service.
 
-use futures_util::{FutureExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use kvstore::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
@@ -127,6 +127,20 @@ async fn renewals_are_answered_in_order_even_for_unknown_leases() {
     // The client sends no more requests.
     drop(requests);
     assert_eq!(next().await, None);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_shutdown_closes_a_renewal_stream_between_renewals() {
+    let (server, client) = Server::with_client().await;
+    client.grant(5, 100).await.unwrap();
+    let requests = stream::iter([LeaseKeepAliveRequest { id: 5 }]).chain(stream::pending());
+    let renewals = client.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
+    let mut renewals = renewals.await.unwrap();
+    server.stop.cancel();
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 100);
+    let closed = renewals.message().await.unwrap_err();
+    assert_eq!(closed.message(), "etcdserver: server stopped");
     server.stop().await;
 }
 
