@@ -8,18 +8,21 @@
 
 mod cursor;
 mod plan;
+mod rows;
 mod sorted;
 #[cfg(test)]
 mod tests;
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
+pub use self::rows::LocatedRows;
 use self::{
     cursor::{Cursor, RowRef},
     plan::Planner,
+    rows::write_rows,
 };
 use super::{
     deferred::{Deferred, ReadPin},
@@ -137,47 +140,76 @@ impl Answer {
     /// Returns `Compacted` if the response has taken too long to read, or `Backend` if the store is corrupt. The
     /// response cannot be resumed after an error.
     pub fn read(&mut self, bytes: usize, to: &mut Vec<u8>) -> Result<(), ApplyError> {
+        self.advance(bytes, to, false).map(drop)
+    }
+
+    /// Like [`read`](Self::read), but if the chunk reaches a long range, it ends with rows that are only located. The
+    /// caller must copy them to `to`.
+    #[doc(hidden)]
+    pub fn locate(
+        &mut self,
+        bytes: usize,
+        to: &mut Vec<u8>,
+    ) -> Result<Option<LocatedRows>, ApplyError> {
+        self.advance(bytes, to, true)
+    }
+
+    fn advance(
+        &mut self,
+        bytes: usize,
+        to: &mut Vec<u8>,
+        defers: bool,
+    ) -> Result<Option<LocatedRows>, ApplyError> {
         let (begin, bytes) = (to.len(), bytes.max(1));
         if self.bytes_left <= bytes as u64 {
             to.reserve_exact(self.bytes_left as usize);
         }
-        self.hold.with_view(&Pace::default(), |view| {
+        let located = self.hold.with_view(&Pace::default(), |view| {
             let mut room = bytes;
             while room > 0
                 && let Some(part) = self.parts.front_mut()
             {
-                room = room.saturating_sub(part.read(view, room, to)?);
+                let (work, located) = part.read(view, room, to)?;
+                room = room.saturating_sub(work);
                 if part.is_done() {
                     self.parts.pop_front();
+                }
+                match located {
+                    Some(rows) if defers => return Ok(Some(rows)),
+                    Some(rows) => rows.copy(to)?,
+                    None => {}
                 }
                 if to.len() == begin {
                     room = bytes;
                 }
             }
-            Ok(())
+            Ok(None)
         })?;
-        let left = self.bytes_left.checked_sub((to.len() - begin) as u64);
+        let rows = located.iter().flat_map(|located| &located.rows);
+        let end = to.len() + rows.map(|row| field_len(row.len())).sum::<usize>();
+        let left = self.bytes_left.checked_sub((end - begin) as u64);
         let left = left.filter(|left| (*left == 0) == self.parts.is_empty());
         let changed = || ApplyError::Backend("an answer differs from its length".into());
         self.bytes_left = left.ok_or_else(changed)?;
-        Ok(())
+        Ok(located)
     }
 }
 
 impl Part {
-    /// Appends about `room` bytes, and returns the amount of work done, measured in bytes.
+    /// Advances by about `room` bytes, and returns the amount of work done, measured in bytes. The rows of a long range are
+    /// returned; everything else is appended to `to`.
     fn read(
         &mut self,
         view: &ReadView<'_>,
         room: usize,
         to: &mut Vec<u8>,
-    ) -> Result<usize, ApplyError> {
-        match self {
+    ) -> Result<(usize, Option<LocatedRows>), ApplyError> {
+        let (field, rows, is_few, work) = match self {
             Part::Encoded(bytes) => {
                 let len = room.min(bytes.len());
                 to.extend_from_slice(&bytes[..len]);
                 bytes.advance(len);
-                Ok(len)
+                return Ok((len, None));
             }
             Part::Scanned(field, cursor) => {
                 let batch = cursor.next(view, room)?;
@@ -186,11 +218,10 @@ impl Part {
                     for found in &batch.found {
                         batch.write_head(*field, found, to);
                     }
-                } else {
-                    let rows: Vec<RowRef> = batch.found.iter().map(|found| found.row).collect();
-                    write_rows(view, *field, &rows, batch.is_few, to)?;
+                    return Ok((batch.work, None));
                 }
-                Ok(batch.work)
+                let rows: Vec<RowRef> = batch.found.iter().map(|found| found.row).collect();
+                (*field, rows, batch.is_few, batch.work)
             }
             Part::Listed(field, rows, is_few) => {
                 let (mut batch, mut work) = (Vec::new(), 0);
@@ -200,10 +231,18 @@ impl Part {
                     work += field_len(row.len());
                     batch.push(row);
                 }
-                write_rows(view, *field, &batch, *is_few, to)?;
-                Ok(work)
+                (*field, batch, *is_few, work)
             }
+        };
+        if is_few || rows.is_empty() {
+            let revisions = rows.iter().map(RowRef::revision);
+            write_rows(field, &rows, to, |visit| {
+                view.each_put(revisions, true, visit)
+            })?;
+            return Ok((work, None));
         }
+        let state = view.shared_read_state();
+        Ok((work, Some(LocatedRows { state, field, rows })))
     }
 
     fn is_done(&self) -> bool {
@@ -213,47 +252,6 @@ impl Part {
             Part::Listed(_, rows, _) => rows.is_empty(),
         }
     }
-}
-
-/// Appends rows as protobuf fields. Rows are read in backend order, and each is written directly to its final offset.
-fn write_rows(
-    view: &ReadView<'_>,
-    field: u8,
-    rows: &[RowRef],
-    cached: bool,
-    to: &mut Vec<u8>,
-) -> Result<(), ApplyError> {
-    let (mut begins, mut end) = (Vec::with_capacity(rows.len()), to.len());
-    for row in rows {
-        begins.push(end);
-        end += field_len(row.len());
-    }
-    to.reserve(end - to.len());
-    let revisions = rows.iter().map(RowRef::revision);
-    view.each_put(revisions, cached, &mut |place, found| {
-        let (row, found) = (rows[place], found.as_slice());
-        if found.len() != row.len() {
-            let revision = row.revision();
-            let text = format!("row {revision} has another length than the index says");
-            return Err(ApplyError::Backend(text));
-        }
-        match to.get_mut(begins[place]..).filter(|gap| !gap.is_empty()) {
-            Some(mut gap) => write_field(field, found, &mut gap),
-            None => {
-                // Leave a gap for rows that come earlier in the response but have not been read yet. There are no such
-                // rows if the keys were written in ascending order.
-                to.resize(begins[place], 0);
-                write_field(field, found, to);
-            }
-        }
-        Ok(())
-    })
-}
-
-fn write_field(field: u8, bytes: &[u8], to: &mut impl BufMut) {
-    to.put_u8(field);
-    encode_varint(bytes.len() as u64, to);
-    to.put_slice(bytes);
 }
 
 /// Encodes the tag and length prefix of a field that holds `len` bytes.

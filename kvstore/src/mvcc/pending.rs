@@ -77,6 +77,15 @@ impl Chunk {
     }
 }
 
+/// The callback of [`ReadState::each_put`].
+pub(super) type VisitPut<'a> = dyn FnMut(usize, FoundRow<'_>) -> Result<(), ApplyError> + 'a;
+
+pub(super) fn missing(revision: Revision) -> ApplyError {
+    ApplyError::Backend(format!(
+        "row {revision} is in the index, but not in the store"
+    ))
+}
+
 /// A backend view together with the rows that are newer than the view.
 pub(crate) struct ReadState {
     pub view: Arc<dyn View>,
@@ -99,25 +108,56 @@ impl ReadState {
         Ok(found.map_err(|error| self.corruption.note(error))?)
     }
 
-    /// Reads the rows at `revisions`, which must be in ascending order, from the backend view. Calls `visit` with the
-    /// index and the value of each row that exists.
-    pub(crate) fn each_stored(
+    /// Reads the row at each of these revisions, and calls `visit` with the number that accompanies it. The rows are
+    /// visited in backend order, so that each page is read only once.
+    pub(super) fn each_put(
         &self,
-        revisions: impl Iterator<Item = Revision>,
-        mut visit: impl FnMut(usize, &[u8]) -> Result<(), ApplyError>,
+        mut wanted: Vec<(Revision, usize)>,
+        visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
-        let keys: Vec<_> = revisions.map(Revision::row_key).collect();
+        wanted.sort_unstable();
+        let (stored, pending) =
+            wanted.split_at(wanted.partition_point(|(at, _)| at.main <= self.flushed));
+        if !stored.is_empty() {
+            self.each_stored(stored, visit)?;
+        }
+        pending.iter().try_for_each(|&(revision, place)| {
+            let row = self.pending(revision).ok_or_else(|| missing(revision))?;
+            visit(place, FoundRow::Shared(&row.value))
+        })
+    }
+
+    fn each_stored(
+        &self,
+        wanted: &[(Revision, usize)],
+        visit: &mut VisitPut<'_>,
+    ) -> Result<(), ApplyError> {
+        let keys: Vec<_> = wanted
+            .iter()
+            .map(|(revision, _)| revision.row_key())
+            .collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let mut outcome = Ok(());
+        let (mut next, mut outcome) = (0, Ok(()));
         let read = self.view.get_each(Bucket::Key, &keys, &mut |index, value| {
-            outcome = visit(index, value);
+            if index != next {
+                return ControlFlow::Break(());
+            }
+            next += 1;
+            outcome = visit(wanted[index].1, FoundRow::Borrowed(value));
             match outcome {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(_) => ControlFlow::Break(()),
             }
         });
         read.map_err(|error| self.corruption.note(error))?;
-        outcome
+        outcome?;
+        let Some((revision, _)) = wanted.get(next) else {
+            return Ok(());
+        };
+        // A row is missing. If that is because its key is corrupt, a scan reports the corruption.
+        let ignore = &mut |_, _: FoundRow<'_>| Ok(ControlFlow::Continue(()));
+        self.each_row(revision.main - 1, revision.main, ignore)?;
+        Err(missing(*revision))
     }
 
     /// Decodes the `KeyValue` in the row at `revision`.

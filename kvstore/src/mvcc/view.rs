@@ -14,7 +14,7 @@ use super::{
     interval::KeyInterval,
     keyspace::Keyspace,
     names::NameRef,
-    pending::{FoundRow, ReadState},
+    pending::{FoundRow, ReadState, VisitPut, missing},
     revision::Revision,
     row::RowHead,
 };
@@ -48,8 +48,6 @@ pub(super) const CACHED_READ_ROWS: usize = 64;
 /// Number of keys scanned between cancellation checks ([`Pace`]). Each scanned key counts as `KEY_BYTES` bytes read.
 const KEYS_AT_ONCE: usize = 64;
 pub(super) const KEY_BYTES: usize = 64;
-/// Two rows are fetched in a single backend lookup if they are at most this far apart, counting main and sub revisions.
-const GAP_MAX: i64 = 8;
 /// Number of rows to read at a time when a key's create revision, version or lease is not available from the index.
 const ROWS_AT_ONCE: usize = 1024;
 
@@ -147,6 +145,10 @@ impl<'k> ReadView<'k> {
 
     pub(crate) fn read_state(&self) -> &ReadState {
         &self.read_state
+    }
+
+    pub(super) fn shared_read_state(&self) -> Arc<ReadState> {
+        Arc::clone(&self.read_state)
     }
 
     /// Resolves a requested revision to the revision to read, and checks that it is available.
@@ -348,51 +350,20 @@ impl<'k> ReadView<'k> {
                 None => missing.push((revision, place)),
             }
         }
-        // The backend is ordered by revision, so sorting ensures that each page is read only once.
-        missing.sort_unstable();
-        let stored = missing.partition_point(|(at, _)| at.main <= self.read_state.flushed);
-        let (stored, pending) = missing.split_at(stored);
-        let runs = stored.chunk_by(|a, b| is_near(a.0, b.0));
-        for run in runs.chain(pending.chunks(1)) {
-            if let [(revision, place)] = run {
-                visit(*place, FoundRow::Shared(&self.row(*revision, cached)?))?;
-            } else {
-                self.each_of_run(run, cached, &mut visit)?;
-            }
+        let is_stored =
+            |(revision, _): &(Revision, usize)| revision.main <= self.read_state.flushed;
+        if missing.iter().any(is_stored) {
+            self.check_may_wait()?;
         }
-        Ok(())
-    }
-
-    /// Reads the rows in `run`, whose revisions are close together, with a single backend lookup.
-    fn each_of_run(
-        &self,
-        run: &[(Revision, usize)],
-        cached: bool,
-        visit: &mut VisitPut<'_>,
-    ) -> Result<(), ApplyError> {
-        self.check_may_wait()?;
-        let (revisions, mut next) = (run.iter().map(|(revision, _)| *revision), 0);
-        self.read_state.each_stored(revisions, |index, value| {
-            if index != next {
-                return Ok(());
-            }
-            next += 1;
-            let (revision, place) = run[index];
-            if !cached {
-                return visit(place, FoundRow::Borrowed(value));
-            }
-            let row = Bytes::copy_from_slice(value);
+        if !cached {
+            return self.read_state.each_put(missing, &mut visit);
+        }
+        let wanted = missing.iter().map(|(revision, _)| *revision).zip(0..);
+        self.read_state.each_put(wanted.collect(), &mut |at, row| {
+            let ((revision, place), row) = (missing[at], row.to_bytes());
             self.keyspace.cache.insert(revision, row.clone());
             visit(place, FoundRow::Shared(&row))
-        })?;
-        let Some((revision, _)) = run.get(next) else {
-            return Ok(());
-        };
-        // A row is missing. If that is because its key is corrupt, a scan reports the corruption.
-        let ignore = &mut |_, _: FoundRow<'_>| Ok(ControlFlow::Continue(()));
-        self.read_state
-            .each_row(revision.main - 1, revision.main, ignore)?;
-        Err(missing(*revision))
+        })
     }
 
     fn fetch(&self, revision: Revision, cached: bool) -> Result<KeyValue, ApplyError> {
@@ -421,23 +392,6 @@ impl<'k> ReadView<'k> {
         }
         Ok(value)
     }
-}
-
-/// Returns whether two changes are probably only a few rows apart.
-fn is_near(earlier: Revision, later: Revision) -> bool {
-    match later.main - earlier.main {
-        0 => i64::from(later.sub - earlier.sub) <= GAP_MAX,
-        revisions => revisions + i64::from(later.sub) <= GAP_MAX,
-    }
-}
-
-/// The callback of [`ReadView::each_put`].
-type VisitPut<'a> = dyn FnMut(usize, FoundRow<'_>) -> Result<(), ApplyError> + 'a;
-
-fn missing(revision: Revision) -> ApplyError {
-    ApplyError::Backend(format!(
-        "row {revision} is in the index, but not in the store"
-    ))
 }
 
 /// Counts the keys of a scan, and stops it at the limit or on cancellation.

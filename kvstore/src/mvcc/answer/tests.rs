@@ -86,7 +86,12 @@ impl Member {
         while answer.bytes_left() > 0 {
             disturb(self);
             let before = sent.len();
-            answer.read(size, &mut sent).unwrap();
+            if before % 2 == 0 {
+                answer.read(size, &mut sent).unwrap();
+            } else if let Some(rows) = answer.locate(size, &mut sent).unwrap() {
+                disturb(self);
+                rows.copy(&mut sent).unwrap();
+            }
             assert!(sent.len() > before);
         }
         assert_eq!(sent.len() as u64, length);
