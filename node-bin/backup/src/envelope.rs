@@ -7,7 +7,9 @@
 use std::{
     fs::File,
     io::{self, BufRead, BufReader, Read, Write},
+    panic::resume_unwind,
     path::Path,
+    thread,
 };
 
 use age::{DecryptError, Decryptor, Encryptor, Identity, Recipient, pq, x25519};
@@ -64,12 +66,20 @@ impl Recipients {
         let mut compress = |to: &mut dyn Write| {
             // Use the fastest level, because the member is also serving clients.
             let header = GzBuilder::new().filename(name.to_string());
-            let mut gzip = header.write(to, Compression::fast());
-            io::copy(
-                &mut BufReader::with_capacity(BUFFER_BYTES, &mut *content),
-                &mut gzip,
-            )?;
-            gzip.finish().map(drop)
+            let mut gzip = header.write(Vec::new(), Compression::fast());
+            let mut chunk = Vec::new();
+            while content.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
+                // Segments keep their priority, because they determine how much a disaster loses.
+                if matches!(name, Name::Base(..)) && chunk.len() == CHUNK_BYTES {
+                    at_low_priority(|| gzip.write_all(&chunk))?;
+                } else {
+                    gzip.write_all(&chunk)?;
+                }
+                to.write_all(gzip.get_ref())?;
+                gzip.get_mut().clear();
+                chunk.clear();
+            }
+            to.write_all(&gzip.finish()?)
         };
         if self.0.is_empty() {
             return compress(to);
@@ -79,6 +89,22 @@ impl Recipients {
         compress(&mut encrypted)?;
         encrypted.finish().map(drop)
     }
+}
+
+/// Number of bytes that are compressed at a time. This takes about a hundred times as long as starting a thread.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Runs `work` on a low-priority thread. The calling thread must keep its priority, because uploading can spawn threads.
+fn at_low_priority(work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+    thread::scope(|scope| {
+        let bulk = thread::Builder::new()
+            .name("bulk".into())
+            .spawn_scoped(scope, || {
+                node_host::threads::lower_priority();
+                work()
+            });
+        bulk?.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
 }
 
 /// A set of age private keys.

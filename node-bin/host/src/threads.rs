@@ -1,9 +1,9 @@
-//! The number of cores that thread pools and per-core buffers are sized for.
+//! The sizes and scheduling priorities of thread pools.
 //!
 //! Every thread has a stack and an allocator cache, and every core adds buffers for reads in progress. A container with
 //! a small memory limit and no CPU limit sees all cores of its node, so sizing by cores alone would exhaust its memory.
 
-use std::thread::available_parallelism;
+use std::{env, fs, thread::available_parallelism};
 
 use crate::memory;
 
@@ -12,6 +12,34 @@ use crate::memory;
 const MEMORY_PER_CORE: u64 = 128 << 20;
 /// A low memory limit never reduces the core count below this, so that one long read cannot occupy every thread.
 const CORES_MIN: usize = 2;
+/// How much bulk work raises a thread's nice value. At 10, the thread gets a tenth of a normal thread's share of a busy
+/// core. At 19, lists were slower than etcd's next to busy processes.
+const BULK_NICENESS: i32 = 10;
+
+/// Lowers the calling thread's scheduling priority for bulk work. This does nothing except on Linux, because other
+/// systems would apply it to the whole process.
+///
+/// The change cannot be undone without privileges, and new threads inherit it. The thread must therefore be dedicated to
+/// bulk work and must not spawn others.
+#[doc(hidden)]
+pub fn lower_priority() {
+    if cfg!(target_os = "linux") && may_set_priority() {
+        // If the call is rejected, the work runs at normal priority.
+        let _ = rustix::process::nice(BULK_NICENESS);
+    }
+}
+
+/// Returns whether it is safe to try `setpriority`. systemd kills a service that makes a filtered system call, and many
+/// hardened units filter this one (`~@resources`). A process cannot inspect its filter, so such a unit has to opt in.
+fn may_set_priority() -> bool {
+    let is_unfiltered = || {
+        fs::read_to_string("/proc/self/status").is_ok_and(|status| status.contains("\nSeccomp:\t0"))
+    };
+    match env::var_os("NODE_BIN_SETPRIORITY") {
+        Some(setting) => setting == "true",
+        None => env::var_os("INVOCATION_ID").is_none() || is_unfiltered(),
+    }
+}
 
 /// The available cores, or fewer if the memory limit is low. Reads files in `/proc` and `/sys`.
 pub fn cores() -> usize {

@@ -45,11 +45,12 @@ const SHORT_READ_BYTES: usize = 1 << 20;
 
 /// A runtime for long computations. Dropping it does not wait for them.
 pub struct Offload {
-    /// `None` if the threads belong to another runtime.
-    runtime: Option<Runtime>,
+    /// Empty if the threads belong to another runtime.
+    runtimes: Vec<Runtime>,
     /// Permits for long reads. They also limit the memory of concurrent reads.
     long_reads: Arc<Semaphore>,
     disk: DiskThreads,
+    bulk: DiskThreads,
     converters: Converters,
 }
 
@@ -68,25 +69,41 @@ impl Offload {
             )
             .enable_time()
             .build()?;
-        Ok(Offload::on(runtime.handle().clone(), Some(runtime)))
+        // Only this runtime's blocking pool is used. Its threads are spawned by the threads that submit work.
+        let bulk = Builder::new_current_thread()
+            .thread_name("bulk")
+            .max_blocking_threads(cores)
+            .on_thread_start(node_host::threads::lower_priority)
+            .build()?;
+        Ok(Offload::on(
+            runtime.handle().clone(),
+            bulk.handle().clone(),
+            vec![runtime, bulk],
+        ))
     }
 
     /// Runs offloaded work on the current runtime instead of a separate one. This is for tests in simulated time,
     /// because tokio's paused clock only waits for the threads of its own runtime.
     #[doc(hidden)]
     pub fn on_current_runtime() -> Offload {
-        Offload::on(Handle::current(), None)
+        Offload::on(Handle::current(), Handle::current(), Vec::new())
     }
 
-    fn on(handle: Handle, runtime: Option<Runtime>) -> Offload {
+    fn on(handle: Handle, bulk: Handle, runtimes: Vec<Runtime>) -> Offload {
         let cores = node_host::threads::cores();
         Offload {
             converters: Converters::new(handle.clone(), cores.div_ceil(2)),
+            bulk: DiskThreads {
+                pool: bulk,
+                runtime: handle.clone(),
+                permits: Arc::new(Semaphore::new(cores)),
+            },
             disk: DiskThreads {
+                pool: handle.clone(),
                 runtime: handle,
                 permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
             },
-            runtime,
+            runtimes,
             long_reads: Arc::new(Semaphore::new(cores.div_ceil(2))),
         }
     }
@@ -116,6 +133,13 @@ impl Offload {
     /// The threads that may wait for the disk.
     pub fn disk(&self) -> &DiskThreads {
         &self.disk
+    }
+
+    /// Like [`disk`](Self::disk), but these threads have a low scheduling priority. Their work must not spawn threads, or
+    /// take a lock that writes need.
+    #[doc(hidden)]
+    pub fn bulk(&self) -> &DiskThreads {
+        &self.bulk
     }
 
     /// The threads that convert large messages to and from JSON.
@@ -172,6 +196,9 @@ impl Offload {
 /// The offload threads that may wait for the disk. Cheap to clone.
 #[derive(Clone)]
 pub struct DiskThreads {
+    /// Runs the work.
+    pool: Handle,
+    /// Runs the tasks that wait for a permit.
     runtime: Handle,
     permits: Arc<Semaphore>,
 }
@@ -188,10 +215,10 @@ impl DiskThreads {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let (runtime, permits) = (self.runtime.clone(), Arc::clone(&self.permits));
+        let (pool, permits) = (self.pool.clone(), Arc::clone(&self.permits));
         // The thread owns the permit, because it may stay blocked after the request is cancelled.
         let start = move |permit: OwnedSemaphorePermit| {
-            joined(runtime.spawn_blocking(move || {
+            joined(pool.spawn_blocking(move || {
                 let _permit = permit;
                 work()
             }))
@@ -230,7 +257,7 @@ impl DiskThreads {
 
 impl Drop for Offload {
     fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
+        for runtime in self.runtimes.drain(..) {
             runtime.shutdown_background();
         }
     }
@@ -432,6 +459,25 @@ mod tests {
         let _ = timeout(pause, join_all(&mut paused_short)).await;
         drop(taken);
         assert_eq!(timeout(DEADLINE, long()).await, Ok(Ok(4)));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn only_bulk_work_has_a_lower_priority() {
+        let niceness = || {
+            let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            let mut fields = stat.rsplit_once(") ").unwrap().1.split(' ');
+            fields.nth(16).unwrap().parse::<i32>().unwrap()
+        };
+        let (offload, normal) = (Offload::start().unwrap(), niceness());
+        let both = |_| async {
+            let bulk = offload.bulk().try_run(niceness).await.unwrap();
+            (bulk, offload.disk().try_run(niceness).await.unwrap())
+        };
+        assert_eq!(
+            join_all((0..50).map(both)).await,
+            [((normal + 10).min(19), normal); 50]
+        );
     }
 
     #[tokio::test]

@@ -2,6 +2,10 @@
 //!
 //! Invariant: a chunk is read only on demand, and only on a thread that may block on disk I/O. During the read, the
 //! connection holds both a permit to read from the store and a memory permit for the chunk.
+//!
+//! Most of a long range's cost is in copying its rows, which runs at a low priority so that writes go first. Finding the
+//! rows takes the key index's lock, so that step runs at normal priority: a thread that is preempted while it holds the
+//! lock stalls every write.
 
 use std::pin::pin;
 
@@ -10,7 +14,7 @@ use futures_util::{Stream, StreamExt, stream};
 use kvstore::{Answer, ApplyError};
 use node_member::{
     in_flight::{Kind, PIECE_BYTES, Share},
-    offload::DiskThreads,
+    offload::{DiskThreads, Offload, joined},
 };
 use tonic::Code;
 
@@ -55,19 +59,21 @@ pub(crate) struct Pieces {
     /// The permit for the memory that the response holds between chunks.
     share: Share,
     disk: DiskThreads,
+    bulk: DiskThreads,
     /// Whether the request has modified the store.
     pub(super) is_applied: bool,
 }
 
 impl Pieces {
-    pub(super) fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
+    pub(super) fn new(answer: Answer, mut share: Share, offload: &Offload) -> Box<Pieces> {
         share.resize(answer.bytes_held());
         answer.set_client(share.account().remote());
         Box::new(Pieces {
             is_applied: false,
             answer,
             share,
-            disk,
+            disk: offload.disk().clone(),
+            bulk: offload.bulk().clone(),
         })
     }
 
@@ -135,17 +141,31 @@ impl Pieces {
             _permit = Some(account.take(Kind::Answer, most).await?);
             turn = account.take(Kind::Read, PIECE_BYTES).await?;
         }
-        let disk = self.disk.clone();
-        let read = move || {
-            self.answer.read(bytes, &mut piece)?;
-            let piece = convert(piece)?;
-            drop(turn);
+        let (disk, bulk) = (self.disk.clone(), self.bulk.clone());
+        let locate = move || -> Result<_> {
+            let rows = self.answer.locate(bytes, &mut piece)?;
+            if rows.is_none() {
+                piece = convert(piece)?;
+            }
             // Drop a finished response on this thread, because it may hold the last reference to a database that a
             // snapshot has replaced.
-            let rest = (self.length() > 0).then_some((self, convert));
-            Ok((piece.into(), rest))
+            let rest = (self.length() > 0).then_some(self);
+            Ok((rows, piece, convert, rest))
         };
-        disk.try_run(read).await?
+        let read = async move {
+            let _turn = turn;
+            let (rows, mut piece, mut convert, rest) = disk.try_run(locate).await??;
+            if let Some(rows) = rows {
+                let copy = move || -> Result<_> {
+                    rows.copy(&mut piece)?;
+                    Ok((convert(piece)?, convert))
+                };
+                (piece, convert) = bulk.try_run(copy).await??;
+            }
+            Ok((piece.into(), rest.map(|rest| (rest, convert))))
+        };
+        // This future is not polled while its client is not reading, so a separate task must release the read permit.
+        joined(tokio::spawn(read)).await?
     }
 
     /// Reads the entire message, with its prefix, for in-process clients.

@@ -119,8 +119,11 @@ impl<B: ServerBackend> Call<'_, B> {
             }
             Prepared::Refused(error) => return Err(error),
         };
-        let disk = self.backend.offload().disk().clone();
-        Ok(Answered::Pieces(Pieces::new(answer, share, disk)))
+        Ok(Answered::Pieces(Pieces::new(
+            answer,
+            share,
+            self.backend.offload(),
+        )))
     }
 
     /// Responds to a request that has already modified the store. Any error must make clear that the write was applied.
