@@ -134,15 +134,28 @@ async fn run(
         }
         anyhow::Ok(took)
     });
-    let client = Client::lazy(leader)?;
-    let (begun, mut took) = (Instant::now(), Vec::new());
-    while begun.elapsed() < ROUND {
-        let put = Instant::now();
-        client.put("beside", "v").await?;
-        took.push(put.elapsed());
-        tokio::time::sleep(PUT_PAUSE).await;
-    }
+    let leader = leader.to_owned();
+    let took = tokio::task::spawn_blocking(move || put_latencies(&leader)).await??;
     let reads: u64 = workers.finish().await?.iter().sum();
     let health = health.await.context("a client panicked")??;
     Ok((took, health, reads))
+}
+
+/// Sends puts for [`ROUND`]. They get their own runtime, because they would otherwise queue behind the readers in this
+/// process, and would wait longer the faster the server delivers the reads.
+fn put_latencies(leader: &str) -> Result<Vec<Duration>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let client = Client::lazy(leader)?;
+        let (begun, mut took) = (Instant::now(), Vec::new());
+        while begun.elapsed() < ROUND {
+            let put = Instant::now();
+            client.put("beside", "v").await?;
+            took.push(put.elapsed());
+            tokio::time::sleep(PUT_PAUSE).await;
+        }
+        Ok(took)
+    })
 }
