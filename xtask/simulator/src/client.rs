@@ -24,13 +24,17 @@ use crate::{
 /// Name, password and role of the only user.
 pub const ROOT: &str = "root";
 /// The error of a request that was not sent, because the member is down.
-const NO_CONNECTION: &str = "connection refused";
+pub const NO_CONNECTION: &str = "connection refused";
 /// Pause after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// One of this many calls is slow on its way, and one loses its connection.
 const UNLUCKY: u32 = 100;
 /// Longest time for either.
 const UNLUCKY_MAX: Duration = Duration::from_millis(20);
+/// The deadline of a request during a graceful restart.
+const GRACEFUL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum pause between the requests of a burst.
+pub const BURST_PAUSE_MAX: Duration = Duration::from_millis(10);
 
 pub struct Client {
     pub cluster: Arc<Cluster>,
@@ -82,6 +86,9 @@ impl Client {
             goes_in_order: false,
             random,
         };
+        if client.cluster.settings.graceful {
+            (client.timeout, client.is_unlucky) = (GRACEFUL_TIMEOUT, false);
+        }
         client.change_member();
         client
     }

@@ -163,6 +163,7 @@ impl Member {
 
     /// Asks the member to stop in order, like SIGTERM.
     pub fn stop(&self) {
+        self.is_ready.store(false, Relaxed);
         self.jobs.close();
     }
 }

@@ -51,6 +51,9 @@ pub struct Settings {
     /// Whether members that heal lose files in any number. Then only the checks of mistakes apply.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub mistakes: bool,
+    /// Whether the only faults are graceful restarts and leadership transfers, so that no request may fail.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub graceful: bool,
     /// Whether each member sends a continuous backup to a further disk of its machine.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub backup: bool,
@@ -250,6 +253,10 @@ pub enum Task {
     Keys {
         bytes: usize,
     },
+    /// Back-to-back requests to random members for this long.
+    Burst {
+        ms: u64,
+    },
     /// A put of exactly this size.
     Put {
         bytes: usize,
@@ -302,7 +309,7 @@ impl Plan {
                 *bytes = REPLICA_BYTES_MAX.min(*bytes);
                 true
             }
-            What::Client(work) => matches!(work.client, Task::Errand { .. }),
+            What::Client(work) => matches!(work.client, Task::Errand { .. } | Task::Burst { .. }),
         });
         self
     }

@@ -26,6 +26,8 @@
 //! | `mistake-founds-without-all` | two empty founders are enough | last copy |
 //! | `mistake-trusts-caller` | any caller names the cluster | identity |
 //! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
+//! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader both appends and holds a proposal | KV |
+//! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
 //! | `removal-not-synced` | the commit of a removal is not synced | liveness |
 //! | `wiped-member-serves` | a member goes on although its cluster shows that it has lost data | real time, KV |
@@ -82,6 +84,7 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
         let plan_of = match name.split('-').next() {
             Some("healing") => Plan::of_healing,
             Some("mistake") => Plan::of_mistakes,
+            Some("restart") => Plan::of_restarts,
             _ => Plan::of,
         };
         let found = run_all(seeds.clone().map(plan_of), run, |plan, verdict| {

@@ -15,7 +15,7 @@ use rand::Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
-    client::Client,
+    client::{BURST_PAUSE_MAX, Client, NO_CONNECTION},
     cluster::Cluster,
     history::{Harm, LedgerCall},
     ledger::{Answer, Failure, Request},
@@ -38,6 +38,7 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
     }
     let bytes = match work.client {
         Task::Keys { bytes } => bytes,
+        Task::Burst { ms } => return burst(client, Duration::from_millis(ms)).await,
         _ => 0,
     };
     let (begun, beats) = (Instant::now(), time.div_duration_f64(BEAT) as u32);
@@ -63,6 +64,21 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
     }
 }
 
+/// Appends without a token and reads at random members for `time`. The history records the errors.
+async fn burst(client: &mut Client, time: Duration) {
+    let end = system::now() + time;
+    while system::now() < end {
+        client.change_member();
+        let request = if client.random.random_ratio(1, 3) {
+            Request::Read
+        } else {
+            append(0, false)
+        };
+        drop(call(client, request).await);
+        client.rest(BURST_PAUSE_MAX).await;
+    }
+}
+
 /// Checks that each member takes a command and lists all numbers, after all faults.
 pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
     let client = &mut Client::new(cluster.clone(), 0);
@@ -70,16 +86,7 @@ pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
     for member in cluster.numbers() {
         for request in [append(0, false), Request::List] {
             client.member = member;
-            let mut answer = call(client, request).await;
-            // A leader may hand over for a snapshot, and a command that is on its way to it is then lost.
-            if answer
-                .as_ref()
-                .is_err_and(|failure| failure.cause.contains("the leader was replaced"))
-            {
-                client.member = member;
-                answer = call(client, append(0, false)).await;
-            }
-            if let Err(failure) = answer {
+            if let Err(failure) = call(client, request).await {
                 let evidence = format!("n{member} answers: {}", failure.cause);
                 cluster.journal.trouble(
                     "liveness: a member does not serve after the faults",
@@ -144,7 +151,7 @@ pub async fn ask(client: &mut Client, request: Request) -> Answer {
     };
     let member = client.cluster.member(client.member);
     let Some(member) = member.filter(|member| member.is_ready()) else {
-        return failure("connection refused", false);
+        return failure(NO_CONNECTION, false);
     };
     let time_max = client.next_timeout().await;
     let mut answers = member.ask(request);

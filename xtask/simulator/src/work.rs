@@ -46,6 +46,7 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
         }
         match work.client {
             Task::Keys { bytes } => while keys::any(client, bytes).await.is_err() {},
+            Task::Burst { ms } => keys::burst(client, Duration::from_millis(ms)).await,
             Task::Put { bytes } => {
                 let key = keys::key(client);
                 let request = put(client, key, bytes);

@@ -34,9 +34,9 @@ fn the_rules_of_service_apply_beside_a_hanging_disk() {
     );
 }
 
-fn assert_passes(mode: &str, shown: &str) {
+fn assert_passes(mode: &str, seeds: &str, shown: &str) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
-    let output = simulator.args([mode, "--seeds", "0..2"]).output().unwrap();
+    let output = simulator.args([mode, "--seeds", seeds]).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(
         output.status.success() && printed.contains(shown),
@@ -46,15 +46,20 @@ fn assert_passes(mode: &str, shown: &str) {
 
 #[test]
 fn replicas_pass_a_plan_with_faults() {
-    assert_passes("--replica", "answered requests");
+    assert_passes("--replica", "0..2", "answered requests");
+}
+
+#[test]
+fn graceful_restarts_of_servers_and_replicas_fail_no_request() {
+    assert_passes("--restarts", "0..4", "answered requests");
 }
 
 #[test]
 fn members_heal_beside_faults() {
-    assert_passes("--heal", "healings");
+    assert_passes("--heal", "0..2", "healings");
 }
 
 #[test]
 fn healing_keeps_its_promises_beside_mistakes() {
-    assert_passes("--mistakes", "looks for all writes");
+    assert_passes("--mistakes", "0..2", "looks for all writes");
 }

@@ -94,6 +94,9 @@ pub struct Simulate {
     /// Let each member send a continuous backup.
     #[arg(long, group = "kind")]
     pub backup: bool,
+    /// Restart members gracefully under load; no request may fail.
+    #[arg(long, group = "kind")]
+    pub restarts: bool,
     /// Run a saved plan; with seeds, in other orders of threads.
     #[arg(long, value_name = "FILE")]
     pub plan: Option<PathBuf>,

@@ -10,6 +10,7 @@
 mod healing;
 mod links;
 mod mistakes;
+mod restarts;
 mod themes;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -188,6 +189,7 @@ impl Draft {
             replica: false,
             heals: false,
             mistakes: false,
+            graceful: false,
             backup: false,
             bucket_outage_ms: None,
         }

@@ -1,15 +1,20 @@
 //! Requests for a few keys, which all clients share.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kvstore::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+    AuthenticateRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
     compare::{CompareResult, TargetUnion},
 };
 use node_bin::grpc::error::Result;
 use rand::Rng;
 use testkit::request;
 
-use crate::client::Client;
+use crate::{
+    client::{BURST_PAUSE_MAX, Client, ROOT},
+    system,
+};
 
 const KEYS: u32 = 8;
 
@@ -48,6 +53,21 @@ pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
         _ => {}
     }
     client.call(read).await.map(drop)
+}
+
+/// Sends requests and occasional logins to random members for `time`. The history records their errors.
+pub async fn burst(client: &mut Client, time: Duration) {
+    let end = system::now() + time;
+    while system::now() < end {
+        client.change_member();
+        if client.random.random_ratio(1, 20) {
+            let (name, password) = (ROOT.into(), ROOT.into());
+            drop(client.call(AuthenticateRequest { name, password }).await);
+        } else {
+            drop(any(client, 0).await);
+        }
+        client.rest(BURST_PAUSE_MAX).await;
+    }
 }
 
 /// One of the shared keys.
