@@ -68,6 +68,13 @@ pub enum Benchmark {
     /// Puts during reads of all keys.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Ranges,
+    /// Failed requests, waits and duplicates under etcd's Go client, during 30 graceful restarts.
+    #[command(after_help = cost("Linux and Go", "10 minutes; two with --only-ours"))]
+    Restarts {
+        /// Leave out the other server.
+        #[arg(long)]
+        only_ours: bool,
+    },
     /// Watches.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Watch,

@@ -22,6 +22,7 @@ mod ranges;
 mod reading;
 mod replica;
 mod report;
+mod restarts;
 mod rounds;
 mod store;
 mod storms;
@@ -87,6 +88,9 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         Some(Benchmark::Nodes) => measure(nodes::CASES, false, &mut report),
         Some(Benchmark::Quiet) => quiet::bench(part, &programs, &mut report),
         Some(Benchmark::Ranges) => measure(ranges::CASES, false, &mut report),
+        Some(Benchmark::Restarts { only_ours }) => {
+            restarts::bench(part, only_ours, &programs, &mut report)
+        }
         Some(Benchmark::Watch) => measure(watch::CASES, false, &mut report),
         Some(Benchmark::Lease) => measure(lease::CASES, false, &mut report),
         Some(Benchmark::Kubernetes) if case.is_none() => kubernetes::bench(&programs, &mut report),
@@ -118,6 +122,7 @@ fn name(benchmark: &Benchmark) -> &'static str {
         Benchmark::Links => "links",
         Benchmark::Replica => "replica",
         Benchmark::Ranges => "ranges",
+        Benchmark::Restarts { .. } => "restarts",
         Benchmark::Watch => "watch",
         Benchmark::Lease => "lease",
         Benchmark::Tools => "tools",

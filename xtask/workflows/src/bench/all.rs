@@ -20,7 +20,7 @@ use super::{
 use crate::{go_etcd::MEASURED, workspace};
 
 /// The command of each table. It is also the name of its markers.
-const PARTS: [(&str, Layout); 17] = [
+const PARTS: [(&str, Layout); 18] = [
     ("bench kubernetes", Grid),
     ("bench nodes", Grid),
     ("bench quiet", List),
@@ -29,6 +29,7 @@ const PARTS: [(&str, Layout); 17] = [
     ("bench generator", Grid),
     ("bench backup", Grid),
     ("bench ranges", Grid),
+    ("bench restarts", Grid),
     ("bench watch", List),
     ("bench lease", List),
     ("bench store", Grid),
