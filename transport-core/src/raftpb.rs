@@ -6,6 +6,7 @@
 //! field 13 is a vote in etcd but a snapshot request in raft-rs. A raft-rs message that uses additional fields [is
 //! wrapped](Message::is_wrapped).
 
+mod commit_term;
 mod decode;
 mod encode;
 mod entry_cache;

@@ -1,8 +1,9 @@
 //! Zero-copy conversions between this crate's message types and those of the `raft` crate (raft-rs).
 //!
 //! A conversion fails if it would change the message's meaning, because raft-rs has no such type or etcd has no such
-//! field. Two raft-rs fields are dropped because they are only hints: a vote's `commit_term` and an entry's `sync_log`.
-//! [`Message::from_raft_rs`] never fails, because it wraps any message that etcd's format cannot express.
+//! field. `TryFrom` drops two raft-rs fields: a vote's `commit_term` and an entry's `sync_log`.
+//! [`Message::from_raft_rs`] keeps `commit_term`. It never fails, because it wraps any message that etcd's format
+//! cannot express.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -11,7 +12,7 @@ use raft::eraftpb as theirs;
 
 use super::{
     ConfChange, ConfChangeType, ConfState, Entry, HardState, Message, MessageType, Snapshot,
-    SnapshotMetadata, wrapped,
+    SnapshotMetadata, commit_term, wrapped,
 };
 
 /// The message or entry type does not exist in raft-rs.
@@ -65,9 +66,15 @@ impl Message {
     /// Converts any message from the `raft` crate; use `try_into` to convert it back. A message with a field that etcd
     /// does not have [is wrapped](Self::is_wrapped), which copies its payloads. Fields added by a fork of raft-rs are
     /// lost; to preserve them, use [`from_raft_rs_bytes`](Self::from_raft_rs_bytes).
+    ///
+    /// Unlike `try_from`, this keeps a vote's `commit_term`, which raft-rs needs to elect a leader after an interrupted
+    /// membership change. It is stored in `reject_hint`, which votes do not use, so any member can read the vote.
     pub fn from_raft_rs(message: theirs::Message) -> Message {
         if unsupported_field(&message).is_none() && message.deprecated_priority == 0 {
-            return common_fields(message);
+            let term = message.commit_term;
+            let mut common = common_fields(message);
+            commit_term::store(&mut common, term);
+            return common;
         }
         // Encoding fails only if a required field is missing, and proto3 has no required fields. If it failed anyway,
         // the wrapper would be empty and the receiver would reject it.
@@ -85,6 +92,8 @@ struct OwnFields {
     request_snapshot: u64,
     #[prost(uint64, tag = "14")]
     deprecated_priority: u64,
+    #[prost(uint64, tag = "15")]
+    commit_term: u64,
     #[prost(int64, tag = "16")]
     priority: i64,
 }
@@ -104,6 +113,7 @@ fn content(outside: Message) -> Option<theirs::Message> {
     let own = OwnFields::decode(outside.context).ok()?;
     message.request_snapshot = own.request_snapshot;
     message.deprecated_priority = own.deprecated_priority;
+    message.commit_term = own.commit_term;
     message.priority = own.priority;
     for (entry, own) in message.entries.iter_mut().zip(own.entries) {
         entry.context = own.context;
@@ -114,11 +124,12 @@ fn content(outside: Message) -> Option<theirs::Message> {
 impl TryFrom<Message> for theirs::Message {
     type Error = UnknownEnum;
 
-    fn try_from(message: Message) -> Result<Self, UnknownEnum> {
+    fn try_from(mut message: Message) -> Result<Self, UnknownEnum> {
         if message.is_wrapped() {
             let unknown = UnknownEnum::MessageType(message.msg_type);
             return content(message).ok_or(unknown);
         }
+        let commit_term = commit_term::take(&mut message);
         let entries = message.entries.into_iter().map(TryInto::try_into);
         let entries: Vec<theirs::Entry> = entries.collect::<Result<_, _>>()?;
         // raft-rs treats even an empty snapshot as present, so remove it from messages of other types.
@@ -135,6 +146,7 @@ impl TryFrom<Message> for theirs::Message {
             index: message.index,
             entries: entries.into(),
             commit: message.commit,
+            commit_term,
             snapshot: snapshot.map(|s| theirs::Snapshot::from(*s)).into(),
             reject: message.reject,
             reject_hint: message.reject_hint,

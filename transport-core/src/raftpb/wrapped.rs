@@ -5,13 +5,17 @@
 //! a reserved range. Code that is unaware of wrapping therefore sees an unknown message type, never a message with
 //! fields missing.
 //!
-//! Invariant: a message is wrapped only if conversion to etcd's format would lose a field. `commit_term` and `sync_log`
-//! do not count, because they are only hints.
+//! Invariant: a message is wrapped only if conversion to etcd's format would lose a field. `sync_log` does not count
+//! because it is only a hint, and neither does `commit_term`, which fits in an ordinary vote.
 
 use bytes::{Bytes, BytesMut};
+use prost::Message as _;
 
 use super::{
-    DecodeError, Message, MessageType, decode_message, encode_message, encoded_len, reader::Reader,
+    DecodeError, Message, MessageType,
+    commit_term::{self, CommitTermField},
+    decode_message, encode_message, encoded_len,
+    reader::Reader,
 };
 
 /// Offset that is added to a message's routing type to form the type of its wrapper.
@@ -23,27 +27,36 @@ impl Message {
     /// Converts an encoded raft-rs `eraftpb::Message`, produced by any codec, version or fork.
     ///
     /// If it has a field or type that etcd does not have, the result [is wrapped](Self::is_wrapped). Otherwise the
-    /// result is the message that etcd would send, without the hints `commit_term` and `sync_log`.
+    /// result is the message that etcd would send, without the `sync_log` hint. A vote's `commit_term` is stored in its
+    /// otherwise unused `reject_hint`, from which [`into_raft_rs_bytes`](Self::into_raft_rs_bytes) restores it.
     pub fn from_raft_rs_bytes(bytes: impl Into<Bytes>) -> Result<Message, DecodeError> {
         let bytes = bytes.into();
-        let common = decode_message(bytes.clone())?;
+        let mut common = decode_message(bytes.clone())?;
         let is_whole = (0..=LAST_COMMON_TYPE).contains(&common.msg_type)
             && Part::Message.is_common(Reader::new(&bytes, 0, bytes.len()))?;
-        Ok(if is_whole {
-            common
-        } else {
-            wrap(&common, bytes)
-        })
+        if !is_whole {
+            return Ok(wrap(&common, bytes));
+        }
+        if commit_term::is_vote(&common)
+            && let Ok(field) = CommitTermField::decode(bytes)
+        {
+            commit_term::store(&mut common, field.term);
+        }
+        Ok(common)
     }
 
     /// Encodes the message as a raft-rs `eraftpb::Message`. Fails if the message is wrapped and its content is
     /// malformed.
-    pub fn into_raft_rs_bytes(self) -> Result<Bytes, DecodeError> {
+    pub fn into_raft_rs_bytes(mut self) -> Result<Bytes, DecodeError> {
         if self.is_wrapped() {
             return common_fields(&self).map(|_| self.context);
         }
+        let term = commit_term::take(&mut self);
         let mut bytes = BytesMut::with_capacity(encoded_len(&self));
         encode_message(&self, &mut bytes);
+        if term != 0 {
+            bytes.extend_from_slice(&CommitTermField { term }.encode_to_vec());
+        }
         Ok(bytes.freeze())
     }
 
@@ -109,7 +122,8 @@ enum Part {
 }
 
 impl Part {
-    /// Whether every field is either known to etcd or only a hint. raft-rs omits fields that are zero or empty.
+    /// Whether every field is known to etcd, or is `commit_term` or `sync_log`. raft-rs omits fields that are zero or
+    /// empty.
     fn is_common(self, mut fields: Reader<'_>) -> Result<bool, DecodeError> {
         while let Some(key) = fields.key()? {
             let nested = match (self, key >> 3) {

@@ -193,3 +193,49 @@ fn configuration_changes_are_renumbered() {
     assert_eq!(conf_change_to_raft(&change(4)), None);
     assert_eq!(conf_change_to_raft(&change(-1)), None);
 }
+
+#[test]
+fn a_vote_keeps_its_commit_term_and_remains_an_ordinary_vote() {
+    use protobuf::Message as _;
+    use theirs::MessageType::*;
+    for msg_type in [
+        MsgRequestVote,
+        MsgRequestVoteResponse,
+        MsgRequestPreVote,
+        MsgRequestPreVoteResponse,
+    ] {
+        let vote = theirs::Message {
+            msg_type,
+            term: 7,
+            commit: 9,
+            commit_term: 6,
+            ..Default::default()
+        };
+        let mut converted = Message::from_raft_rs(vote.clone());
+        assert_eq!(
+            std::mem::take(&mut converted.reject_hint),
+            0x0c71_0000_0000_0006
+        );
+        assert_eq!(Message::try_from(vote.clone()), Ok(converted));
+
+        let wrapped = theirs::Message {
+            priority: 1,
+            ..vote.clone()
+        };
+        let with_hint = theirs::Message {
+            commit_term: 0,
+            reject_hint: 6,
+            ..vote.clone()
+        };
+        for sent in [vote, wrapped, with_hint] {
+            let converted = Message::from_raft_rs(sent.clone());
+            assert_eq!(
+                Message::from_raft_rs_bytes(sent.write_to_bytes().unwrap()).unwrap(),
+                converted
+            );
+            let bytes = converted.clone().into_raft_rs_bytes().unwrap();
+            assert_eq!(theirs::Message::parse_from_bytes(&bytes).unwrap(), sent);
+            assert_eq!(converted.try_into(), Ok(sent));
+        }
+    }
+}

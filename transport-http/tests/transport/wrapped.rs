@@ -59,7 +59,11 @@ prop_compose! {
 }
 
 fn without_hints(mut message: eraftpb::Message) -> eraftpb::Message {
-    message.commit_term = 0;
+    let is_vote = matches!(message.msg_type.value(), 5 | 6 | 17 | 18);
+    // raft-rs never produces these combinations.
+    if !is_vote || message.reject_hint != 0 || message.commit_term >= 1 << 48 {
+        message.commit_term = 0;
+    }
     message.entries.iter_mut().for_each(|e| e.sync_log = false);
     message
 }
@@ -104,7 +108,7 @@ fn every_message_arrives_as_it_was_sent_on_streams_and_on_the_pipeline() {
         proptest!(|(sent in messages())| {
             let converted = Message::from_raft_rs(sent.clone());
             prop_assert_eq!(&Message::from_raft_rs_bytes(sent.write_to_bytes()?)?, &converted);
-            if let (Ok(as_for_etcd), 0) = (Message::try_from(sent.clone()), sent.deprecated_priority) {
+            if let (Ok(as_for_etcd), 0, 0) = (Message::try_from(sent.clone()), sent.deprecated_priority, sent.commit_term) {
                 prop_assert_eq!(as_for_etcd, converted);
             }
             sender.transport.send_raft(vec![sent.clone()])?;
