@@ -16,7 +16,10 @@ use transport_http_net::internal::LogGate;
 use crate::{
     environment::{Environment, PeerContext},
     net::{PeerUrl, url_picker::UrlPicker},
-    observe::log_fields::{is_buffer_full, message_type},
+    observe::{
+        link::PeerStats,
+        log_fields::{is_buffer_full, message_type},
+    },
     pipeline::Pipeline,
     prober::Prober,
     queue::encoded_message::{EncodedMessage, EncodedMessages},
@@ -193,6 +196,20 @@ impl Peer {
         }
     }
 
+    fn pipelines(&self) -> impl Iterator<Item = &Arc<Pipeline>> {
+        iter::once(&self.pipeline).chain(&self.append_pipeline)
+    }
+
+    pub(crate) fn stats(&self) -> PeerStats {
+        let mut stats = self.context.activity.stats();
+        let pipelines = self.pipelines().map(|pipeline| pipeline.depth());
+        for (messages, bytes) in pipelines.chain([self.msgapp.depth(), self.message.depth()]) {
+            stats.queued_messages += messages;
+            stats.queued_bytes += bytes;
+        }
+        stats
+    }
+
     /// Replaces the URLs. Open connections are kept.
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
         self.probe_picker.update(urls.clone());
@@ -205,8 +222,7 @@ impl Peer {
         self.context.cancel.cancel();
         self.msgapp.stop();
         self.message.stop();
-        self.pipeline.stop();
-        self.append_pipeline.iter().for_each(|it| it.stop());
+        self.pipelines().for_each(|pipeline| pipeline.stop());
         self.inbox.stop();
     }
 }

@@ -88,6 +88,11 @@ impl Pipeline {
         self.queue.push(message, start_worker)
     }
 
+    /// Returns the number of queued messages and their size in bytes.
+    pub(crate) fn depth(&self) -> (usize, usize) {
+        self.queue.depth()
+    }
+
     /// Drops the queued appends and reports the peer unreachable.
     pub(crate) fn drop_queued(&self) {
         if self.queue.clear(DropReason::ConnectionLost) > 0 {

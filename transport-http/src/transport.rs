@@ -170,6 +170,17 @@ impl<R: Raft> Transport<R> {
         Ok(())
     }
 
+    /// [Adds](Self::add_peer) a member, or [updates](Self::update_peer) its URLs if it is already a peer. Does nothing
+    /// if they are unchanged, so you can call it for every member after each membership change.
+    pub fn add_or_update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
+        self.add_peer(id, urls)?;
+        let parsed = PeerUrl::parse_list(urls)?;
+        match self.roster().peers.get(&id.0) {
+            Some(peer) if !peer.context.picker.has_same(&parsed) => self.update_peer(id, urls),
+            _ => Ok(()),
+        }
+    }
+
     /// Removes a peer and closes its streams gracefully. Unknown IDs are ignored.
     pub fn remove_peer(&self, id: MemberId) {
         let (peer, remote) = self.0.roster.change(|roster| roster.remove(id));
@@ -213,7 +224,7 @@ impl<R: Raft> Transport<R> {
 
     /// The state and the traffic of a peer; `None` if it is unknown.
     pub fn peer_stats(&self, id: MemberId) -> Option<PeerStats> {
-        Some(self.roster().peers.get(&id.0)?.context.activity.stats())
+        Some(self.roster().peers.get(&id.0)?.stats())
     }
 
     /// Subscribes to future changes in peer reachability and to snapshot failures.

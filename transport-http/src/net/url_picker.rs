@@ -27,6 +27,15 @@ impl UrlPicker {
         *self.0.lock() = UrlPicker::new(urls).0.into_inner();
     }
 
+    /// Whether the list consists of exactly these URLs, in any order.
+    pub(crate) fn has_same(&self, urls: &[PeerUrl]) -> bool {
+        let known = self.0.lock();
+        known.iter().all(|url| urls.contains(url))
+            && urls
+                .iter()
+                .all(|url| known.iter().any(|known| **known == *url))
+    }
+
     /// The picked URL.
     pub(crate) fn pick(&self) -> Arc<PeerUrl> {
         Arc::clone(&self.0.lock()[0])

@@ -162,6 +162,7 @@ impl Activity {
         self.status.lock().round_trip = Some(round_trip);
     }
 
+    /// Returns the statistics, except for the queue depth, which the caller fills in.
     pub(crate) fn stats(&self) -> PeerStats {
         let status = self.status.lock();
         PeerStats {
@@ -170,6 +171,8 @@ impl Activity {
             sent_bytes: self.sent_bytes.load(Relaxed),
             received_bytes: self.received_bytes.load(Relaxed),
             send_failures: self.send_failures.load(Relaxed),
+            queued_messages: 0,
+            queued_bytes: 0,
             last_error: status.last_error.clone(),
         }
     }

@@ -83,6 +83,10 @@ pub struct PeerStats {
     pub received_bytes: u64,
     /// Number of sends that failed because of a full queue, a broken stream or a failed request.
     pub send_failures: u64,
+    /// Number of messages in the peer's send queues, excluding those that are being written. Use it for backpressure.
+    pub queued_messages: usize,
+    /// In-memory size of the queued messages in bytes, as counted against the [`Limits`](crate::Limits).
+    pub queued_bytes: usize,
     /// The most recent error on any connection to the peer. It is not cleared when the peer becomes reachable again.
     pub last_error: Option<String>,
 }

@@ -94,6 +94,12 @@ impl PipelineQueue {
         Ok(())
     }
 
+    /// Returns the number of queued messages and their size in bytes.
+    pub(crate) fn depth(&self) -> (usize, usize) {
+        let state = self.state.lock();
+        (state.lane.len(), state.lane.bytes())
+    }
+
     /// Drops all messages, and rejects new ones. Returns the dropped messages.
     pub(crate) fn stop(&self) -> Vec<EncodedMessage> {
         self.state.lock().lane.stop()

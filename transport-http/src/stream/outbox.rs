@@ -146,6 +146,12 @@ impl Outbox {
         self.attached.load(Ordering::Relaxed) != 0
     }
 
+    /// Returns the number of queued messages and their size in bytes.
+    pub(crate) fn depth(&self) -> (usize, usize) {
+        let state = self.state.lock();
+        (state.lane.len(), state.lane.bytes())
+    }
+
     /// Queues messages and returns those that do not fit. If the attached connection is waiting for messages, it is
     /// added to `pending_writes`. If no connection is attached, the `messages` iterator is left untouched.
     pub(crate) fn push_all(

@@ -20,6 +20,7 @@ mod metrics;
 mod mounted;
 mod panics;
 mod pipeline;
+mod queues;
 mod raft_over_transport;
 mod send;
 mod server_table;

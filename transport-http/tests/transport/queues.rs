@@ -1,0 +1,65 @@
+//! Queued messages while peers start, move and stop.
+
+use transport_core::raftpb::MessageType;
+use transport_http::{Message, net::memory::MemoryNetwork};
+
+use crate::common::{
+    Member, append,
+    memory::{member, pair},
+};
+
+fn proposals(count: u64) -> Vec<Message> {
+    let nth = |index| Message {
+        msg_type: MessageType::Propose as i32,
+        ..append(1, 2, index, 1000)
+    };
+    (1..=count).map(nth).collect()
+}
+
+async fn expect_proposals(member: &mut Member, count: u64) {
+    let mut received = Vec::new();
+    for _ in 0..count {
+        received.push(member.message().await);
+    }
+    received.sort_by_key(|message| message.index);
+    assert!(received == proposals(count));
+}
+
+/// Starts two members. Without streams, the first one posts its messages.
+async fn members(net: &MemoryNetwork, has_streams: bool) -> (Member, Member) {
+    if has_streams {
+        return pair(net).await;
+    }
+    let (a, b) = (member(net, 1), member(net, 2));
+    a.add(&b);
+    (a, b)
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_stats_report_the_queue_depth() {
+    for has_streams in [true, false] {
+        let (a, mut b) = members(&MemoryNetwork::default(), has_streams).await;
+        a.transport.send(proposals(10));
+        let stats = a.transport.peer_stats(b.id).unwrap();
+        assert_eq!(stats.queued_messages, 10);
+        assert!(stats.queued_bytes > 10_000);
+        expect_proposals(&mut b, 10).await;
+        let stats = a.transport.peer_stats(b.id).unwrap();
+        assert_eq!((stats.queued_messages, stats.queued_bytes), (0, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_call_adds_a_peer_or_updates_it() {
+    let net = MemoryNetwork::default();
+    let a = member(&net, 1);
+    let [mut old, mut new] = [2, 3].map(|port| member(&net, port));
+    let id = old.id;
+    for receiver in [&mut old, &mut new] {
+        a.transport
+            .add_or_update_peer(id, &receiver.urls())
+            .unwrap();
+        a.transport.send(proposals(1));
+        expect_proposals(receiver, 1).await;
+    }
+}
