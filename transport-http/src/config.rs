@@ -163,8 +163,8 @@ pub struct Limits {
     /// Capacity of each of a peer's two stream queues. When the queue is full, new messages are dropped and the peer is
     /// reported unreachable.
     pub stream: Budget,
-    /// Capacity of a peer's pipeline queue, which is also limited to 64 messages. When the queue is full, new messages
-    /// are dropped and the peer is reported unreachable.
+    /// Capacity of a peer's pipeline queue, which is also limited to 4096 proposals and 64 other messages. When the
+    /// queue is full, new messages are dropped and the peer is reported unreachable.
     pub pipeline: Budget,
     /// Per-peer capacity of the queue for received messages that are waiting for `Raft::process`. Excess messages are
     /// dropped.

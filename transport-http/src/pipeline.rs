@@ -191,6 +191,10 @@ impl Pipeline {
                 if self.queue.is_ordered {
                     // The failed append leaves a gap in the peer's log, so the peer would reject the queued ones.
                     self.drop_queued();
+                } else if matches!(error, PostError::Client(_)) {
+                    for lost in self.queue.drop_backlog() {
+                        env.report_if_snapshot(self.peer.id, lost.as_ref());
+                    }
                 }
             }
         }

@@ -7,7 +7,10 @@ use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
 };
-use transport_core::lane::{Class, DropReason, NotQueued};
+use transport_core::{
+    lane::{Class, DropReason, NotQueued},
+    raftpb::MessageType,
+};
 
 use super::merge::MERGED_BYTES_MAX;
 use crate::{
@@ -18,8 +21,11 @@ use crate::{
 
 /// Maximum number of concurrent POSTs per peer or remote. Further messages wait in the queue.
 const WORKERS_MAX: usize = 4;
-/// Maximum number of queued messages. Further messages are dropped, except for heartbeats.
+/// Maximum number of queued messages other than proposals. Further messages are dropped, except for heartbeats.
 const MESSAGES_MAX: usize = 64;
+/// Maximum number of queued proposals. Raft never retransmits them, and a restarted member posts all of its clients'
+/// writes until the leader has redialled its streams.
+const PROPOSALS_MAX: usize = 4096;
 /// How long an idle worker keeps its connection while waiting for a message. A server with etcd's read timeout would
 /// close the connection soon afterwards.
 const IDLE_MAX: Duration = Duration::from_secs(4);
@@ -39,6 +45,8 @@ pub(crate) struct PipelineQueue {
 
 struct PipelineState {
     lane: MeteredLane<EncodedMessage>,
+    /// Number of proposals in `lane`.
+    proposals: usize,
     workers: usize,
     /// Number of workers that are waiting for a message.
     idle: usize,
@@ -57,6 +65,7 @@ impl PipelineQueue {
             dropped: metrics.dropped.clone(),
             state: Mutex::new(PipelineState {
                 lane: MeteredLane::new(budget, config.budget.clone(), metrics),
+                proposals: 0,
                 workers: 0,
                 idle: 0,
             }),
@@ -77,10 +86,17 @@ impl PipelineQueue {
             Class::of(message.as_ref()),
             Class::Heartbeat | Class::HeartbeatResponse
         );
-        if state.lane.len() >= MESSAGES_MAX && !is_heartbeat && !self.is_ordered {
+        let is_proposal = is_proposal(&message);
+        let is_full = if is_proposal {
+            state.proposals >= PROPOSALS_MAX
+        } else {
+            state.lane.len() - state.proposals >= MESSAGES_MAX
+        };
+        if is_full && !is_heartbeat && !self.is_ordered {
             return Err(state.lane.refuse(message, DropReason::BulkFull));
         }
         state.lane.push(message)?;
+        state.proposals += usize::from(is_proposal);
         let workers_max = if self.is_ordered { 1 } else { WORKERS_MAX };
         if state.lane.len() > state.idle && state.workers < workers_max {
             state.workers += 1;
@@ -102,12 +118,29 @@ impl PipelineQueue {
 
     /// Drops all messages, and rejects new ones. Returns the dropped messages.
     pub(crate) fn stop(&self) -> Vec<EncodedMessage> {
-        self.state.lock().lane.stop()
+        let mut state = self.state.lock();
+        state.proposals = 0;
+        state.lane.stop()
     }
 
     /// Drops all messages, and returns their number.
     pub(crate) fn clear(&self, reason: DropReason) -> usize {
-        self.state.lock().lane.clear(reason)
+        let mut state = self.state.lock();
+        state.proposals = 0;
+        state.lane.clear(reason)
+    }
+
+    /// Drops and returns all messages if more than [`MESSAGES_MAX`] proposals are queued. Call it when a connection
+    /// fails, so that a long backlog is not delivered after an outage, when its clients have given up.
+    pub(crate) fn drop_backlog(&self) -> Vec<EncodedMessage> {
+        let (mut state, mut dropped) = (self.state.lock(), Vec::new());
+        if state.proposals > MESSAGES_MAX {
+            state.proposals = 0;
+            state.lane.drain(usize::MAX, &mut dropped);
+            self.dropped
+                .count(DropReason::ConnectionLost, dropped.len());
+        }
+        dropped
     }
 
     /// Waits for the next message and moves it to `into`. A queued heartbeat and heartbeat response are moved together,
@@ -122,7 +155,9 @@ impl PipelineQueue {
             let is_late = Instant::now() >= until;
             {
                 let mut state = self.state.lock();
+                let start = into.len();
                 let has_come = state.lane.drain(bytes_max, into) > 0;
+                state.proposals -= into[start..].iter().filter(|it| is_proposal(it)).count();
                 if has_come || is_late {
                     state.idle -= 1;
                     state.workers -= usize::from(!has_come);
@@ -137,6 +172,10 @@ impl PipelineQueue {
             let _ = timeout_at(until, arrived).await;
         }
     }
+}
+
+fn is_proposal(message: &EncodedMessage) -> bool {
+    message.as_ref().route_kind() == Some(MessageType::Propose)
 }
 
 #[cfg(test)]

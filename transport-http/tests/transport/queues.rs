@@ -63,3 +63,21 @@ async fn one_call_adds_a_peer_or_updates_it() {
         expect_proposals(receiver, 1).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_proposal_is_lost_while_streams_attach() {
+    let (a, mut b) = members(&MemoryNetwork::default(), false).await;
+    a.transport.send(proposals(1000));
+    b.add(&a);
+    expect_proposals(&mut b, 1000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_of_proposals_is_bounded_and_dropped_when_the_connection_fails() {
+    let a = member(&MemoryNetwork::default(), 1);
+    a.add_at_port(2, 2);
+    assert_eq!(a.transport.try_send(proposals(4097)).len(), 1);
+    assert!(a.transport.try_send(vec![append(1, 2, 1, 1)]).is_empty());
+    let lost = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=connection_lost}";
+    a.recorder.until(lost, |messages| messages > 4000.0).await;
+}
