@@ -210,6 +210,13 @@ impl Peer {
         stats
     }
 
+    /// Whether no message is queued or being sent.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.msgapp.is_flushed()
+            && self.message.is_flushed()
+            && self.pipelines().all(|pipeline| pipeline.is_flushed())
+    }
+
     /// Replaces the URLs. Open connections are kept.
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
         self.probe_picker.update(urls.clone());

@@ -93,6 +93,11 @@ impl Pipeline {
         self.queue.depth()
     }
 
+    /// Whether no message is queued or being sent.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.queue.is_flushed()
+    }
+
     /// Drops the queued appends and reports the peer unreachable.
     pub(crate) fn drop_queued(&self) {
         if self.queue.clear(DropReason::ConnectionLost) > 0 {

@@ -105,6 +105,11 @@ impl Remote {
         *self.last_used.lock()
     }
 
+    /// Whether no message is queued or being sent.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.pipeline.is_flushed()
+    }
+
     /// Cancels the workers. The transport waits for them.
     pub(crate) fn stop(&self) {
         self.context.cancel.cancel();

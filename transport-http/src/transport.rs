@@ -3,6 +3,7 @@
 //! etcd: server/etcdserver/api/rafthttp/transport.go, `Transport`.
 
 mod send;
+mod stop;
 
 use std::{
     fmt,
@@ -260,22 +261,6 @@ impl<R: Raft> Transport<R> {
     pub fn critical_error(&self) -> impl Future<Output = CriticalError> + Send + use<R> {
         let critical = Arc::clone(&self.0.owner.critical);
         async move { critical.wait().await.clone() }
-    }
-
-    /// Closes all streams gracefully, then stops all tasks and waits for them. May be called more than once.
-    pub async fn stop(&self) {
-        let roster = self.0.roster.change(|roster| {
-            self.0.env.cancel.cancel();
-            std::mem::take(roster)
-        });
-        for remote in roster.remotes.values() {
-            remote.stop();
-        }
-        for (id, peer) in &roster.peers {
-            self.stop_peer(MemberId(*id), peer);
-        }
-        self.0.env.tracker.close();
-        self.0.env.tracker.wait().await;
     }
 
     /// Returns a filter that removes the metric series of removed peers from a scrape.

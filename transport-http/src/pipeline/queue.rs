@@ -116,6 +116,12 @@ impl PipelineQueue {
         (state.lane.len(), state.lane.bytes())
     }
 
+    /// Whether no message is queued or being sent.
+    pub(crate) fn is_flushed(&self) -> bool {
+        let state = self.state.lock();
+        state.lane.is_empty() && state.idle == state.workers
+    }
+
     /// Drops all messages, and rejects new ones. Returns the dropped messages.
     pub(crate) fn stop(&self) -> Vec<EncodedMessage> {
         let mut state = self.state.lock();

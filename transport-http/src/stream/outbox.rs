@@ -152,6 +152,12 @@ impl Outbox {
         (state.lane.len(), state.lane.bytes())
     }
 
+    /// Whether every queued message has been written to the connection or dropped.
+    pub(crate) fn is_flushed(&self) -> bool {
+        let state = self.state.lock();
+        state.stopped || (state.lane.is_empty() && state.unwritten == 0)
+    }
+
     /// Queues messages and returns those that do not fit. If the attached connection is waiting for messages, it is
     /// added to `pending_writes`. If no connection is attached, the `messages` iterator is left untouched.
     pub(crate) fn push_all(

@@ -425,7 +425,7 @@ async fn an_answer_that_does_not_come_fails_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn a_blocked_pipeline_stops_at_once() {
+async fn a_blocked_pipeline_does_not_prevent_a_stop() {
     let (a, mut peer) = (
         Member::start_with(1, endless).await,
         FakePeer::start().await,

@@ -1,5 +1,6 @@
 //! Queued messages while peers start, move and stop.
 
+use futures_util::FutureExt;
 use transport_core::raftpb::MessageType;
 use transport_http::{Message, net::memory::MemoryNetwork};
 
@@ -80,4 +81,28 @@ async fn a_backlog_of_proposals_is_bounded_and_dropped_when_the_connection_fails
     assert!(a.transport.try_send(vec![append(1, 2, 1, 1)]).is_empty());
     let lost = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=connection_lost}";
     a.recorder.until(lost, |messages| messages > 4000.0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_sent_just_before_a_stop_are_delivered() {
+    for has_streams in [true, false] {
+        let (a, mut b) = members(&MemoryNetwork::default(), has_streams).await;
+        // With streams, the receiver processes nothing until the sender is gone.
+        let permits = b
+            .raft
+            .gate
+            .forget_permits(if has_streams { usize::MAX } else { 0 });
+        a.transport.send(proposals(1000));
+        a.stop().await;
+        b.raft.gate.add_permits(permits);
+        expect_proposals(&mut b, 1000).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_that_is_cancelled_during_the_flush_still_takes_effect() {
+    let (a, _b) = pair(&MemoryNetwork::default()).await;
+    a.transport.send(proposals(2));
+    assert!(a.transport.stop().now_or_never().is_none());
+    assert_eq!(a.transport.peers(), []);
 }

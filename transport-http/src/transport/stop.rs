@@ -1,0 +1,64 @@
+//! Graceful shutdown: flushes the send queues, closes the connections, and waits for all tasks.
+
+use std::{mem, time::Duration};
+
+use tokio::time::{Instant, sleep};
+use transport_core::MemberId;
+
+use super::Transport;
+use crate::{raft::Raft, roster::Roster};
+
+/// Timeout for sending the queued messages. It is also the longest that an unresponsive peer can delay a stop.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+/// The queues are polled during a flush, so that sending a message does not have to notify anyone.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+impl<R: Raft> Transport<R> {
+    /// Sends the queued messages, closes all streams gracefully, then stops all tasks and waits for them. May be called
+    /// more than once.
+    ///
+    /// Messages that cannot be sent within 200 ms are dropped. Transfers started with
+    /// [`send_snapshot`](Self::send_snapshot) are aborted.
+    pub async fn stop(&self) {
+        let env = &self.0.env;
+        let close = CloseOnDrop(self);
+        let roster = self.roster();
+        if !is_flushed(&roster) {
+            let flush = env.cancel.clone().run_until_cancelled_owned(async move {
+                let deadline = Instant::now() + FLUSH_TIMEOUT;
+                while !is_flushed(&roster) && Instant::now() < deadline {
+                    sleep(FLUSH_POLL_INTERVAL).await;
+                }
+            });
+            // Timers need a runtime, and the caller may be outside one. The task fails only if ours has shut down.
+            let _ = env.tracker.spawn_on(flush, &env.runtime).await;
+        }
+        drop(close);
+        env.tracker.wait().await;
+    }
+}
+
+fn is_flushed(roster: &Roster) -> bool {
+    roster.peers.values().all(|peer| peer.is_flushed())
+        && roster.remotes.values().all(|remote| remote.is_flushed())
+}
+
+/// Closes the connections and cancels all tasks, even if `stop` is cancelled during the flush.
+struct CloseOnDrop<'a, R: Raft>(&'a Transport<R>);
+
+impl<R: Raft> Drop for CloseOnDrop<'_, R> {
+    fn drop(&mut self) {
+        let Transport(state) = self.0;
+        let roster = state.roster.change(|roster| {
+            state.env.cancel.cancel();
+            mem::take(roster)
+        });
+        for remote in roster.remotes.values() {
+            remote.stop();
+        }
+        for (id, peer) in &roster.peers {
+            self.0.stop_peer(MemberId(*id), peer);
+        }
+        state.env.tracker.close();
+    }
+}
