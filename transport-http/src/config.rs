@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use http::{HeaderMap, HeaderName, HeaderValue};
 use transport_core::{
     ClusterId, MemberId,
     frame::snapshot::ENVELOPE_BYTES_MAX,
@@ -86,6 +87,8 @@ pub struct TransportConfig {
     pub budget: SharedBudget,
     /// Limits on queues and concurrency.
     pub limits: Limits,
+    /// See [`set_request_header`](Self::set_request_header).
+    pub(crate) request_headers: Arc<HeaderMap>,
 }
 
 impl TransportConfig {
@@ -108,7 +111,29 @@ impl TransportConfig {
             connector: Arc::new(TcpConnector::default()),
             budget: SharedBudget::default(),
             limits: Limits::default(),
+            request_headers: Arc::default(),
         }
+    }
+
+    /// Adds a header, such as an API key, to every request of the transport and of its [`client`](Self::client).
+    /// Replaces an earlier value for the same name. The value never appears in logs or in `Debug` output.
+    ///
+    /// The transport does not check incoming requests for the header; the [guide](crate::guide#an-api-key) shows how to
+    /// do that. Starting the transport fails if HTTP framing or the peer protocol uses the name.
+    pub fn set_request_header(&mut self, name: HeaderName, mut value: HeaderValue) {
+        value.set_sensitive(true);
+        Arc::make_mut(&mut self.request_headers).insert(name, value);
+    }
+
+    /// Returns a custom header that would interfere with the protocol, if there is one.
+    pub(crate) fn reserved_header(&self) -> Option<&HeaderName> {
+        const NAMES: &str = "accept-encoding connection content-encoding content-length content-type expect host \
+            transfer-encoding upgrade x-etcd-cluster-id x-min-cluster-version x-peerurls x-raft-to x-raft-wrapped \
+            x-server-from x-server-version";
+        self.request_headers.keys().find(|name| {
+            let name = name.as_str();
+            name.starts_with("x-snapshot-") || NAMES.split(' ').any(|reserved| reserved == name)
+        })
     }
 
     /// Returns a client for the peers' other HTTP endpoints. It uses the transport's connection settings.
@@ -123,6 +148,7 @@ impl TransportConfig {
             write_timeout: self.write_timeout,
             user_timeout: self.read_timeout,
             read_bytes: READ_BYTES,
+            headers: Arc::clone(&self.request_headers),
         }
     }
 

@@ -18,6 +18,9 @@ pub enum StartError {
     /// The named setting is zero.
     #[error("{0} must be greater than zero")]
     Zero(&'static str),
+    /// A [custom header](crate::TransportConfig::set_request_header) has a name that the protocol uses.
+    #[error("the request header {0} is reserved for the transport; choose another name")]
+    ReservedHeader(String),
 }
 
 /// A fatal error. The application must stop the member.

@@ -102,6 +102,9 @@ impl<R: Raft> Transport<R> {
                 return Err(StartError::Zero(name));
             }
         }
+        if let Some(name) = config.reserved_header() {
+            return Err(StartError::ReservedHeader(name.to_string()));
+        }
         let owner = Arc::new(Owner::new(raft));
         let env = Arc::new(Environment::new(config, Arc::clone(&owner) as _, runtime));
         let limits = &env.config.limits;

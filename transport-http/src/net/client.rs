@@ -50,6 +50,7 @@ impl Client {
             write_timeout: io_timeout,
             user_timeout: io_timeout,
             read_bytes: READ_BYTES,
+            headers: Arc::default(),
         })
     }
 

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use http::HeaderMap;
 use tokio::time::timeout;
 use transport_http_net::{UrlError, internal::race};
 
@@ -28,6 +29,8 @@ pub(crate) struct Dialer {
     pub(crate) user_timeout: Duration,
     /// Maximum space that hyper reserves for one read. Its buffer can grow to twice this size and never shrinks.
     pub(crate) read_bytes: usize,
+    /// The application's headers, which are added to every request.
+    pub(crate) headers: Arc<HeaderMap>,
 }
 
 impl Dialer {
@@ -66,6 +69,12 @@ impl Dialer {
             .map_err(|_| deadline(url, "TLS handshake", HANDSHAKE_TIMEOUT))?
             .map_err(failed)?;
         let io = WriteDeadline::new(io, self.write_timeout);
-        HttpConnection::new(Arc::clone(url), io, self.read_bytes).await
+        HttpConnection::new(
+            Arc::clone(url),
+            io,
+            self.read_bytes,
+            Arc::clone(&self.headers),
+        )
+        .await
     }
 }

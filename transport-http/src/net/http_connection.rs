@@ -50,6 +50,8 @@ type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 /// Invariant: a request is never sent twice.
 pub(crate) struct HttpConnection {
     url: Arc<PeerUrl>,
+    /// Added to every request that does not set them itself.
+    default_headers: Arc<HeaderMap>,
     opened: Instant,
     sender: SendRequest<RequestBody>,
     /// Drives the socket I/O. `None` once the connection has closed.
@@ -64,6 +66,7 @@ impl HttpConnection {
         url: Arc<PeerUrl>,
         io: WriteDeadline,
         read_bytes: usize,
+        default_headers: Arc<HeaderMap>,
     ) -> Result<Self, ClientError> {
         let is_write_blocked = io.is_blocked();
         let handshake = Builder::new()
@@ -79,6 +82,7 @@ impl HttpConnection {
             .map_err(|error| failed(&url, error, false))?;
         Ok(HttpConnection {
             url,
+            default_headers,
             opened: Instant::now(),
             sender,
             driver: Some(Box::new(driver)),
@@ -144,6 +148,9 @@ impl HttpConnection {
             let url = self.url.to_string();
             ClientError::Request { url, source }
         })?;
+        for (name, value) in self.default_headers.iter() {
+            headers.entry(name).or_insert_with(|| value.clone());
+        }
         headers.remove(header::HOST);
         request.headers_mut().extend(headers);
         let mut answer = pin!(self.sender.send_request(request));

@@ -68,6 +68,7 @@ fn dialer(connector: impl Connector) -> Dialer {
         write_timeout: LIMIT,
         user_timeout: LIMIT,
         read_bytes: dialer::READ_BYTES,
+        headers: Arc::default(),
     }
 }
 

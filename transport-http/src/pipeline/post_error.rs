@@ -52,7 +52,15 @@ pub(crate) fn check_answer(peer: &PeerContext, head: &Parts, body: &[u8]) -> Res
             Err(PostError::ClusterIdMismatch)
         }
         PostVerdict::Removed | PostVerdict::PreconditionFailed | PostVerdict::Unexpected(_) => {
-            Err(PostError::Status(status, excerpt(body)))
+            // A proxy or an authentication layer may quote a secret header in its response.
+            let is_safe =
+                env.config.request_headers.is_empty() || env.is_from_member(&head.headers);
+            let text = if is_safe {
+                excerpt(body)
+            } else {
+                "(redacted)".into()
+            };
+            Err(PostError::Status(status, text))
         }
     }
 }

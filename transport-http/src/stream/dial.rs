@@ -124,6 +124,13 @@ async fn request_stream(
     let (path, within) = (kind.path(config.id), config.read_timeout);
     let request = connection.send(&Method::GET, &path, headers, Bytes::new(), within);
     let head = request.await?;
+    // An authentication layer sends no version header, so its response would be mistaken for that of an old member.
+    if matches!(
+        head.status,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+    ) {
+        return Err(DialError::Status(head.status));
+    }
     // The body of a 200 is not read, because it may never end.
     let text = match DialVerdict::needs_body(head.status) {
         true => connection.collect(within, ANSWER_BYTES_MAX).await?,

@@ -22,6 +22,7 @@ mod panics;
 mod pipeline;
 mod queues;
 mod raft_over_transport;
+mod request_header;
 mod send;
 mod server_table;
 mod simulation;
