@@ -124,6 +124,8 @@ pub(crate) struct PeerContext {
     /// Whether all messages to and from the member are dropped, which only tests do. Connections stay open.
     pub(crate) paused: AtomicBool,
     pub(crate) cancel: CancellationToken,
+    /// Whether a warning has said that the member is not ready to serve streams. Cleared when a stream opens.
+    pub(crate) warned_not_ready: AtomicBool,
     lost_wrapped: LogGate,
     /// Rate-limits the errors logged when the member rejects a POST as incompatible.
     pub(crate) ignored_posts: LogGate,
@@ -144,6 +146,7 @@ impl PeerContext {
             metrics,
             paused: AtomicBool::new(false),
             cancel: env.cancel.child_token(),
+            warned_not_ready: AtomicBool::new(false),
             lost_wrapped: LogGate::default(),
             ignored_posts: LogGate::default(),
         })

@@ -88,6 +88,21 @@ struct ProbeStats {
 }
 
 impl ProbeStats {
+    /// A peer that has never responded has probably not started yet, so its error is reported only when it changes. Any
+    /// other peer is reported periodically, as in etcd.
+    fn is_worth_reporting(&self, last_warning: &mut Option<String>) -> bool {
+        let (None, Some(error)) = (self.round_trip, &self.error) else {
+            return true;
+        };
+        // The text of an error contains the URL, which rotates if the peer has several.
+        let cause = match error {
+            ProbeError::Client(ClientError::Connect { source, .. }) => source.to_string(),
+            ProbeError::Client(ClientError::Deadline { what, .. }) => (*what).to_owned(),
+            other => other.to_string(),
+        };
+        last_warning.replace(cause) != *last_warning
+    }
+
     fn is_healthy(&self) -> bool {
         self.error.is_none() && self.round_trip.is_some()
     }
@@ -101,6 +116,7 @@ impl Prober {
         let mut probes = interval(PROBE_INTERVAL);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut report_at = Instant::now() + REPORT_UNHEALTHY;
+        let mut last_warning = None;
         loop {
             tokio::select! {
                 biased;
@@ -108,7 +124,9 @@ impl Prober {
                 // probe would always be due and no report would be made.
                 () = sleep_until(report_at) => {
                     for (round_tripper, measured) in ROUND_TRIPPERS.iter().zip(&measured) {
-                        self.report(round_tripper, measured);
+                        if measured.is_worth_reporting(&mut last_warning) {
+                            self.report(round_tripper, measured);
+                        }
                     }
                     let healthy = measured.iter().all(ProbeStats::is_healthy);
                     report_at = Instant::now() + if healthy { REPORT_HEALTHY } else { REPORT_UNHEALTHY };

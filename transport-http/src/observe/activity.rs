@@ -100,18 +100,7 @@ impl Activity {
 
     /// Records a failed message, request or stream.
     pub(crate) fn deactivate(&self, source: Source, action: Action, reason: &dyn fmt::Display) {
-        let mut status = self.status.lock();
-        if status.is_closed {
-            return;
-        }
-        let cause = reason.to_string();
-        status.last_error = Some(cause.clone());
-        if status.open_streams == 0 && status.peer.deactivate() == Transition::Deactivated {
-            self.active.decrement(1.0);
-            self.disconnected.increment(1);
-            let peer = self.peer;
-            self.tell(LinkEvent::Down { peer, cause });
-            drop(status);
+        if self.record_failure(reason) == Transition::Deactivated {
             tracing::warn!(
                 "local-member-id" = %self.local,
                 "peer-id" = %self.peer,
@@ -121,8 +110,7 @@ impl Activity {
                 "peer became inactive (message send to peer failed)"
             );
         } else {
-            let is_active = status.peer.is_active();
-            drop(status);
+            let is_active = self.is_active();
             tracing::debug!(
                 "peer-id" = %self.peer,
                 "peer-active" = is_active,
@@ -132,6 +120,28 @@ impl Activity {
                 "message send to peer failed"
             );
         }
+    }
+
+    /// Like [`deactivate`](Self::deactivate), for a failure that the caller logs itself.
+    pub(crate) fn deactivate_quietly(&self, reason: &dyn fmt::Display) {
+        let _ = self.record_failure(reason);
+    }
+
+    fn record_failure(&self, reason: &dyn fmt::Display) -> Transition {
+        let mut status = self.status.lock();
+        if status.is_closed {
+            return Transition::Unchanged;
+        }
+        let cause = reason.to_string();
+        status.last_error = Some(cause.clone());
+        if status.open_streams > 0 || status.peer.deactivate() == Transition::Unchanged {
+            return Transition::Unchanged;
+        }
+        self.active.decrement(1.0);
+        self.disconnected.increment(1);
+        let peer = self.peer;
+        self.tell(LinkEvent::Down { peer, cause });
+        Transition::Deactivated
     }
 
     pub(crate) fn is_active(&self) -> bool {

@@ -306,7 +306,13 @@ impl Outbox {
         drop(state);
         waiting.into_iter().for_each(Waker::wake);
         if was_attached {
-            self.log_closed(&"stopped");
+            tracing::info!(
+                "stream-writer-type" = %self.kind,
+                "local-member-id" = %self.peer.env.config.id,
+                "remote-peer-id" = %self.peer.id,
+                reason = "stopped",
+                "closed TCP streaming connection with remote peer"
+            );
         }
     }
 

@@ -5,7 +5,7 @@
 use std::{
     future::{Future, poll_fn},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::Poll,
     time::{self, Duration},
 };
@@ -88,6 +88,7 @@ pub(crate) struct StreamReader {
     ignored: LogGate,
     opened: LogGate,
     closed: LogGate,
+    broken: LogGate,
 }
 
 impl StreamReader {
@@ -101,6 +102,7 @@ impl StreamReader {
             ignored: LogGate::default(),
             opened: LogGate::default(),
             closed: LogGate::default(),
+            broken: LogGate::default(),
         }
     }
 
@@ -119,8 +121,11 @@ impl StreamReader {
     fn not_dialled(&self, error: &DialError) {
         self.metrics.dial_failures.count(error.cause(), 1);
         self.log_if_incompatible(error);
+        // These errors are normal until the peer has added this member, or has been upgraded to this transport.
+        let is_not_ready = matches!(error, DialError::NotFound(_) | DialError::Unsupported);
         if error.is_refusal()
             && let Some(held_back) = self.refused.open()
+            && !(is_not_ready && self.peer.warned_not_ready.swap(true, Relaxed))
         {
             tracing::warn!(
                 "stream-reader-type" = %self.kind,
@@ -131,9 +136,13 @@ impl StreamReader {
                 "request sent was refused by remote peer"
             );
         }
-        // An old peer that does not support the stream is still active.
-        if !matches!(error, DialError::Unsupported) {
-            (self.peer.activity).deactivate(self.kind.into(), Action::Dial, error);
+        let (activity, source) = (&self.peer.activity, self.kind.into());
+        match error {
+            // An old peer that does not support the stream is still active.
+            DialError::Unsupported => {}
+            // Each posted message reactivates such a peer, so every dial would log a warning.
+            DialError::NotFound(_) => activity.deactivate_quietly(error),
+            _ => activity.deactivate(source, Action::Dial, error),
         }
         if matches!(error, DialError::Removed) {
             self.peer.says_removed();
@@ -169,6 +178,7 @@ impl StreamReader {
 
     async fn receive(&self, response: HttpConnection) {
         let open = self.peer.activity.stream_opened();
+        self.peer.warned_not_ready.store(false, Relaxed);
         if let Some(held_back) = self.opened.open() {
             tracing::info!(
                 "stream-reader-type" = %self.kind,
@@ -181,7 +191,19 @@ impl StreamReader {
         let end = self.decode_loop(response).await;
         drop(open);
         self.metrics.reconnects.count(end.cause(), 1);
-        if let Some(held_back) = self.closed.open() {
+        if matches!(end, StreamEnd::Ended) {
+            if let Some(held_back) = self.closed.open() {
+                tracing::info!(
+                    "stream-reader-type" = %self.kind,
+                    "local-member-id" = %self.peer.env.config.id,
+                    "remote-peer-id" = %self.peer.id,
+                    "held-back" = held_back,
+                    "closed TCP streaming connection with remote peer"
+                );
+            }
+            return;
+        }
+        if let Some(held_back) = self.broken.open() {
             tracing::warn!(
                 "stream-reader-type" = %self.kind,
                 "local-member-id" = %self.peer.env.config.id,
@@ -191,9 +213,7 @@ impl StreamReader {
                 "lost TCP streaming connection with remote peer"
             );
         }
-        if !matches!(end, StreamEnd::Ended) {
-            (self.peer.activity).deactivate(self.kind.into(), Action::Read, &end);
-        }
+        (self.peer.activity).deactivate(self.kind.into(), Action::Read, &end);
     }
 
     async fn decode_loop(&self, mut response: HttpConnection) -> StreamEnd {

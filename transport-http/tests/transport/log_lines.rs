@@ -5,10 +5,10 @@ use std::time::Duration;
 use testkit::warnings::Warnings;
 use tracing::{Dispatch, dispatcher::DefaultGuard};
 use transport_core::{MemberId, frame::snapshot::encode_envelope, raftpb::MessageType};
-use transport_http::{ClusterId, ProcessError, TransportConfig};
+use transport_http::{ClusterId, ProcessError, TransportConfig, net::memory::MemoryNetwork};
 
 use crate::common::{
-    CLUSTER, Member, append, message, pair,
+    CLUSTER, Member, append, memory, message, pair,
     raw::{Raw, fake_peer, open_stream, request},
     snapshot, soon,
 };
@@ -247,4 +247,36 @@ async fn full_buffers_are_logged_on_both_sides() {
     }
     a.stop().await;
     b.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_starts_late_causes_one_warning_per_cause() {
+    let (log, net) = (Log::capture(), MemoryNetwork::default());
+    let a = memory::member(&net, 1);
+    a.add_at_port(2, 2);
+    let campaign_for_a_minute = async || {
+        for _ in 0..600 {
+            a.send(message(MessageType::RequestVote, 1, 2));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    campaign_for_a_minute().await;
+    assert_eq!(log.lines.messages(), ["prober detected unhealthy status"]);
+
+    // The peer now accepts posted messages, but rejects streams because it does not know this member yet.
+    let b = memory::member(&net, 2);
+    campaign_for_a_minute().await;
+    assert_eq!(log.all("request sent was refused by remote peer").len(), 1);
+    assert_eq!(
+        log.all("peer became inactive (message send to peer failed)")
+            .len(),
+        0
+    );
+
+    b.add(&a);
+    a.streams_up(1).await;
+    b.streams_up(1).await;
+    let before = log.lines.messages();
+    tokio::join!(a.stop(), b.stop());
+    assert_eq!(log.lines.messages(), before);
 }
