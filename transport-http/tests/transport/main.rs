@@ -23,6 +23,7 @@ mod pipeline;
 mod queues;
 mod raft_over_transport;
 mod request_header;
+mod rolling_upgrade;
 mod send;
 mod server_table;
 mod simulation;
