@@ -120,7 +120,7 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "xtask/src",
         "verify
-        api book deny layers macos nightly test up
+        api book deny layers macos nightly oldest test up
         traffic
         cli cluster contents gateway go_etcd series
         conclusion http_client ports process scrape

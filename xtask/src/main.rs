@@ -10,6 +10,7 @@ mod deny;
 mod layers;
 mod macos;
 mod nightly;
+mod oldest;
 mod test;
 mod up;
 mod verify;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Instant};
 use anyhow::{Result, bail};
 use xtask::{cli, cluster, workspace};
 
-use crate::{layers, test};
+use crate::{layers, oldest, test};
 
 /// The crates that offer a light build with TLS, and the features of that build.
 const LIGHT_BUILDS: [(&str, &str); 2] = [
@@ -48,8 +48,11 @@ pub fn verify(skips_tests: bool) -> Result<()> {
 
 /// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
 /// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead, and
-/// `--abort` one with `panic = "abort"`.
+/// `--abort` one with `panic = "abort"`. `--oldest` checks the minimum versions of dependencies.
 pub fn alone(options: cli::Alone) -> Result<()> {
+    if options.oldest {
+        return timed("minimum versions", oldest::check);
+    }
     if options.abort {
         return aborting_build();
     }

@@ -30,6 +30,8 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 
+#[allow(unused_imports, reason = "used only before hyper 1.12")]
+use super::header_limit::HeaderLimitFallback as _;
 use super::{PeerUrl, write_deadline::WriteDeadline};
 use crate::error::{ClientError, EndedAfterHandshake};
 

@@ -27,6 +27,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http_net::{HandshakeCause, HandshakeError, internal::LogGate};
 
 use super::{handlers::not_found, response_body::PeerBody};
+#[allow(unused_imports, reason = "used only before hyper 1.12")]
+use crate::net::header_limit::HeaderLimitFallback as _;
 use crate::{
     net::{
         Accepted, Acceptor, BoxIo, connection_limit::ConnectionPermit,

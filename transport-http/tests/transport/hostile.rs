@@ -78,7 +78,10 @@ fn encode(kind: &str, messages: &[Message]) -> (BytesMut, Vec<usize>) {
 
 /// Resets a connection, as a crash does.
 fn reset(raw: Raw) {
-    raw.socket.set_zero_linger().unwrap();
+    #[allow(deprecated, reason = "tokio 1.47 has no `set_zero_linger`")]
+    raw.socket
+        .set_linger(Some(std::time::Duration::ZERO))
+        .unwrap();
 }
 
 /// Checks that a complete stream is delivered.

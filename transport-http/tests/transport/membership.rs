@@ -64,7 +64,9 @@ async fn adding_updating_and_removing_is_idempotent() {
     );
     assert_eq!(a.transport.add_peer(MemberId(2), &[]), Err(UrlError::None));
     assert_eq!(a.transport.peers(), []);
-    add(2, "http://127.0.0.1:1").unwrap();
+    // The peer accepts connections, because a failed dial would mark it inactive.
+    let (_listener, urls) = crate::common::raw::fake_peer().await;
+    a.transport.add_peer(MemberId(2), &urls).unwrap();
     let (stream, head) = open_stream(a.address, "message", 2, 1).await;
     assert_eq!(head.status(), 200);
     // Adding the peer again keeps its stream.

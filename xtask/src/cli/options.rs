@@ -58,6 +58,9 @@ pub struct Alone {
     /// Check instead that a replica built with `panic = "abort"` prints why it ends.
     #[arg(long, exclusive = true)]
     pub abort: bool,
+    /// Check instead that the library crates work with the oldest dependency versions that they allow.
+    #[arg(long, exclusive = true)]
+    pub oldest: bool,
 }
 
 /// The options of `nightly`.

@@ -4,7 +4,7 @@ use super::*;
 const LINES: &str = "
     up; up --load --backup --check --release; fix; go; macos; failover; verify --no-tests; codegen --check
     test; test kvstore --fast; test node-bin/tools lease --all --jobs 8; test --ignored; nightly; nightly soak --long
-    alone; alone transport-http raft-node --minimal; alone --light; alone --abort
+    alone; alone transport-http raft-node --minimal; alone --light; alone --abort; alone --oldest
     deny; deny --no-advisories; contents folder; tutorial; book
     layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short
     simulate; simulate --seeds 0..500 --twice; simulate --seconds 3600; simulate --planted --seeds 0..9

@@ -73,6 +73,7 @@ const ALONE: Lane = &[
     "compare clients --no-timings --seeds SEED+12",
     "monitoring doctor",
     "soak space --short",
+    "alone --oldest",
     "suites robustness Exploratory|Regression --release 3.6.14|3.7.3",
 ];
 
@@ -122,5 +123,6 @@ pub const LONG: &[Stage] = &[&[&[
     "alone --minimal",
     "alone --light",
     "alone --abort",
+    "alone --oldest",
     "fuzz --seconds 20",
 ]]];
