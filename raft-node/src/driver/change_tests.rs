@@ -178,3 +178,22 @@ fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
     assert_eq!(harness.conf_states[1].voters, [1, 2, 5]);
     assert!(harness.driver.cx.raw.raft.prs().conf().voters().contains(5));
 }
+
+/// Without this, a learner could never find out that its promotion was committed just before the leader died.
+#[test]
+fn a_vote_request_carries_the_commit_index_while_there_is_no_leader() {
+    let [mut candidate, mut voter] = [2, 1].map(|commit| {
+        let mut harness = Harness::new(3);
+        harness.receive(Message {
+            commit,
+            ..append(2, 1, 1, 3 - commit)
+        });
+        harness.persist();
+        (0..20).for_each(|_| harness.tick());
+        harness.persist();
+        harness
+    });
+    let request = candidate.sent(MessageType::RequestPreVote).remove(0);
+    voter.receive(Message { from: 3, ..request });
+    assert_eq!(voter.driver.status().committed, 2);
+}

@@ -233,6 +233,15 @@ impl Fuzz {
 
     fn receive(&mut self) {
         let message = self.message();
+        if let Ok(mut converted) = raft::eraftpb::Message::try_from(message.clone())
+            && message.reject_hint % 2 == 0
+        {
+            (converted.commit_term, converted.reject_hint) = (message.log_term, 0);
+            // Only votes have a commit term.
+            message.reject_hint = message
+                .reject_hint
+                .max(Message::from_raft_rs(converted).reject_hint);
+        }
         let verdict = self.driver().admit(&message);
         let Driver { cx, membership, .. } = self.driver();
         if lost_log::evidence(cx, membership.voters(), &message, verdict).is_some() {

@@ -55,7 +55,10 @@ impl Outbox {
             immediate.retain(|m| m.kind() != Some(MessageType::Heartbeat));
             self.deferred.append(&mut immediate);
         }
-        let mut others: Vec<Message> = cx.convert(ready.take_persisted_messages());
+        // This conversion keeps a vote's commit term. It never wraps a message, because this crate sets no other field
+        // that etcd lacks.
+        let others = ready.take_persisted_messages().into_iter();
+        let mut others: Vec<Message> = others.map(Message::from_raft_rs).collect();
         waiting.extend(others.extract_if(.., |m| promises_durability(m) || reveals_removal(m)));
         immediate.append(&mut others);
         (immediate, waiting)
