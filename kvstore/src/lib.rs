@@ -51,6 +51,8 @@ pub use kvstore_pb as pb;
 #[doc(hidden)]
 pub use kvstore_pb::methods;
 pub use metrics::declared::declared_metrics;
+#[doc(hidden)]
+pub use mvcc::LocatedRows;
 pub use mvcc::{
     Answer, Deferred, Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey,
     is_read_only, is_valid_sort,

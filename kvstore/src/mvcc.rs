@@ -34,7 +34,7 @@ pub(crate) mod txn;
 pub(crate) mod view;
 pub(crate) mod write;
 
-pub use answer::Answer;
+pub use answer::{Answer, LocatedRows};
 pub(crate) use answer_pins::GrowthLimit;
 pub use deferred::Deferred;
 pub use event::{Event, EventKind};
