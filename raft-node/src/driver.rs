@@ -95,7 +95,7 @@ pub(crate) struct Driver {
     membership: Membership,
 
     // The stages of a Ready.
-    outbox: Outbox,
+    pub outbox: Outbox,
     persistence: Persistence,
     apply: ApplyProgress,
 

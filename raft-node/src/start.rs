@@ -65,6 +65,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let mut driver = Driver::new(config, log, applied, durable, is_removed, metrics)
         .map_err(|error| StartError::Config(error.to_string()))?;
     driver.snapshot_sender.survives_elections = transport.continues_snapshots();
+    driver.outbox.sends_commit_term = transport.carries_commit_term();
     driver.snapshots.persists_on_snapshot = machine.persists_on_snapshot();
     let apply = ApplyLoop::new(shared.clone(), machine, transport.clone(), log_end);
     let outputs = Outputs {

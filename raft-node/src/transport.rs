@@ -52,6 +52,13 @@ pub trait Transport<I>: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether votes should carry the term of the sender's commit index, which the members may need to elect a
+    /// leader after an interrupted membership change. Return true if the transport preserves all 64 bits of a vote's
+    /// `reject_hint`, where that term is stored. Defaults to false.
+    fn carries_commit_term(&self) -> bool {
+        false
+    }
+
     /// Returns whether the member was permanently removed from the cluster. Defaults to false.
     fn is_removed(&self, id: MemberId) -> bool {
         let _ = id;

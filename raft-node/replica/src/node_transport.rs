@@ -141,6 +141,10 @@ impl<R: Send + 'static, I: SnapshotSource> raft_node::Transport<I> for NodeSende
         self.0.set_leader(now.term, now.leader);
     }
 
+    fn carries_commit_term(&self) -> bool {
+        true
+    }
+
     fn continues_snapshots(&self) -> bool {
         true
     }

@@ -80,6 +80,10 @@ impl<S: Application> raft_node::Transport<Arc<SnapshotFile>> for Outbound<S> {
         self.peers.set_leader(now.term, now.leader);
     }
 
+    fn carries_commit_term(&self) -> bool {
+        true
+    }
+
     fn continues_snapshots(&self) -> bool {
         true
     }

@@ -184,6 +184,7 @@ fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
 fn a_vote_request_carries_the_commit_index_while_there_is_no_leader() {
     let [mut candidate, mut voter] = [2, 1].map(|commit| {
         let mut harness = Harness::new(3);
+        harness.driver.outbox.sends_commit_term = true;
         harness.receive(Message {
             commit,
             ..append(2, 1, 1, 3 - commit)

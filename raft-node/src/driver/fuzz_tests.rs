@@ -232,9 +232,9 @@ impl Fuzz {
     }
 
     fn receive(&mut self) {
-        let message = self.message();
+        let mut message = self.message();
         if let Ok(mut converted) = raft::eraftpb::Message::try_from(message.clone())
-            && message.reject_hint % 2 == 0
+            && message.reject_hint.is_multiple_of(2)
         {
             (converted.commit_term, converted.reject_hint) = (message.log_term, 0);
             // Only votes have a commit term.

@@ -15,7 +15,9 @@ use super::{context::Context, persistence::Persistence, snapshot_sender::Snapsho
 use crate::{NodeConfig, append_responses::keep_newest};
 
 /// Routes outgoing messages.
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
+    /// See [`Transport::carries_commit_term`](crate::Transport::carries_commit_term).
+    pub sends_commit_term: bool,
     /// The leader's messages that are waiting for its term to become durable.
     deferred: Vec<Message>,
     heartbeats: Heartbeats,
@@ -26,6 +28,7 @@ pub(super) struct Outbox {
 impl Outbox {
     pub(super) fn new(config: &NodeConfig) -> Self {
         Outbox {
+            sends_commit_term: false,
             deferred: Vec::new(),
             heartbeats: Heartbeats::new(config.tick * config.heartbeat_ticks as u32),
             late_logged_at: None,
@@ -55,10 +58,13 @@ impl Outbox {
             immediate.retain(|m| m.kind() != Some(MessageType::Heartbeat));
             self.deferred.append(&mut immediate);
         }
-        // This conversion keeps a vote's commit term. It never wraps a message, because this crate sets no other field
-        // that etcd lacks.
-        let others = ready.take_persisted_messages().into_iter();
-        let mut others: Vec<Message> = others.map(Message::from_raft_rs).collect();
+        let others = ready.take_persisted_messages();
+        let mut others: Vec<Message> = if self.sends_commit_term {
+            // This never wraps a message, because this crate sets no other field that etcd lacks.
+            others.into_iter().map(Message::from_raft_rs).collect()
+        } else {
+            cx.convert(others)
+        };
         waiting.extend(others.extract_if(.., |m| promises_durability(m) || reveals_removal(m)));
         immediate.append(&mut others);
         (immediate, waiting)

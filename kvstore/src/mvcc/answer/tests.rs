@@ -86,7 +86,7 @@ impl Member {
         while answer.bytes_left() > 0 {
             disturb(self);
             let before = sent.len();
-            if before % 2 == 0 {
+            if before.is_multiple_of(2) {
                 answer.read(size, &mut sent).unwrap();
             } else if let Some(rows) = answer.locate(size, &mut sent).unwrap() {
                 disturb(self);

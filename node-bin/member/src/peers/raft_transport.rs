@@ -36,6 +36,10 @@ impl Transport<Image> for RaftTransport {
         self.transport.set_leader(now.term, now.leader);
     }
 
+    fn carries_commit_term(&self) -> bool {
+        true
+    }
+
     fn continues_snapshots(&self) -> bool {
         true
     }
@@ -63,6 +67,10 @@ impl Transport<Image> for LeaseTrackingTransport {
 
     fn leadership(&self, now: Leadership) {
         self.transport.leadership(now);
+    }
+
+    fn carries_commit_term(&self) -> bool {
+        true
     }
 
     fn continues_snapshots(&self) -> bool {
