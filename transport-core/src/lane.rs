@@ -15,6 +15,11 @@ use crate::raftpb::{Entry, Message, MessageType};
 /// queue instead. Real heartbeats take a few hundred bytes.
 pub const SLOT_BYTES_MAX: usize = 4 << 10;
 
+/// The heartbeat context with which a `raft-node` leader announces a leadership transfer. A lane never merges such a
+/// heartbeat or its response with another, and keeps the response behind the proposals that were queued before it.
+#[doc(hidden)]
+pub const TRANSFER_ANNOUNCEMENT: &[u8] = b"leadership transfer";
+
 /// [`Lane::push_all`] reserves this many bytes at a time from the shared budget, and releases any unused ones when
 /// done.
 const GRANT_BYTES: usize = 64 << 10;
@@ -45,6 +50,12 @@ impl Class {
                 if message.is_wrapped() =>
             {
                 Class::Control
+            }
+            Some(MessageType::Heartbeat) if message.context == TRANSFER_ANNOUNCEMENT => {
+                Class::Control
+            }
+            Some(MessageType::HeartbeatResponse) if message.context == TRANSFER_ANNOUNCEMENT => {
+                Class::Bulk
             }
             Some(MessageType::Heartbeat) => Class::Heartbeat,
             Some(MessageType::HeartbeatResponse) => Class::HeartbeatResponse,

@@ -101,8 +101,9 @@ impl Running {
         let (member, mut declined) = (&self.member, Vec::new());
         while let Some(to) = member.node.successor(&declined).await {
             let mut moving = pin!(member.move_leader(to));
-            // Raft abandons a transfer after one election timeout, unless the election has already started.
-            match timeout(member.config.election_timeout(), &mut moving).await {
+            // Raft abandons a transfer after one election timeout, unless the election has already started. The
+            // announcement before it can take half as long again.
+            match timeout(member.config.election_timeout() * 3 / 2, &mut moving).await {
                 Err(_) if member.is_leader() => declined.push(to),
                 Err(_) => return moving.await.map(|()| Some(to)),
                 Ok(moved) => return moved.map(|()| Some(to)),

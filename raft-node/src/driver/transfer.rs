@@ -9,19 +9,19 @@
 //!
 //! * A held proposal is released at most once, and in the order of arrival.
 //! * No proposal is held for more than one election timeout, and the held proposals never exceed [`HELD_BYTES_MAX`].
-//! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals.
+//! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals, and by at most half an
+//!   election timeout.
 
 use std::{collections::VecDeque, mem};
 
 use bytes::Bytes;
 use raft::eraftpb;
+pub(super) use transport_core::lane::TRANSFER_ANNOUNCEMENT as ANNOUNCEMENT;
 use transport_core::{lane::footprint, raftpb::Message};
 
 use super::{commits::CommitNotifier, context::Context, flow::Flows};
 use crate::admit::DropReason;
 
-/// The heartbeat context that announces a transfer. Every Raft implementation echoes a context without interpreting it.
-pub(super) const ANNOUNCEMENT: &[u8] = b"leadership transfer";
 /// How long to wait for the responses to an announcement. A heartbeat interval is meant to cover a round trip.
 const ANNOUNCE_HEARTBEATS: usize = 3;
 /// Maximum total size of the held proposals. They are forwarded together, so they should fit into the transport's queue.
@@ -60,21 +60,20 @@ impl Transfer {
         if self.target(cx) == Some(to) {
             return;
         }
-        cx.raw.raft.abort_leader_transfer();
-        self.state = State::Idle;
         if to == from {
+            cx.raw.raft.abort_leader_transfer();
+            self.state = State::Idle;
             return;
         }
         let members = cx.progress().into_iter().map(|(id, _)| id.0);
         let awaited: Vec<u64> = members.filter(|id| *id != from).collect();
-        for &follower in &awaited {
-            let mut heartbeat = eraftpb::Message::default();
-            heartbeat.set_msg_type(eraftpb::MessageType::MsgHeartbeat);
-            (heartbeat.from, heartbeat.to, heartbeat.term) = (from, follower, term);
-            heartbeat.context = Bytes::from_static(ANNOUNCEMENT);
-            cx.raw.raft.msgs.push(heartbeat);
+        announce(cx, &awaited);
+        if cx.raw.raft.lead_transferee.is_some() {
+            // The previous target may still campaign, so entries that were appended now could be lost.
+            return cx.raw.transfer_leader(to);
         }
-        let until = self.ticks + ANNOUNCE_HEARTBEATS * cx.config.heartbeat_ticks;
+        let wait = ANNOUNCE_HEARTBEATS * cx.config.heartbeat_ticks;
+        let until = self.ticks + wait.min(cx.config.election_ticks / 2);
         self.state = State::Announcing {
             to,
             term,
@@ -151,9 +150,16 @@ impl Transfer {
         held.map(|(_, proposal)| proposal).collect()
     }
 
-    /// Drops expired proposals. Call this after raft's tick, so that a transfer that times out releases them instead.
-    pub(super) fn tick(&mut self, cx: &Context) {
+    /// Repeats an unanswered announcement, and drops expired proposals. Call this after raft's tick, so that a transfer that
+    /// times out releases them instead.
+    pub(super) fn tick(&mut self, cx: &mut Context) {
         self.ticks += 1;
+        if let State::Announcing { term, awaited, .. } = &self.state
+            && cx.is_leader()
+            && cx.term() == *term
+        {
+            announce(cx, awaited);
+        }
         while !cx.accepts_proposals()
             && let Some((_, expired)) = self.held.pop_front_if(|(at, _)| *at <= self.ticks)
         {
@@ -165,6 +171,17 @@ impl Transfer {
     fn set_held_bytes(&mut self, cx: &Context, bytes: usize) {
         self.held_bytes = bytes;
         cx.metrics.held_proposal_bytes.set(bytes as f64);
+    }
+}
+
+/// Sends the announcement. Every Raft implementation echoes a heartbeat's context without interpreting it.
+fn announce(cx: &mut Context, followers: &[u64]) {
+    for &follower in followers {
+        let mut heartbeat = eraftpb::Message::default();
+        heartbeat.set_msg_type(eraftpb::MessageType::MsgHeartbeat);
+        (heartbeat.from, heartbeat.to, heartbeat.term) = (cx.id().0, follower, cx.term());
+        heartbeat.context = Bytes::from_static(ANNOUNCEMENT);
+        cx.raw.raft.msgs.push(heartbeat);
     }
 }
 

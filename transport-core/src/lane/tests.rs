@@ -284,3 +284,22 @@ fn a_lane_that_shrinks_keeps_its_messages_and_little_room() {
     assert!(lane.bulk.messages.capacity() <= 2 * QUEUE_MESSAGES_KEPT);
     assert_eq!((drained.len(), lane.bytes()), (1000, 0));
 }
+
+#[test]
+fn a_transfer_announcement_is_not_merged_and_its_response_follows_proposals() {
+    let response = |context| Message {
+        msg_type: MessageType::HeartbeatResponse as i32,
+        ..heartbeat(1, 0, context)
+    };
+    let ordered = [
+        heartbeat(1, 0, TRANSFER_ANNOUNCEMENT),
+        message(MessageType::Propose, 0),
+        response(TRANSFER_ANNOUNCEMENT),
+    ];
+    let overtaking = [heartbeat(1, 0, b"read"), response(b"read")];
+    let mut lane = lane(1 << 20);
+    for message in ordered.iter().chain(&overtaking) {
+        assert_eq!(lane.push(message.clone()).unwrap(), Pushed::Queued);
+    }
+    assert_eq!(drain(&mut lane), [&overtaking[..], &ordered].concat());
+}

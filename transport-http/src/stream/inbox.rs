@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use transport_core::{
     MemberId,
-    lane::{Budget, DropReason, NotQueued},
+    lane::{Budget, DropReason, NotQueued, TRANSFER_ANNOUNCEMENT},
     raftpb::{Message, MessageType},
 };
 use transport_http_net::internal::LogGate;
@@ -66,6 +66,10 @@ impl Destination {
             None => Destination::Nowhere(DropReason::UnknownType),
             Some(kind) if kind.is_local() => Destination::Nowhere(DropReason::LocalType),
             Some(MessageType::Propose) => Destination::Proposal,
+            // This response tells the leader that no more proposals follow, so it must not overtake any.
+            Some(MessageType::HeartbeatResponse) if message.context == TRANSFER_ANNOUNCEMENT => {
+                Destination::Proposal
+            }
             Some(_) => Destination::Receive,
         }
     }

@@ -82,11 +82,12 @@ impl<S: Application> Running<S> {
             let (mut leadership, begun) = (self.node.leadership(), Instant::now());
             let mut elected = async || {
                 let elected = leadership.wait_for(|now| now.leader == Some(to));
-                timeout(self.settings.election_timeout, elected)
+                timeout(self.settings.election_timeout * 3 / 2, elected)
                     .await
                     .is_ok()
             };
-            // Raft aborts a transfer after one election timeout, unless the election has already started.
+            // Raft aborts a transfer after one election timeout, unless the election has already started. The
+            // announcement before it can take half as long again.
             let is_done =
                 elected().await || (self.node.status().role != Role::Leader && elected().await);
             tracing::info!(

@@ -75,6 +75,28 @@ fn a_follower_that_does_not_respond_delays_the_transfer_only_briefly() {
 }
 
 #[test]
+fn an_unanswered_announcement_is_repeated() {
+    let mut harness = leader(false);
+    harness.receive(announcement(2, T::HeartbeatResponse));
+    harness.sent(T::Heartbeat);
+    harness.tick();
+    let heartbeats = harness.sent(T::Heartbeat).into_iter();
+    let repeated = heartbeats.filter(|m| m.context == ANNOUNCEMENT);
+    assert_eq!(repeated.map(|m| m.to).collect::<Vec<_>>(), [3]);
+}
+
+#[test]
+fn changing_the_target_appends_nothing_while_the_old_target_may_campaign() {
+    let mut harness = leader(true);
+    harness.receive(forwarded("a"));
+    harness.echoes_announcements = false;
+    harness.driver.transfer(MemberId(3)).unwrap();
+    harness.receive(forwarded("b"));
+    assert_eq!(harness.driver.status().last_index, 2);
+    assert_eq!(harness.driver.cx.raw.raft.lead_transferee, Some(3));
+}
+
+#[test]
 fn late_proposals_are_forwarded_to_the_new_leader() {
     let mut harness = leader(true);
     harness.receive(forwarded("a"));
