@@ -211,9 +211,9 @@ impl<S: Application> Replica<S> {
         }
     }
 
-    /// Stops this member without removing it from the cluster. A leader transfers leadership first. Commands and
-    /// reads in progress then get up to an election timeout to finish. New ones fail with [`ErrorKind::Ended`] and are not
-    /// applied, so it is safe to send them to another member.
+    /// Stops this member without removing it from the cluster. A leader transfers leadership first. Requests in
+    /// progress then get up to an election timeout to finish. New ones fail with [`ErrorKind::Ended`]. It is safe to send a
+    /// failed command to another member unless [`Error::may_still_apply`] returns true.
     ///
     /// On return, the state has been dropped and the directory and port are released. This waits for the disk and the
     /// application, with no timeout.
@@ -224,7 +224,7 @@ impl<S: Application> Replica<S> {
         // The supervisor takes it from here, so that the stop completes even if this future is dropped.
         self.running.requests.close();
         self.running.stopping.cancel();
-        self.ended().await;
+        self.running.closed.cancelled().await;
         self.close().await
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct Running<S: Application> {
     pub snapshots: Snapshots,
     /// Set once the log is known to be inconsistent with the cluster.
     pub has_lost_data: AtomicBool,
-    /// The commands and linearizable reads in progress. A graceful stop closes it, which rejects new ones.
+    /// The commands, reads and membership changes in progress. A graceful stop closes it, which rejects new ones.
     pub requests: TaskTracker,
     /// Cancelled when a graceful stop starts to wait for `requests`.
     pub stopping: CancellationToken,

@@ -13,12 +13,6 @@ use super::{caller::Caller, error::ServerError, metrics::MethodMetrics};
 
 /// Number of consecutive checks without a leader after which a stream that requires a leader is closed.
 const LEADERLESS_MAX: u32 = 3;
-/// The streams that a shutdown does not interrupt, because clients would report that as a failed request. Like unary RPCs,
-/// they may finish within the shutdown deadline.
-const DRAINED_STREAMS: [&str; 2] = [
-    "/etcdserverpb.KV/RangeStream",
-    "/etcdserverpb.Lease/LeaseKeepAlive",
-];
 
 /// Notifies long-running RPCs when they must terminate.
 pub(super) struct Interruptions {
@@ -91,9 +85,17 @@ impl Interruptions {
     ) -> impl Future<Output = ServerError> + Send + use<B> {
         let (deadline, requires_leader) = (caller.deadline(), caller.requires_leader());
         let ended = self.ended(method.properties.when_behind);
-        let drains = DRAINED_STREAMS.contains(&method.path);
+        let path = method.path;
         let ended = async move {
-            Some(ended.await).filter(|error| !drains || *error != ServerError::Stopped)
+            let error = ended.await;
+            // clientv3 reports an interruption of these streams as a failed request, so a shutdown lets them finish.
+            match path {
+                _ if error != ServerError::Stopped => {}
+                "/etcdserverpb.KV/RangeStream" => pending().await,
+                "/etcdserverpb.Lease/LeaseKeepAlive" => tokio::time::sleep(election_timeout).await,
+                _ => {}
+            }
+            error
         };
         async move {
             let expired = async {
@@ -103,7 +105,7 @@ impl Interruptions {
                 }
             };
             tokio::select! {
-                Some(error) = ended => error,
+                error = ended => error,
                 () = expired => ServerError::DeadlineExceeded,
                 () = leader_lost(&*backend, election_timeout), if requires_leader => ServerError::NoLeader,
             }

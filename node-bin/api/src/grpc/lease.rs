@@ -16,7 +16,6 @@ use kvstore::{
     quota::LEASE_COST,
 };
 use node_member::{backend::ServerBackend, error::MemberError};
-use tokio::time::{Instant, sleep_until};
 
 use super::{
     error::{Result, ServerError},
@@ -59,23 +58,17 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         let stop = self.services.stop.child_token();
         // clientv3's `KeepAliveOnce` does not retry if its stream is closed, so a new stream gets time for one request.
-        let mut grace = Some(Instant::now() + self.services.options.election_timeout);
+        let mut has_renewed = false;
         loop {
-            let stopped = async {
-                stop.cancelled().await;
-                if let Some(until) = grace {
-                    sleep_until(until).await;
-                }
-            };
             let next = tokio::select! {
                 biased;
-                () = stopped => return Err(ServerError::Stopped),
+                () = stop.cancelled(), if has_renewed => return Err(ServerError::Stopped),
                 next = requests.next() => self.on_stream("receive", "lease-keepalive", next)?,
             };
             let Some(request @ LeaseKeepAliveRequest { id }) = next else {
                 return Ok(());
             };
-            grace = None;
+            has_renewed = true;
             self.check_renewal(id).await?;
             // Read the revision before renewing, so that a successful renewal is never reported with a revision at
             // which the lease had already expired.

@@ -123,6 +123,7 @@ impl<S: Application> Replica<S> {
     }
 
     async fn change(&self, id: MemberId, change: Change) -> Result<(), Error> {
+        let _request = self.begin_request()?;
         let (deadline, mut may_still_apply) = (self.deadline(), false);
         let (mut refusal, mut first_index) = (None, None);
         loop {
