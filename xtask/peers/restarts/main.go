@@ -81,20 +81,34 @@ func enableAuth(client *clientv3.Client) {
 	must(client.AuthEnable(ctx))
 }
 
-// write puts one key repeatedly and watches it. The key's version counts the puts that were applied.
+// write puts one key repeatedly and watches it. Every put has its own value, so two versions with the same
+// value reveal a duplicate.
 func write(client *clientv3.Client, key string) {
 	var watched atomic.Int64
 	go func() {
+		values := map[string]bool{}
 		for response := range client.Watch(context.Background(), key, clientv3.WithRev(1)) {
 			seen.add("watch", response.Err())
 			for _, event := range response.Events {
+				if values[string(event.Kv.Value)] {
+					seen.mutex.Lock()
+					seen.Duplicates++
+					seen.mutex.Unlock()
+				}
+				values[string(event.Kv.Value)] = true
 				if watched.Swap(event.Kv.Version)+1 != event.Kv.Version {
 					seen.add("watch", errors.New("an event is missing or repeated"))
 				}
 			}
 		}
 	}()
-	sent := repeat("put", func(ctx context.Context) (any, error) { return client.Put(ctx, key, "") })
+	sent := 0
+	repeat("put", func(ctx context.Context) (any, error) {
+		if sent++; sent%4 == 0 {
+			ctx = clientv3.WithRequireLeader(ctx)
+		}
+		return client.Put(ctx, key, fmt.Sprint(sent))
+	})
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	version := must(client.Get(ctx, key)).Kvs[0].Version
@@ -102,9 +116,6 @@ func write(client *clientv3.Client, key string) {
 		time.Sleep(pause)
 	}
 	seen.add("watch", ctx.Err())
-	seen.mutex.Lock()
-	defer seen.mutex.Unlock()
-	seen.Duplicates += max(0, version-sent)
 }
 
 func read(client *clientv3.Client, _ string) {
@@ -130,12 +141,11 @@ func lock(client *clientv3.Client, _ string) {
 	}
 }
 
-// repeat sends requests until the load is stopped, and returns their number.
-func repeat(kind string, send func(context.Context) (any, error)) (sent int64) {
-	for ; !stopped.Load(); sent++ {
+// repeat sends requests until the load is stopped.
+func repeat(kind string, send func(context.Context) (any, error)) {
+	for !stopped.Load() {
 		request(kind, send)
 	}
-	return sent
 }
 
 // request sends and records one request, and returns whether it succeeded.

@@ -49,6 +49,8 @@ pub struct Client {
     pub is_unlucky: bool,
     /// Whether it turns to the next member after an error, and not to a random one.
     pub goes_in_order: bool,
+    /// The pause after an error.
+    pub backoff: Duration,
 }
 
 /// The answers to a call. They are encoded, so that a client keeps no memory of a member.
@@ -84,6 +86,7 @@ impl Client {
             timeout: Duration::from_millis(random.random_range(500..8000)),
             is_unlucky: true,
             goes_in_order: false,
+            backoff: BACKOFF,
             random,
         };
         if client.cluster.settings.graceful {
@@ -213,7 +216,7 @@ impl Client {
                 true => self.next_member(),
                 false => self.change_member(),
             }
-            sleep(BACKOFF).await;
+            sleep(self.backoff).await;
         }
     }
 

@@ -26,7 +26,7 @@
 //! | `mistake-founds-without-all` | two empty founders are enough | last copy |
 //! | `mistake-trusts-caller` | any caller names the cluster | identity |
 //! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
-//! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader both appends and holds a proposal | KV |
+//! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader appends a forwarded proposal twice | KV |
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
 //! | `removal-not-synced` | the commit of a removal is not synced | liveness |

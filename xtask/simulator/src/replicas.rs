@@ -66,6 +66,7 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
 
 /// Appends without a token and reads at random members for `time`. The history records the errors.
 async fn burst(client: &mut Client, time: Duration) {
+    client.backoff = Duration::ZERO;
     let end = system::now() + time;
     while system::now() < end {
         client.change_member();
@@ -206,5 +207,5 @@ async fn call(client: &mut Client, request: Request) -> Answer {
 
 async fn turn_away(client: &mut Client) {
     client.change_member();
-    sleep(BACKOFF).await;
+    sleep(client.backoff).await;
 }

@@ -57,6 +57,7 @@ pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
 
 /// Sends requests and occasional logins to random members for `time`. The history records their errors.
 pub async fn burst(client: &mut Client, time: Duration) {
+    client.backoff = Duration::ZERO;
     let end = system::now() + time;
     while system::now() < end {
         client.change_member();

@@ -19,7 +19,7 @@ impl Plan {
         let enables_auth = draft.one_of(&[0, 0, 1]);
         draft.client_in(SETTLED_MS / 2, 0, Task::Auth, enables_auth);
         draft.client_in(SETTLED_MS, length_ms, Task::Watch, 3);
-        let seconds = length_ms / 1000;
+        let seconds = (SETTLED_MS + length_ms) / 1000;
         draft.client_in(SETTLED_MS / 3, 0, Task::Renewer { seconds }, 1);
         for at_ms in (0..RESTARTS).map(|restart| SETTLED_MS + restart * INTERVAL_MS) {
             for _ in 0..5 {
