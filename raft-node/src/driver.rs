@@ -253,6 +253,11 @@ impl Driver {
         self.snapshot_sender.tick(cx, now);
     }
 
+    /// See [`Node::expects_leader`](crate::Node::expects_leader).
+    pub(crate) fn expects_leader(&self) -> bool {
+        self.transfer.is_recent() || self.proposer.announced_term(&self.cx).is_some()
+    }
+
     /// Returns the remaining writes when the node stops.
     pub(crate) fn stop(&mut self) -> Effects {
         self.persistence.write_commit_index(&mut self.cx);

@@ -281,7 +281,8 @@ impl<R: Send + 'static> Node<R> {
     /// Starts transferring leadership to `to`. Only the leader can do this, and the transfer is aborted after one
     /// election timeout. Watch [`leadership`](Node::leadership) for the outcome.
     ///
-    /// Proposals on all members wait until the transfer has succeeded or failed.
+    /// Proposals on all members wait until the transfer has succeeded or timed out. A transfer to this member itself
+    /// cancels the current one, but followers still wait for the timeout.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), TransferError> {
         let (reply, waiting) = oneshot::channel();
         self.event(Event::Transfer { to, reply });
@@ -332,6 +333,14 @@ impl<R: Send + 'static> Node<R> {
     /// resumes automatically when space becomes available.
     pub fn disk_is_full(&self) -> bool {
         self.inner.shared.disk_is_full()
+    }
+
+    /// Returns whether a leadership transfer was announced within the last election timeout. Its election leaves every
+    /// member without a leader for a moment, which is no reason to fail a request.
+    #[doc(hidden)]
+    pub fn expects_leader(&self) -> bool {
+        let numbers = &self.inner.shared.numbers;
+        numbers.expects_leader.load(Ordering::Relaxed)
     }
 
     /// Returns whether new proposals are held back because there is no leader or a leadership transfer is in progress.

@@ -197,6 +197,8 @@ impl<R> RaftLoop<R> {
         let shared = self.shutdown.shared();
         let to = &shared.numbers;
         let leader = from.leader.map_or(0, u64::from);
+        to.expects_leader
+            .store(self.driver.expects_leader(), Ordering::Relaxed);
         to.term.store(from.term, Ordering::Relaxed);
         to.leader.store(leader, Ordering::Relaxed);
         to.role.store(from.role as u8, Ordering::Relaxed);

@@ -72,6 +72,7 @@ pub(crate) struct AtomicStatus {
     pub last_term: AtomicU64,
     pub snapshot_index: AtomicU64,
     pub log_lost: AtomicBool,
+    pub expects_leader: AtomicBool,
     pub backlogged: AtomicBool,
     /// Whether proposals are held back because raft cannot currently accept them.
     pub holds_proposals: AtomicBool,

@@ -62,6 +62,12 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Returns the Raft status. This is called for every response, so it must be lock-free.
     fn status(&self) -> raft_node::Status;
 
+    /// Returns whether this member knows a leader, or a leadership transfer is about to elect one.
+    #[doc(hidden)]
+    fn has_or_expects_leader(&self) -> bool {
+        self.status().leader.is_some()
+    }
+
     /// Returns the fault affecting this member, or `None` if it is healthy.
     fn trouble(&self) -> Option<Trouble> {
         None

@@ -136,7 +136,7 @@ impl Offload {
     }
 
     /// Like [`disk`](Self::disk), but these threads have a low scheduling priority. Their work must not spawn threads, or
-    /// take a lock that writes need.
+    /// take the key index's lock.
     #[doc(hidden)]
     pub fn bulk(&self) -> &DiskThreads {
         &self.bulk

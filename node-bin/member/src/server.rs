@@ -218,6 +218,10 @@ impl ServerBackend for RunningMember {
         self.node.status()
     }
 
+    fn has_or_expects_leader(&self) -> bool {
+        self.node.status().leader.is_some() || self.node.expects_leader()
+    }
+
     fn trouble(&self) -> Option<Trouble> {
         self.node.health().borrow().trouble()
     }

@@ -220,7 +220,14 @@ impl<S: Application> Replica<S> {
     ///
     /// Returns an error if the member failed, either earlier or during shutdown.
     pub async fn stop(&self) -> Result<(), Error> {
+        let was_leader = self.running.node.status().role == raft_node::Role::Leader;
         self.step_down().await;
+        if was_leader && self.running.node.expects_leader() {
+            // Keep relaying late proposals until the new leader has committed an entry.
+            let _ = self
+                .catch_up(Instant::now() + self.running.settings.election_timeout)
+                .await;
+        }
         // The supervisor takes it from here, so that the stop completes even if this future is dropped.
         self.running.requests.close();
         self.running.stopping.cancel();

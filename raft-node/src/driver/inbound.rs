@@ -80,7 +80,7 @@ impl Driver {
                 return self.transfer.hold(cx, message);
             }
             MessageType::Heartbeat if message.context == ANNOUNCEMENT => {
-                self.proposer.transfer_announced(cx, message.term)
+                self.proposer.transfer_announced(message.term)
             }
             MessageType::HeartbeatResponse if message.context == ANNOUNCEMENT => {
                 self.transfer.acknowledged(&message)

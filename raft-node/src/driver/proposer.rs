@@ -25,7 +25,8 @@ pub(super) struct Proposer {
 #[derive(Clone, Copy)]
 struct AnnouncedTransfer {
     term: u64,
-    ticks_left: usize,
+    /// Ticks since the announcement.
+    age: usize,
 }
 
 impl Proposer {
@@ -47,17 +48,20 @@ impl Proposer {
 
     /// Returns whether proposals must stay queued, because there is no leader or leadership is being transferred.
     pub(super) fn must_wait(&self, cx: &Context) -> bool {
-        let is_announced = self
-            .transfer
-            .is_some_and(|transfer| transfer.term == cx.term());
+        let is_announced = self.announced_term(cx) == Some(cx.term());
         !is_removed_leader(cx) && (is_announced || !cx.accepts_proposals())
     }
 
+    /// Returns the term of the leader that has announced a transfer within the last election timeout.
+    pub(super) fn announced_term(&self, cx: &Context) -> Option<u64> {
+        let transfer = self.transfer?;
+        (transfer.age < cx.config.election_ticks).then_some(transfer.term)
+    }
+
     /// Stops forwarding proposals to the leader of `term`, which is about to transfer leadership.
-    pub(super) fn transfer_announced(&mut self, cx: &Context, term: u64) {
+    pub(super) fn transfer_announced(&mut self, term: u64) {
         if self.transfer.is_none_or(|known| known.term <= term) {
-            let ticks_left = cx.config.election_ticks;
-            self.transfer = Some(AnnouncedTransfer { term, ticks_left });
+            self.transfer = Some(AnnouncedTransfer { term, age: 0 });
         }
     }
 
@@ -141,8 +145,10 @@ impl Proposer {
     /// Expires an announced transfer, and fails the proposals that have been queued for longer than the request timeout.
     pub(super) fn tick(&mut self, cx: &mut Context, now: Duration, applied: u64) {
         if let Some(transfer) = &mut self.transfer {
-            transfer.ticks_left -= 1;
-            if transfer.ticks_left == 0 {
+            transfer.age += 1;
+            // The old leader can take half an election timeout to announce the transfer and one to complete it, and may
+            // then hold a proposal for another.
+            if transfer.age >= cx.config.election_ticks * 5 / 2 {
                 self.transfer = None;
                 self.fail_lost(cx, applied);
             }

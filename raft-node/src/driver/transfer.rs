@@ -32,6 +32,8 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Transfer {
     state: State,
     ticks: usize,
+    /// The tick until which the last transfer counts as recent.
+    recent_until: usize,
     /// Forwarded proposals, each with the tick at which it expires.
     held: VecDeque<(usize, Message)>,
     held_bytes: usize,
@@ -68,6 +70,7 @@ impl Transfer {
         let members = cx.progress().into_iter().map(|(id, _)| id.0);
         let awaited: Vec<u64> = members.filter(|id| *id != from).collect();
         announce(cx, &awaited);
+        self.recent_until = self.ticks + cx.config.election_ticks;
         if cx.raw.raft.lead_transferee.is_some() {
             // The previous target may still campaign, so entries that were appended now could be lost.
             return cx.raw.transfer_leader(to);
@@ -88,6 +91,11 @@ impl Transfer {
             State::Announcing { to, .. } => Some(to),
             _ => cx.raw.raft.lead_transferee,
         }
+    }
+
+    /// Returns whether this member has begun a transfer within the last election timeout.
+    pub(super) fn is_recent(&self) -> bool {
+        self.ticks < self.recent_until
     }
 
     /// Records a follower's response to the announcement.
@@ -174,7 +182,7 @@ impl Transfer {
     }
 }
 
-/// Sends the announcement. Every Raft implementation echoes a heartbeat's context without interpreting it.
+/// Sends the announcement. Followers echo a heartbeat's context, so etcd members respond to it too.
 fn announce(cx: &mut Context, followers: &[u64]) {
     for &follower in followers {
         let mut heartbeat = eraftpb::Message::default();

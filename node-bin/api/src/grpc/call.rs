@@ -209,7 +209,7 @@ impl<B: ServerBackend> Services<B> {
         }
         let version = caller.api_version()?;
         self.server.request(method.flow.kind(), version);
-        if caller.requires_leader() && self.backend.status().leader.is_none() {
+        if caller.requires_leader() && !self.backend.has_or_expects_leader() {
             return Err(ServerError::NoLeader);
         }
         Ok(())

@@ -50,7 +50,8 @@ impl<B: ServerBackend> Call<'_, B> {
         completed!(self.backend, response, LeaseRevoke)
     }
 
-    /// Renews leases until the client closes the stream. A shutdown closes it only between renewals.
+    /// Renews leases until the client closes the stream. A shutdown closes it between renewals, or after an election
+    /// timeout if a renewal takes that long.
     pub async fn lease_keep_alive(
         &self,
         mut requests: Requests<LeaseKeepAliveRequest>,

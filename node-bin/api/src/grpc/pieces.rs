@@ -150,13 +150,14 @@ impl Pieces {
             // Drop a finished response on this thread, because it may hold the last reference to a database that a
             // snapshot has replaced.
             let rest = (self.length() > 0).then_some(self);
-            Ok((rows, piece, convert, rest))
+            Ok((rows, piece, convert, rest, turn))
         };
         let read = async move {
-            let _turn = turn;
-            let (rows, mut piece, mut convert, rest) = disk.try_run(locate).await??;
+            let (rows, mut piece, mut convert, rest, turn) = disk.try_run(locate).await??;
             if let Some(rows) = rows {
                 let copy = move || -> Result<_> {
+                    // The thread owns the permit, because it continues if the request is cancelled.
+                    let _turn = turn;
                     rows.copy(&mut piece)?;
                     Ok((convert(piece)?, convert))
                 };

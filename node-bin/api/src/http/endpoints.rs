@@ -48,7 +48,7 @@ pub trait ClientState: Send + Sync + 'static {
 
 impl ClientState for RunningMember {
     fn has_leader(&self) -> bool {
-        self.node.status().leader.is_some()
+        self.node.status().leader.is_some() || self.node.expects_leader()
     }
 
     fn is_learner(&self) -> bool {

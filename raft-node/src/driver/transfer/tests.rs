@@ -200,11 +200,25 @@ fn a_follower_waits_for_a_proposal_that_may_be_held_but_never_resends_it() {
     });
     harness.persist();
     harness.apply();
-    for _ in 0..10 {
+    for _ in 0..25 {
         assert_eq!(harness.failed, []);
         harness.receive(from(3, T::Heartbeat, TERM + 1));
         harness.tick();
     }
     assert_eq!(harness.failed, [(1, ProposeError::LeaderLost)]);
     assert_eq!(harness.sent(T::Propose).len(), 1);
+}
+
+#[test]
+fn a_new_leader_is_expected_for_one_election_timeout() {
+    let mut follower = Harness::new(3);
+    assert!(!follower.driver.expects_leader());
+    follower.receive(announcement(3, T::Heartbeat));
+    for mut harness in [leader(true), follower] {
+        vote_for_successor(&mut harness);
+        assert_eq!(harness.driver.status().leader, None);
+        assert!(harness.driver.expects_leader());
+        (0..10).for_each(|_| harness.tick());
+        assert!(!harness.driver.expects_leader());
+    }
 }
