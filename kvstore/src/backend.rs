@@ -221,6 +221,10 @@ pub trait View: Send + Sync {
         Ok(())
     }
 
+    /// Hints that these rows will be read soon.
+    #[doc(hidden)]
+    fn prefetch(&self, _bucket: Bucket, _keys: &[&[u8]]) {}
+
     /// Visits the rows of a range in ascending order until `visit` breaks.
     fn scan(
         &self,

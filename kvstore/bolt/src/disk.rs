@@ -31,6 +31,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Fills `buffer` with the bytes from offset `at`.
     fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()>;
 
+    /// Hints that `len` bytes from offset `at` will be read soon. Does not wait for them.
+    #[doc(hidden)]
+    fn prefetch(&self, _at: u64, _len: u64) {}
+
     /// Writes all of `bytes` at offset `at`.
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
 
@@ -103,6 +107,17 @@ impl Disk for DatabaseFile {
 
     fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.0.read_exact_at(buffer, at)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn prefetch(&self, at: u64, len: u64) {
+        use rustix::fs::{Advice, fadvise};
+        let _ = fadvise(
+            &self.0,
+            at,
+            std::num::NonZeroU64::new(len),
+            Advice::WillNeed,
+        );
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {

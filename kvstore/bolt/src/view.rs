@@ -121,6 +121,33 @@ impl FileView {
         lookup.below(&root, 0..keys.len(), 0).map(drop)
     }
 
+    /// Starts reading the leaves that hold `keys`, so that the disk can fetch them concurrently.
+    #[doc(hidden)]
+    pub fn prefetch(&self, bucket: &[u8], keys: &[&[u8]]) -> Result<(), BoltError> {
+        let Some(Root::Tree(root)) = self.state.root(bucket) else {
+            return Ok(());
+        };
+        let (page_size, high_water) = (self.file.page_size as u64, self.state.high_water);
+        // All leaves have the same depth, so only the first one has to be read to recognize the others.
+        let mut height = DEPTH_MAX;
+        for key in keys {
+            let (mut number, mut depth) = (*root, 0);
+            while depth < height {
+                let node = self.file.fetch(number, high_water)?;
+                let page = node.keys();
+                if page.is_leaf || page.len() == 0 {
+                    height = depth;
+                } else {
+                    (number, depth) = (page.child(page.child_of(key)), depth + 1);
+                }
+            }
+            if number < high_water {
+                self.file.disk.prefetch(number * page_size, page_size);
+            }
+        }
+        Ok(())
+    }
+
     fn leaf_of(&self, root: u64, key: &[u8]) -> Result<Fetched, BoltError> {
         let mut number = root;
         for _ in 0..=DEPTH_MAX {

@@ -103,6 +103,11 @@ impl View for FileView {
         Ok(value.map(|value| value.to_vec()))
     }
 
+    fn prefetch(&self, bucket: Bucket, keys: &[&[u8]]) {
+        // If a page is unreadable, the read that needs it reports the error.
+        let _ = FileView::prefetch(self, bucket.name().as_bytes(), keys);
+    }
+
     fn get_each(
         &self,
         bucket: Bucket,

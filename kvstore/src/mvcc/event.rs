@@ -77,6 +77,15 @@ impl Event {
         Ok(true)
     }
 
+    /// Starts the disk reads that [`Self::find_previous`] needs for these events.
+    pub(crate) fn prefetch_previous<'e>(
+        view: &ReadView<'_>,
+        events: impl Iterator<Item = &'e Event>,
+    ) {
+        let puts = events.filter_map(|event| view.put_before(event.revision, &event.row));
+        view.read_state().prefetch(puts);
+    }
+
     /// Returns `true` until [`Self::find_previous`] has succeeded.
     pub(crate) fn lacks_previous(&self) -> bool {
         self.lacks_previous

@@ -127,6 +127,14 @@ impl ReadState {
         })
     }
 
+    /// Hints that the rows of these puts will be read soon.
+    pub(super) fn prefetch(&self, puts: impl Iterator<Item = Revision>) {
+        let stored = puts.filter(|put| put.main <= self.flushed);
+        let keys: Vec<_> = stored.map(|put| put.row_key()).collect();
+        let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+        self.view.prefetch(Bucket::Key, &keys);
+    }
+
     fn each_stored(
         &self,
         wanted: &[(Revision, usize)],

@@ -4,7 +4,10 @@
 //!
 //! Invariant: a chunk always ends on a revision boundary.
 
-use std::ops::ControlFlow;
+use std::{
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
 
 use super::interval_index::IntervalIndex;
 use crate::{
@@ -32,6 +35,11 @@ pub(super) enum RowSource {
 
 /// A [`RowSource::Memory`] read gives up on a revision with more rows than this.
 const BRIEF_REVISION_ROWS: usize = 1024;
+/// A lookup that takes this long has probably missed the operating system's page cache.
+const COLD_LOOKUP: Duration = Duration::from_micros(50);
+/// Number of previous records to prefetch after such a lookup. They are scattered over the file, and reading them one at a
+/// time would limit watchers to one event per disk round trip.
+const PREFETCH_EVENTS: usize = 256;
 
 /// A match between an event and an interval that contains its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,19 +162,25 @@ impl Piece {
         limits: PieceLimits,
         source: RowSource,
     ) -> Result<bool, ApplyError> {
-        let (mut bytes, mut revision) = (0, None);
-        for &at in lacking {
+        let (mut bytes, mut revision, mut prefetched) = (0, None, 0);
+        for (next, &at) in (1..).zip(lacking) {
             let main = self.events[at].revision().main;
             if bytes >= limits.bytes && revision.is_some_and(|before| before != main) {
                 self.end_before(main);
                 break;
             }
             revision = Some(main);
+            let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
             let event = &mut self.events[at];
             if !event.find_previous(view, source == RowSource::Disk)? {
                 return Ok(false);
             }
             bytes += event.weight();
+            if bytes < limits.bytes && started.is_some_and(|at| at.elapsed() >= COLD_LOOKUP) {
+                prefetched = lacking.len().min(next + PREFETCH_EVENTS);
+                let events = lacking[next..prefetched].iter().map(|at| &self.events[*at]);
+                Event::prefetch_previous(view, events);
+            }
         }
         Ok(true)
     }

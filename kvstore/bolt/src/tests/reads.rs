@@ -27,7 +27,10 @@ const SMALL: usize = 100;
 
 /// An in-memory file that counts its reads. Clones share the file and the counters.
 #[derive(Clone, Default)]
-pub(super) struct CountingDisk(Arc<(MemoryDisk, AtomicUsize, AtomicUsize)>);
+pub(super) struct CountingDisk(Arc<(MemoryDisk, AtomicUsize, AtomicUsize)>, Prefetched);
+
+/// The offsets that have been prefetched. Reading them is free.
+type Prefetched = Arc<parking_lot::Mutex<Vec<u64>>>;
 
 /// The reads that an operation made.
 #[derive(Debug, PartialEq)]
@@ -39,7 +42,10 @@ struct Cost {
 impl CountingDisk {
     /// Opens a database on a new disk with this content, which may be empty.
     pub(super) fn open(content: Vec<u8>) -> (CountingDisk, Database) {
-        let disk = CountingDisk(Arc::new((MemoryDisk::new(content), 0.into(), 0.into())));
+        let disk = CountingDisk(
+            Arc::new((MemoryDisk::new(content), 0.into(), 0.into())),
+            Arc::default(),
+        );
         (disk.clone(), Database::on(disk, CACHE_BYTES).unwrap())
     }
 
@@ -61,9 +67,15 @@ impl Disk for CountingDisk {
 
     fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
         let (file, reads, bytes) = &*self.0;
-        reads.fetch_add(1, Relaxed);
-        bytes.fetch_add(buffer.len(), Relaxed);
+        if !self.1.lock().contains(&at) {
+            reads.fetch_add(1, Relaxed);
+            bytes.fetch_add(buffer.len(), Relaxed);
+        }
         file.read(at, buffer)
+    }
+
+    fn prefetch(&self, at: u64, _len: u64) {
+        self.1.lock().push(at);
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
@@ -295,4 +307,17 @@ fn an_outline_does_not_outlive_its_leaf() {
             get(&database.view(), row).unwrap();
         }
     }
+}
+
+#[test]
+fn a_prefetch_covers_the_leaves_of_its_keys_without_waiting_for_them() {
+    let (disk, database) = CountingDisk::open(Vec::new());
+    put(&database, (0..20_000).map(|key| (key, SMALL)));
+    let (view, wanted) = (database.view(), (0..20_000).step_by(200));
+    let keys: Vec<_> = wanted.clone().map(u32::to_be_bytes).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let cost = disk.cost(|| view.prefetch(b"key", &keys).unwrap());
+    assert!(cost.reads < 10, "{cost:?}");
+    let cost = disk.cost(|| wanted.for_each(|key| get(&view, (key, SMALL)).unwrap()));
+    assert_eq!(cost.reads, 0);
 }
