@@ -35,9 +35,18 @@ fn may_set_priority() -> bool {
     let is_unfiltered = || {
         fs::read_to_string("/proc/self/status").is_ok_and(|status| status.contains("\nSeccomp:\t0"))
     };
-    match env::var_os("NODE_BIN_SETPRIORITY") {
-        Some(setting) => setting == "true",
-        None => env::var_os("INVOCATION_ID").is_none() || is_unfiltered(),
+    let setting = env::var("NODE_BIN_SETPRIORITY").unwrap_or_default();
+    match &*setting.to_ascii_lowercase() {
+        "true" | "t" | "1" => true,
+        "false" | "f" | "0" => false,
+        "" => env::var_os("INVOCATION_ID").is_none() || is_unfiltered(),
+        _ => {
+            tracing::warn!(
+                value = setting,
+                "NODE_BIN_SETPRIORITY must be true or false; assuming false"
+            );
+            false
+        }
     }
 }
 

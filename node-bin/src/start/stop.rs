@@ -100,13 +100,23 @@ impl Running {
     async fn move_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
         let (member, mut declined) = (&self.member, Vec::new());
         while let Some(to) = member.node.successor(&declined).await {
-            let mut moving = pin!(member.move_leader(to));
+            let mut moving = pin!(async {
+                // If the target fails during the election, another member wins it.
+                let mut leadership = member.node.leadership();
+                let elected = leadership
+                    .wait_for(|now| !now.is_self && now.leader.is_some_and(|id| id != to));
+                tokio::select! {
+                    biased;
+                    moved = member.move_leader(to) => moved.map(|()| Some(to)),
+                    Ok(now) = elected => Ok(now.leader),
+                }
+            });
             // Raft abandons a transfer after one election timeout, unless the election has already started. The
             // announcement before it can take half as long again.
             match timeout(member.config.election_timeout() * 3 / 2, &mut moving).await {
                 Err(_) if member.is_leader() => declined.push(to),
-                Err(_) => return moving.await.map(|()| Some(to)),
-                Ok(moved) => return moved.map(|()| Some(to)),
+                Err(_) => return moving.await,
+                Ok(moved) => return moved,
             }
         }
         match declined.is_empty() {

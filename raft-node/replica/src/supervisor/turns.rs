@@ -81,7 +81,7 @@ impl<S: Application> Running<S> {
         {
             let (mut leadership, begun) = (self.node.leadership(), Instant::now());
             let mut elected = async || {
-                let elected = leadership.wait_for(|now| now.leader == Some(to));
+                let elected = leadership.wait_for(|now| now.leader.is_some() && !now.is_self);
                 timeout(self.settings.election_timeout * 3 / 2, elected)
                     .await
                     .is_ok()
