@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 26] = [
+const UNMOVED: [(&str, &str); 27] = [
     ("node_bin_backup_", "--backup-url"),
     ("node_bin_certificate_", "TLS"),
     ("node_bin_heal", "--self-heal"),
@@ -32,6 +32,7 @@ const UNMOVED: [(&str, &str); 26] = [
     ("node_bin_prefix_", "--quota-prefix"),
     ("raft_node_trouble", "a full or hanging disk"),
     ("raft_node_behind", "a full or hanging disk"),
+    ("raft_node_held_", "an etcd member during a transfer"),
     ("kvstore_backlog_", "a slow disk"),
     ("etcd_network_snapshot_send_failures", "a full disk"),
     ("etcd_network_snapshot_receive_failures", "a full disk"),

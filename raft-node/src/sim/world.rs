@@ -23,7 +23,7 @@ use super::{
     received::Received,
     store::LogDisk,
 };
-use crate::{NodeConfig, Role};
+use crate::{NodeConfig, Role, log::ENTRY_BYTES};
 
 /// Factor for the number of seeds, for long runs.
 pub(crate) fn seeds_factor() -> u64 {
@@ -155,9 +155,9 @@ impl World {
             tick: 10 * MS,
             snapshot_count: self.scenario.snapshot_count,
             catch_up_entries: self.scenario.snapshot_count / 2,
-            append_bytes_max: 200,
+            append_bytes_max: 3 * ENTRY_BYTES as u64,
             appends_in_flight_max: 4,
-            committed_bytes_max: 400,
+            committed_bytes_max: 6 * ENTRY_BYTES as u64,
             disk_stall_max: 300 * MS,
             request_timeout: 2_000 * MS,
             read_retry: 50 * MS,
