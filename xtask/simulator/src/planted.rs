@@ -87,10 +87,13 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
             Some("restart") => Plan::of_restarts,
             _ => Plan::of,
         };
-        let found = run_all(seeds.clone().map(plan_of), run, |plan, verdict| {
+        let (mut order, mut tried): (Vec<u64>, _) = (seeds.clone().collect(), 0);
+        order.sort_by_cached_key(|seed| !likely_themes(name).contains(&Plan::theme_of(*seed)));
+        let found = run_all(order.into_iter().map(plan_of), run, |plan, verdict| {
             let seed = plan.settings.seed;
-            if seed % 100 == 99 {
-                println!("{name:<28} seed {seed:<4} not yet");
+            tried += 1;
+            if tried % 20 == 0 {
+                println!("{name:<28} not found in {tried} seeds yet");
             }
             verdict
                 .failure
@@ -106,6 +109,27 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
     match missed.is_empty() {
         true => Ok(()),
         false => bail!("the seeds {seeds:?} do not find {}", missed.join(", ")),
+    }
+}
+
+/// Returns the themes whose seeds are tried first for a bug. Some themes occur only once in 200 seeds.
+fn likely_themes(bug: &str) -> &'static [&'static str] {
+    match bug {
+        "behind-keeps-watchers" | "quiet-leader-stays" => &["one_unwell"],
+        "blocked-leader-is-ready" => &["no_majority_of_disks"],
+        "election-ends-snapshot" | "entries-kept-briefly" | "posted-appends-overtake" => {
+            &["catching_up"]
+        }
+        "leads-before-durable" => &["only_voter"],
+        "old-leader-revokes" => &["handovers"],
+        "window-counts-messages" => &["narrow_link"],
+        "probe-repeats-entries" => &["reads_beside_a_hanging_disk"],
+        "removal-not-synced" => &["one_or_two"],
+        "snap-failure-ignored" => &["full_data_disk"],
+        "vote-forgotten" => &["elections"],
+        "watch-queue-unbounded" => &["large"],
+        "wiped-member-serves" => &["lost_data"],
+        _ => &[],
     }
 }
 

@@ -54,25 +54,15 @@ impl Plan {
     /// The plan of a seed.
     pub fn of(seed: u64) -> Plan {
         let mut draft = Draft::new(seed);
-        let members = match draft.random.random_range(0..200) {
-            0 => draft.large(),
-            1..15 => draft.handovers(),
-            15..35 => draft.elections(),
-            35..55 => draft.only_voter(),
-            55..75 => draft.one_or_two(),
-            75..95 => draft.snapshots(),
-            95..125 => draft.one_unwell(),
-            125..130 => draft.full_data_disk(),
-            130..142 => draft.lost_data(),
-            142 => draft.narrow_link(),
-            143..146 => draft.reads_beside_a_hanging_disk(),
-            146..149 => draft.no_majority_of_disks(),
-            149..152 => draft.slow_disks(),
-            152..156 => draft.catching_up(),
-            _ => draft.anything(),
-        };
+        let (_, add_steps) = draft.theme();
+        let members = add_steps(&mut draft);
         draft.downgrade();
         draft.finish(seed, members)
+    }
+
+    /// Returns the name of the theme that [`Plan::of`] chooses for a seed.
+    pub fn theme_of(seed: u64) -> &'static str {
+        Draft::new(seed).theme().0
     }
 
     /// The plan of a seed, with a continuous backup at each member. Half of the plans start with a bucket outage, and a

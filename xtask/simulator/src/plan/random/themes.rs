@@ -8,6 +8,32 @@ use super::{
 };
 use crate::plan::{Fault, Strike, Task, Volume};
 
+impl Draft {
+    /// Chooses a theme, and returns it with its name.
+    pub(super) fn theme(&mut self) -> (&'static str, fn(&mut Draft) -> usize) {
+        match self.random.random_range(0..200) {
+            0 => ("large", Draft::large),
+            1..15 => ("handovers", Draft::handovers),
+            15..35 => ("elections", Draft::elections),
+            35..55 => ("only_voter", Draft::only_voter),
+            55..75 => ("one_or_two", Draft::one_or_two),
+            75..95 => ("snapshots", Draft::snapshots),
+            95..125 => ("one_unwell", Draft::one_unwell),
+            125..130 => ("full_data_disk", Draft::full_data_disk),
+            130..142 => ("lost_data", Draft::lost_data),
+            142 => ("narrow_link", Draft::narrow_link),
+            143..146 => (
+                "reads_beside_a_hanging_disk",
+                Draft::reads_beside_a_hanging_disk,
+            ),
+            146..149 => ("no_majority_of_disks", Draft::no_majority_of_disks),
+            149..152 => ("slow_disks", Draft::slow_disks),
+            152..156 => ("catching_up", Draft::catching_up),
+            _ => ("anything", Draft::anything),
+        }
+    }
+}
+
 /// Each theme adds its steps, and returns the number of members.
 impl Draft {
     pub(super) fn anything(&mut self) -> usize {
