@@ -12,9 +12,9 @@ use crate::memory;
 const MEMORY_PER_CORE: u64 = 128 << 20;
 /// A low memory limit never reduces the core count below this, so that one long read cannot occupy every thread.
 const CORES_MIN: usize = 2;
-/// How much bulk work raises a thread's nice value. At 10, the thread gets a tenth of a normal thread's share of a busy
-/// core. At 19, lists were slower than etcd's next to busy processes.
-const BULK_NICENESS: i32 = 10;
+/// How much bulk work raises a thread's nice value. At 5, the thread gets a third of a normal thread's share of a busy
+/// core. At 10, lists were slower than etcd's next to busy processes.
+const BULK_NICENESS: i32 = 5;
 
 /// Lowers the calling thread's scheduling priority for bulk work. This does nothing except on Linux, because other
 /// systems would apply it to the whole process.

@@ -476,7 +476,7 @@ mod tests {
         };
         assert_eq!(
             join_all((0..50).map(both)).await,
-            [((normal + 10).min(19), normal); 50]
+            [((normal + 5).min(19), normal); 50]
         );
     }
 
