@@ -56,7 +56,7 @@ const HEADLINES: [[&str; 4]; 10] = [
     ["Peak memory while loading a million keys (MB)", "bench store", "load", "peak memory (MB)"],
     ["Restart time after a crash, with a million keys (s)", "bench store", "restart after kill -9", "time (s)"],
     ["p99 write latency during defragmentation (ms)", "bench store", "defragmentation during puts", "p99 put latency (ms)"],
-    ["**Weakest result:** median write latency while a follower serves 100 MiB reads (ms)", "bench ranges", "linearizable reads from a follower", "median put latency (ms)"],
+    ["**Where etcd is ahead:** median write latency while a follower serves 100 MiB reads (ms)", "bench ranges", "linearizable reads from a follower", "median put latency (ms)"],
 ];
 /// The indexes of the rows that the README repeats.
 const README_ROWS: [usize; 5] = [0, 2, 4, 6, 9];
