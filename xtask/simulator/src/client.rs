@@ -25,6 +25,8 @@ use crate::{
 pub const ROOT: &str = "root";
 /// The error of a request that was not sent, because the member is down.
 pub const NO_CONNECTION: &str = "connection refused";
+/// A request that a stopping member ends this quickly was turned away before it started.
+const REJECTION_MAX: Duration = Duration::from_millis(1);
 /// Pause after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// One of this many calls is slow on its way, and one loses its connection.
@@ -173,15 +175,25 @@ impl Client {
         A: Message + Default + 'static,
     {
         let time_max = self.next_timeout().await;
+        let is_graceful = self.cluster.settings.graceful;
         let mut answers = self.open(move |connection, _| async move {
             let member = connection.lock().clone();
+            // Measured on the member, because its thread may have been stalled since the request was sent.
+            let arrived = system::now();
             let response: A = match path {
                 LeaseKeepAliveRequest::PATH => member
                     .stream(path, request)
                     .next()
                     .await
                     .ok_or(ServerError::Stopped)??,
-                _ => member.call(path, request).await?,
+                _ => match member.call(path, request).await {
+                    Err(ServerError::Stopped)
+                        if is_graceful && system::now() - arrived < REJECTION_MAX =>
+                    {
+                        return Err(ServerError::Other(NO_CONNECTION.into()));
+                    }
+                    response => response?,
+                },
             };
             Ok(response.encode_to_vec())
         })?;

@@ -3,8 +3,6 @@
 //! A member that is down or stopping may turn a request away before it starts, because a real client then sends it to
 //! another member. The checks for duplicate writes and missed watch events are the same as in every other plan.
 
-use std::time::Duration;
-
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
@@ -19,8 +17,6 @@ use super::{Checked, broken};
 use crate::{client::NO_CONNECTION, history::History};
 
 const FAILED: &str = "restart: a request fails";
-/// A request that ends this quickly was turned away before it started.
-const REJECTION_MAX: Duration = Duration::from_millis(1);
 
 pub fn requests(history: &History) -> Checked {
     if !history.settings.graceful {
@@ -53,7 +49,6 @@ fn served<M: Method>(history: &History) -> Checked {
         match &call.answer {
             Ok(_) | Err(ServerError::Apply(_)) => {}
             Err(ServerError::Other(cause)) if cause == NO_CONNECTION => {}
-            Err(ServerError::Stopped) if call.ended - call.sent < REJECTION_MAX => {}
             // Unlike the client port, the in-process client closes all streams when its member stops.
             Err(ServerError::Stopped) if M::PATH == LeaseKeepAliveRequest::PATH => {}
             Err(_) => return broken(FAILED, call.ended, call.to_string()),
