@@ -16,15 +16,13 @@ pub use self::calls::{ask_readiness, save_backup};
 use crate::{
     channel::{Receiver, Sender},
     cluster::Cluster,
-    history::{Call, is_refusal},
+    history::{Call, NO_CONNECTION, is_refusal},
     member::{Connection, Member},
     system,
 };
 
 /// Name, password and role of the only user.
 pub const ROOT: &str = "root";
-/// The error of a request that was not sent, because the member is down.
-pub const NO_CONNECTION: &str = "connection refused";
 /// A request that a stopping member ends this quickly was turned away before it started.
 const REJECTION_MAX: Duration = Duration::from_millis(1);
 /// Pause after an error.

@@ -14,6 +14,9 @@ use crate::{
     plan::{Fault, Settings, Volume},
 };
 
+/// The error of a request that was not sent, because the member is down.
+pub const NO_CONNECTION: &str = "connection refused";
+
 /// After the last fault, all members must serve clients within this time.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(10);
 

@@ -15,9 +15,9 @@ use rand::Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
-    client::{BURST_PAUSE_MAX, Client, NO_CONNECTION},
+    client::{BURST_PAUSE_MAX, Client},
     cluster::Cluster,
-    history::{Harm, LedgerCall},
+    history::{Harm, LedgerCall, NO_CONNECTION},
     ledger::{Answer, Failure, Request},
     plan::{Fault, Task, Work},
     system,

@@ -14,7 +14,7 @@ use node_bin::grpc::error::ServerError;
 use raft_node_replica::{Ended, Error, ErrorKind};
 
 use super::{Checked, broken};
-use crate::{client::NO_CONNECTION, history::History};
+use crate::history::{History, NO_CONNECTION};
 
 const FAILED: &str = "restart: a request fails";
 
