@@ -143,8 +143,8 @@ impl Answer {
         self.advance(bytes, to, false).map(drop)
     }
 
-    /// Like [`read`](Self::read), but if the chunk reaches a long range, it ends with rows that are only located. The
-    /// caller must copy them to `to`.
+    /// Like [`read`](Self::read), but returns the rows of a long range instead of copying them. The caller must append
+    /// them to `to` to complete the chunk.
     #[doc(hidden)]
     pub fn locate(
         &mut self,

@@ -30,7 +30,8 @@ impl<R: Raft> Transport<R> {
                     sleep(FLUSH_POLL_INTERVAL).await;
                 }
             });
-            // Timers need a runtime, and the caller may be outside one. The task fails only if ours has shut down.
+            // Timers need a runtime, and the caller may be outside one. The task fails only if the transport's runtime
+            // has shut down.
             let _ = env.tracker.spawn_on(flush, &env.runtime).await;
         }
         drop(close);

@@ -23,7 +23,7 @@ use crate::{
 
 /// Name, password and role of the only user.
 pub const ROOT: &str = "root";
-/// A request that a stopping member ends this quickly was turned away before it started.
+/// If a stopping member fails a request within this time, the request counts as rejected rather than interrupted.
 const REJECTION_MAX: Duration = Duration::from_millis(1);
 /// Pause after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
