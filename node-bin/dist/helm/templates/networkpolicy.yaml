@@ -1,0 +1,27 @@
+{{- if .Values.networkPolicy.enabled -}}
+{{- $pods := dict "matchLabels" (include "node-bin.selector" . | fromYaml) -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "node-bin.metadata" (dict "root" .) | nindent 2 }}
+spec:
+  podSelector:
+    {{- toYaml $pods | nindent 4 }}
+  policyTypes: [Ingress]
+  ingress:
+    # The console and `etcdctl doctor` in a pod also use the other members' client and metrics ports.
+    - ports: [{port: 2379}, {port: 2380}, {port: 2381}]
+      from:
+        - podSelector:
+            {{- toYaml $pods | nindent 12 }}
+    - ports: [{port: 2379}]
+      {{- with .Values.networkPolicy.clientsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    - ports: [{port: 2381}]
+      {{- with .Values.networkPolicy.metricsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+{{- end }}
