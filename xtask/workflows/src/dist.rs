@@ -2,10 +2,11 @@
 //! users do.
 //!
 //! For x86-64 and arm64 there are a tarball, a Debian package and a container image, in `target/dist/packages/`. The
-//! program in them contains all libraries, so it runs on every Linux.
+//! program in them contains all libraries, so it runs on every Linux. The Helm chart is packaged alongside them.
 
 mod archive;
 mod build;
+pub mod chart;
 mod image;
 mod packages;
 mod trials;
@@ -19,8 +20,8 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::{fs::Mode, process};
 use xtask::cli;
 
+pub use self::archive::Archiver;
 use self::{
-    archive::Archiver,
     build::{ARCHITECTURES, Architecture},
     packages::Programs,
 };
@@ -114,6 +115,7 @@ fn pack(archiver: &Archiver, built: &[PathBuf], dir: &Path) -> Result<String> {
         let image = packages.join(architecture.image());
         image::image(archiver, packed, architecture, &parts.join("image"), &image)?;
     }
+    chart::package(archiver, &parts.join("chart"), &packages)?;
     let sums = archive::checksums(&packages)?;
     workspace::write(&packages.join("SHA256SUMS"), &sums)?;
     Ok(sums)
