@@ -4,6 +4,7 @@
 
 mod bench;
 mod cost;
+mod helm;
 mod options;
 mod parts;
 #[cfg(test)]
@@ -15,7 +16,7 @@ use anyhow::{Result, anyhow};
 use clap::{Command, CommandFactory, Parser};
 
 use self::cost::{NAMESPACES, PROMETHEUS, RUST, cost};
-pub use self::{bench::*, options::*, parts::*};
+pub use self::{bench::*, helm::*, options::*, parts::*};
 use crate::conclusion;
 
 const STATUSES: &str = "`cargo xtask VERB --help` says what a verb needs and how long it takes.
@@ -165,6 +166,12 @@ pub enum Workflow {
     /// Run the commands of the tutorial as they are written.
     #[command(after_help = cost("Linux, bash, ip, root or user namespaces, and apt to unpack Prometheus", "a minute"))]
     Tutorial,
+    /// Install, upgrade, scale, break and restore the Helm chart on a Kubernetes cluster.
+    #[command(after_help = cost(
+        "helm; without --lint also kubectl, and a test cluster such as kind that has the image and a default StorageClass",
+        "15 minutes; seconds with --lint"
+    ))]
+    Helm(Helm),
     /// Measure our server and Go's in turn, and judge the ratios; by default puts and ranges of one key.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Bench(Bench),

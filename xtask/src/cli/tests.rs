@@ -23,6 +23,7 @@ const LINES: &str = "
     bench generator; bench kubernetes; bench backup; bench transport; bench links; bench replica; bench ranges
     bench nodes; bench quiet; bench watch; bench lease; bench tools; bench store --keys 800000 --value-bytes 10000 --only-ours
     bench storms --short --seconds 1 --workers 2 --container --only-ours
+    helm --lint; helm --kubeconfig file --image a:b; helm scale restore --kubeconfig file --image a:b --keep
     pgo --profile file; fuzz; fuzz wal snap --seconds 20; dist --only-make --profile file; dist --only-try";
 
 fn parsed(line: &str) -> Result<Verb, clap::Error> {
@@ -94,6 +95,9 @@ fn bad_arguments_are_refused() {
         "suites e2e --rounds 2",
         "monitoring lint text",
         "interop nothing",
+        "helm",
+        "helm --image a:b",
+        "helm --lint scale",
     ] {
         assert!(parsed(line).is_err(), "{line}");
     }

@@ -16,6 +16,7 @@ mod dist;
 mod etcdctl;
 mod failover;
 mod fuzz;
+mod helm;
 mod history;
 mod interop;
 mod kubernetes;
@@ -68,6 +69,7 @@ fn run(workflow: Workflow) -> Result<()> {
         Workflow::Suites(options) => suites::suites(options),
         Workflow::Monitoring(options) => monitoring::monitoring(options),
         Workflow::Tutorial => tutorial::tutorial(),
+        Workflow::Helm(options) => helm::helm(options),
         Workflow::Bench(options) => bench::bench(options),
         Workflow::Pgo { profile } => pgo::pgo(profile),
         Workflow::Fuzz { targets, seconds } => fuzz::fuzz(&targets, seconds),

@@ -1,0 +1,102 @@
+//! `cargo xtask helm`: tests the Helm chart on a real Kubernetes cluster, or with `--lint` only renders it.
+//!
+//! Each step installs releases of its own in one new namespace, while a client writes through the release's Service.
+//! After every change, each member must have every acknowledged write and the original cluster ID.
+//!
+//! The workflow talks only to the API server, so pod and Service addresses need not be reachable from this machine.
+
+mod credentials;
+mod lint;
+mod namespace;
+mod pods;
+mod proxy;
+mod release;
+mod scenarios;
+mod workload;
+mod writer;
+
+use std::thread;
+
+use anyhow::{Result, ensure};
+use tokio::runtime::Handle;
+use xtask::{
+    cli::{self, HelmStep},
+    conclusion::{Conclusion, conclude},
+};
+
+use self::{namespace::Namespace, release::Image};
+use crate::workspace;
+
+/// The steps of one stage run concurrently. Those that measure time are kept apart from the busier ones.
+const STAGES: [&[HelmStep]; 2] = [
+    &[HelmStep::Install, HelmStep::Upgrade],
+    &[HelmStep::Scale, HelmStep::Recover, HelmStep::Restore],
+];
+
+/// Runs the workflow.
+pub fn helm(options: cli::Helm) -> Result<()> {
+    require("helm", "kubernetes-helm")?;
+    let (Some(kubeconfig), Some(image)) = (&options.kubeconfig, &options.image) else {
+        return lint::run();
+    };
+    require("kubectl", "kubernetes-client")?;
+    let image = Image::parse(image)?;
+    let namespace = Namespace::create(kubeconfig)?;
+    let mut conclusions = Vec::new();
+    for stage in STAGES {
+        let mut steps = stage.to_vec();
+        steps.retain(|step| options.steps.is_empty() || options.steps.contains(step));
+        conclusions.extend(run_concurrently(&steps, &namespace, &image));
+    }
+    let outcome = conclude(&conclusions, "steps");
+    if outcome.is_err() && options.keep {
+        println!("Kept the namespace {}.", namespace.name);
+        return outcome;
+    }
+    outcome.and(namespace.delete())
+}
+
+fn run_concurrently(steps: &[HelmStep], namespace: &Namespace, image: &Image) -> Vec<Conclusion> {
+    let runtime = &Handle::current();
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for &step in steps {
+            threads.push(scope.spawn(move || {
+                let _entered = runtime.enter();
+                run(step, namespace, image)
+            }));
+        }
+        let joined = threads.into_iter().map(|thread| thread.join());
+        joined
+            .map(|conclusion| conclusion.unwrap_or(Conclusion::Failed))
+            .collect()
+    })
+}
+
+fn run(step: HelmStep, namespace: &Namespace, image: &Image) -> Conclusion {
+    let (name, outcome) = match step {
+        HelmStep::Install => ("install", scenarios::install(namespace, image)),
+        HelmStep::Upgrade => ("upgrade", scenarios::upgrade(namespace, image)),
+        HelmStep::Scale => ("scale", scenarios::scale(namespace, image)),
+        HelmStep::Recover => ("recover", scenarios::recover(namespace, image)),
+        HelmStep::Restore => ("restore", scenarios::restore(namespace, image)),
+    };
+    let Err(error) = outcome else {
+        namespace.report(name, "passed");
+        return Conclusion::Passed;
+    };
+    println!("{}", pods::diagnostics(namespace, name));
+    let advice = format!(
+        "The pods' state and logs are above. To inspect the pods, rerun with `{name} --keep`."
+    );
+    namespace.report(name, format!("FAILED: {error:#}\n{advice}"));
+    Conclusion::Failed
+}
+
+fn require(program: &str, package: &str) -> Result<()> {
+    ensure!(
+        workspace::is_installed(program),
+        "{program} is not in PATH; install it, for example from the conda-forge package {package}"
+    );
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! `cargo xtask helm --lint`: the checks of the chart that need no cluster.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::namespace;
+use crate::{
+    dist::{Archiver, chart},
+    workspace,
+};
+
+/// Values that enable every optional object and field.
+const ALL_FEATURES: &str = include_str!("all-features.yaml");
+/// The kinds of objects that the default values produce. A Job or a Role has no place in the chart.
+const DEFAULT_KINDS: &str =
+    "ConfigMap NetworkPolicy PodDisruptionBudget Service Service StatefulSet";
+/// Valid values, and the kinds of objects that they add.
+const VALID: [(&str, &str); 4] = [
+    ("{}", ""),
+    (
+        "{enabled: true, global: {}, replicas: 1, allowBootstrap: false}",
+        "",
+    ),
+    (
+        "tls: {client: {existingSecret: a, requireClientCertificate: false}, peer: {existingSecret: b}}",
+        "",
+    ),
+    (
+        ALL_FEATURES,
+        "Certificate Certificate ConfigMap PrometheusRule ServiceMonitor",
+    ),
+];
+/// Invalid values, and what the error must mention.
+const INVALID: [(&str, &str); 11] = [
+    ("replicas: 0", "replicas"),
+    ("replicaCount: 3", "replicaCount"),
+    ("allowBootstrap: 'false'", "allowBootstrap"),
+    ("storage: {size: 8GB}", "size"),
+    ("fullnameOverride: my.etcd", "fullnameOverride"),
+    (
+        "tls: {peer: {certManager: {issuerRef: {kind: Issuer}}}}",
+        "issuerRef",
+    ),
+    (
+        "tls: {peer: {existingSecret: a, certManager: {issuerRef: {name: b}}}}",
+        "only one of",
+    ),
+    ("backup: {url: 's3://bucket'}", "backup.recipients"),
+    ("backup: {recipients: [none]}", "backup.url"),
+    ("extraArgs: [--data-dir=/tmp]", "extraArgs"),
+    ("extraArgs: [--force-new-cluster]", "extraArgs"),
+];
+/// Template text that would bring in a script, or make `helm template` differ from `helm install`.
+const FORBIDDEN: [&str; 5] = [
+    "helm.sh/hook",
+    "lookup ",
+    "initContainers:",
+    "lifecycle:",
+    "exec:",
+];
+
+pub fn run() -> Result<()> {
+    let source = chart::source();
+    check_sources(&source)?;
+    for (values, added_kinds) in VALID {
+        helm("lint --strict", &source, values)?;
+        check_objects(&source, values, added_kinds)
+            .with_context(|| format!("with the values {values}"))?;
+    }
+    println!(
+        "{} sets of valid values pass `helm lint` and render the expected objects.",
+        VALID.len()
+    );
+    for (values, expected) in INVALID {
+        let Err(error) = helm("template", &source, values) else {
+            bail!("the chart accepts `{values}`; reject it in values.schema.json or _validate.tpl");
+        };
+        let message = error.root_cause().to_string();
+        ensure!(
+            message.contains(expected),
+            "the error for `{values}` does not mention {expected}: {message}"
+        );
+    }
+    println!("{} sets of invalid values are rejected.", INVALID.len());
+    let rendered = helm("template", &source, ALL_FEATURES)?;
+    check_monitoring(&source, &rendered)?;
+    check_package(&rendered)
+}
+
+fn check_sources(source: &Path) -> Result<()> {
+    let metadata = workspace::read(&source.join("Chart.yaml"))?;
+    for field in ["version", "appVersion"] {
+        let expected = format!("{field}: {}", env!("CARGO_PKG_VERSION"));
+        ensure!(
+            metadata.lines().any(|line| line == expected),
+            "set `{expected}` in Chart.yaml, to match Cargo.toml"
+        );
+    }
+    for entry in source.join("templates").read_dir()? {
+        let path = entry?.path();
+        let template = workspace::read(&path)?;
+        if let Some(text) = FORBIDDEN.iter().find(|text| template.contains(**text)) {
+            bail!(
+                "remove `{text}` from {}: the chart must work without scripts, from `helm template` alone",
+                path.display()
+            );
+        }
+    }
+    Ok(())
+}
+
+fn check_objects(source: &Path, values: &str, added_kinds: &str) -> Result<()> {
+    let three = helm("template --set=replicas=3", source, values)?;
+    let mut kinds: Vec<&str> = three
+        .lines()
+        .filter_map(|line| line.strip_prefix("kind: "))
+        .collect();
+    let mut expected: Vec<&str> = DEFAULT_KINDS
+        .split(' ')
+        .chain(added_kinds.split_whitespace())
+        .collect();
+    kinds.sort_unstable();
+    expected.sort_unstable();
+    ensure!(
+        kinds == expected,
+        "the chart renders {kinds:?} instead of {expected:?}"
+    );
+
+    let four = helm("template --set=replicas=4 --is-upgrade", source, values)?;
+    let four = four.replace("replicas: 4", "replicas: 3");
+    let unchanged = four
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("release-name-etcd-3="));
+    ensure!(
+        four != three && unchanged.eq(three.lines()),
+        "scaling must change only the members file and the replica count; compare `helm template` for 3 and 4 replicas"
+    );
+    Ok(())
+}
+
+fn check_monitoring(source: &Path, rendered: &str) -> Result<()> {
+    let unindented = |text: &str| text.lines().map(str::trim).collect::<String>();
+    for name in ["alerts.yaml", "dashboard.json"] {
+        let original = workspace::read(&source.join("../monitoring").join(name))?;
+        ensure!(
+            unindented(rendered).contains(&unindented(&original)),
+            "the chart does not render monitoring/{name}; make files/{name} a symbolic link to it"
+        );
+    }
+    Ok(())
+}
+
+fn check_package(rendered: &str) -> Result<()> {
+    if !cfg!(target_os = "linux") {
+        return workspace::skip("packaging the chart needs GNU tar".into());
+    }
+    let dir = crate::tempdir()?;
+    let package = chart::package(&Archiver::new()?, dir.path(), dir.path())?;
+    helm("lint --strict", &package, ALL_FEATURES)?;
+    ensure!(
+        helm("template", &package, ALL_FEATURES)? == rendered,
+        "the packaged chart renders differently from its sources; check which files dist/chart.rs copies"
+    );
+    println!(
+        "The packaged chart renders the same objects, including the alerts and the dashboard."
+    );
+    Ok(())
+}
+
+fn helm(words: &str, chart: &Path, values: &str) -> Result<String> {
+    let mut helm = workspace::command(&format!("helm {words} --values=- --kubeconfig=/dev/null"));
+    helm.arg(chart);
+    namespace::run(helm, values)
+        .with_context(|| format!("`helm {words}` failed with the values {values}"))
+}

@@ -1,0 +1,183 @@
+//! The workflow's namespace, and the `kubectl` and `helm` commands that act on it.
+//!
+//! Invariant: every command that contacts a cluster names the kubeconfig, the context and the namespace.
+
+use std::{
+    env,
+    fmt::Display,
+    io::{Seek, Write},
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::{client::block_on, workspace};
+
+/// Timeout for one command. Deleting pods can take their whole grace period.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for the cluster to reach a state. A changed ConfigMap alone can take 90 s to reach the pods.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Most checks start `kubectl`, which would compete with a local cluster for CPU if it ran more often.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a long wait reports its reason.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A namespace that this run has created.
+pub struct Namespace {
+    pub name: String,
+    kubeconfig: PathBuf,
+    context: String,
+    created: Instant,
+}
+
+impl Namespace {
+    /// Creates a namespace that enforces the restricted Pod Security level.
+    pub fn create(kubeconfig: &Path) -> Result<Namespace> {
+        let file = kubeconfig.display();
+        ensure!(
+            kubeconfig.is_file(),
+            "`{file}` is not a file; with kind, `kind get kubeconfig` prints what --kubeconfig needs"
+        );
+        // Without a context, kubectl would fall back to localhost, or to the cluster that it is running in.
+        let mut current = workspace::program("kubectl");
+        current
+            .args(["config", "current-context", "--kubeconfig"])
+            .arg(kubeconfig);
+        let context = run(current, "").with_context(|| {
+            format!("select a context with `kubectl --kubeconfig {file} config use-context NAME`")
+        })?;
+        let namespace = Namespace {
+            name: format!("xtask-helm-{:08x}", rand::random::<u32>()),
+            kubeconfig: kubeconfig.into(),
+            context: context.trim().into(),
+            created: Instant::now(),
+        };
+        let Namespace { name, context, .. } = &namespace;
+        let manifest = json!({
+            "apiVersion": "v1",
+            "kind": "Namespace",
+            "metadata": {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}},
+        });
+        namespace.create_object(&manifest).with_context(|| {
+            format!(
+                "check that the cluster of {context} is running, and that you may create namespaces"
+            )
+        })?;
+        println!("Testing in the context {context}. If you interrupt the run, clean up with:");
+        println!("  kubectl --kubeconfig {file} delete namespace {name}");
+        Ok(namespace)
+    }
+
+    /// Deletes the namespace and everything in it.
+    pub fn delete(self) -> Result<()> {
+        println!("Deleting the namespace {}.", self.name);
+        self.kubectl(&format!("delete namespace {}", self.name))
+            .map(drop)
+    }
+
+    /// Runs `kubectl` with these space-separated arguments, and returns its output.
+    pub fn kubectl(&self, words: &str) -> Result<String> {
+        run(self.kubectl_command(words), "").with_context(|| format!("kubectl {words}"))
+    }
+
+    /// Returns an object, or a list of objects.
+    pub fn get(&self, words: &str) -> Result<Value> {
+        workspace::parsed(&self.kubectl(&format!("get {words} --output=json"))?)
+    }
+
+    pub fn kubernetes_minor_version(&self) -> Result<u32> {
+        let version = workspace::parsed(&self.kubectl("get --raw=/version")?)?;
+        // Managed clusters report versions such as "33+".
+        let minor = version["minor"]
+            .as_str()
+            .unwrap_or_default()
+            .trim_end_matches('+');
+        minor
+            .parse()
+            .with_context(|| format!("unexpected Kubernetes version: {version}"))
+    }
+
+    pub fn create_object(&self, manifest: &Value) -> Result<()> {
+        let created = run(
+            self.kubectl_command("create --filename=-"),
+            &manifest.to_string(),
+        );
+        created
+            .map(drop)
+            .with_context(|| format!("cannot create a {}", manifest["kind"]))
+    }
+
+    pub fn kubectl_command(&self, words: &str) -> Command {
+        self.command("kubectl", "--context", words)
+    }
+
+    pub fn helm_command(&self, words: &str) -> Command {
+        let mut helm = self.command("helm", "--kube-context", words);
+        // Variables such as HELM_KUBEAPISERVER take precedence over the kubeconfig.
+        for (name, _) in env::vars_os() {
+            if name.to_string_lossy().starts_with("HELM_KUBE") {
+                helm.env_remove(name);
+            }
+        }
+        helm
+    }
+
+    fn command(&self, program: &str, context_flag: &str, words: &str) -> Command {
+        let mut command = workspace::program(program);
+        command.arg("--kubeconfig").arg(&self.kubeconfig);
+        command.args([context_flag, &self.context, "--namespace", &self.name]);
+        command.args(words.split_whitespace());
+        command
+    }
+
+    /// Prints a line of progress for a step or a release.
+    pub fn report(&self, subject: &str, message: impl Display) {
+        let seconds = self.created.elapsed().as_secs();
+        println!(
+            "{:2}:{:02} {subject}: {message}",
+            seconds / 60,
+            seconds % 60
+        );
+    }
+
+    /// Repeats a check until it succeeds or the wait times out, and reports why it is still waiting.
+    pub fn wait<T>(&self, subject: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+        let started = Instant::now();
+        let mut reported = started;
+        loop {
+            let reason = match check() {
+                Ok(value) => return Ok(value),
+                Err(reason) => reason,
+            };
+            ensure!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "timed out after {WAIT_TIMEOUT:?}: {reason:#}"
+            );
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                self.report(subject, format!("waiting: {reason:#}"));
+                reported = Instant::now();
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+/// Runs a command with this standard input and a timeout, and returns its standard output.
+pub fn run(command: Command, input: &str) -> Result<String> {
+    let mut stdin = tempfile::tempfile().context("cannot create a temporary file")?;
+    stdin.write_all(input.as_bytes())?;
+    stdin.rewind()?;
+    let mut command = tokio::process::Command::from(command);
+    let running = command.stdin(stdin).kill_on_drop(true).output();
+    let output = block_on(tokio::time::timeout(COMMAND_TIMEOUT, running))
+        .with_context(|| format!("the command did not finish within {COMMAND_TIMEOUT:?}"))??;
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    // `helm lint` prints its findings on standard output.
+    ensure!(output.status.success(), "{stdout}{}", stderr.trim());
+    Ok(stdout.into_owned())
+}
