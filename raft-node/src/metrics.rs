@@ -132,3 +132,28 @@ impl Metrics {
         self.dropped[reason as usize].increment(1);
     }
 }
+
+/// Tracks a proposal in the pending and failed metrics. A cancelled proposal counts as failed.
+pub(crate) struct PendingProposal<'a> {
+    metrics: &'a Metrics,
+    pub has_failed: bool,
+}
+
+impl<'a> PendingProposal<'a> {
+    pub(crate) fn new(metrics: &'a Metrics) -> Self {
+        metrics.proposals_pending.increment(1.0);
+        PendingProposal {
+            metrics,
+            has_failed: true,
+        }
+    }
+}
+
+impl Drop for PendingProposal<'_> {
+    fn drop(&mut self) {
+        self.metrics.proposals_pending.decrement(1.0);
+        if self.has_failed {
+            self.metrics.proposals_failed.increment(1);
+        }
+    }
+}

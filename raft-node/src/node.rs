@@ -24,7 +24,7 @@ use crate::{
     ChangeError, Damage, DurableLog, FatalError, Health, Leadership, NodeConfig, ProposeError,
     ReadError, StartError, StateMachine, Status, StepError, TransferError, Transport, Trouble,
     exchange::{Event, Proposal},
-    metrics::Metrics,
+    metrics::PendingProposal,
     shared::{Shared, Space},
     start::assemble,
     threads::{self, Running},
@@ -143,18 +143,31 @@ impl<R: Send + 'static> Node<R> {
     /// A member that is removed from a two-member cluster completes its removal only when the other member confirms it.
     /// You should therefore also stop a member when its peer rejects its messages because the sender has been removed.
     pub async fn propose_conf_change(&self, change: ConfChange) -> Result<R, ProposeError> {
+        self.submit_change(change, None).await
+    }
+
+    /// Like [`propose_conf_change`](Node::propose_conf_change), but fails with [`ProposeError::TermOver`] unless this
+    /// member is the leader in `term`.
+    #[doc(hidden)]
+    pub async fn propose_conf_change_in_term(
+        &self,
+        change: ConfChange,
+        term: u64,
+    ) -> Result<R, ProposeError> {
+        self.submit_change(change, Some(term)).await
+    }
+
+    async fn submit_change(
+        &self,
+        change: ConfChange,
+        term: Option<u64>,
+    ) -> Result<R, ProposeError> {
         if change.kind().is_none() {
             return Err(ProposeError::InvalidConfChange(change.change_type));
         }
-        let data = change.encode_gogo();
-        self.submit(
-            change.id,
-            EntryType::ConfChange,
-            data,
-            None,
-            Space::NotNeeded,
-        )
-        .await
+        let (kind, data) = (EntryType::ConfChange, change.encode_gogo());
+        self.submit(change.id, kind, data, term, Space::NotNeeded)
+            .await
     }
 
     /// Like [`propose_conf_change`](Node::propose_conf_change), but fails if the state machine rejects the change.
@@ -189,7 +202,7 @@ impl<R: Send + 'static> Node<R> {
             _reservation: Some(bytes.ok_or_else(full)?),
         };
         let mut registered = shared.waiters.register(id)?;
-        let mut pending = Pending::new(&shared.metrics);
+        let mut pending = PendingProposal::new(&shared.metrics);
         shared.inbox.proposal(proposal)?;
         let answer = (&mut registered.answer).await;
         let result = answer.unwrap_or(Err(ProposeError::Stopped));
@@ -479,30 +492,5 @@ impl<R> fmt::Debug for Node<R> {
         f.debug_struct("Node")
             .field("id", &self.inner.shared.id)
             .finish_non_exhaustive()
-    }
-}
-
-/// Tracks a proposal in the pending and failed metrics. A cancelled proposal counts as failed.
-struct Pending<'a> {
-    metrics: &'a Metrics,
-    has_failed: bool,
-}
-
-impl<'a> Pending<'a> {
-    fn new(metrics: &'a Metrics) -> Self {
-        metrics.proposals_pending.increment(1.0);
-        Pending {
-            metrics,
-            has_failed: true,
-        }
-    }
-}
-
-impl Drop for Pending<'_> {
-    fn drop(&mut self) {
-        self.metrics.proposals_pending.decrement(1.0);
-        if self.has_failed {
-            self.metrics.proposals_failed.increment(1);
-        }
     }
 }
