@@ -1,5 +1,6 @@
 //! The server process lifecycle: starts a member and stops it on a signal. With `--self-heal`, the process restarts as
-//! a new member whenever one of its files is missing or corrupt.
+//! a new member whenever one of its files is missing or corrupt. With `--members-file`, it also does so after its
+//! member has been removed.
 //!
 //! Both `main` and the simulator use this module.
 //!
@@ -17,7 +18,7 @@ use node_host::{
 };
 use node_member::{
     bootstrap::boot::BootError,
-    healing::{self, Cause, Finding, HealError, Healer},
+    healing::{self, Cause, Finding, HealError, Healer, MembersFile},
     upkeep::tasks::Ended,
 };
 use node_telemetry::metrics::Metrics;
@@ -98,11 +99,31 @@ pub async fn live(
     if healer.is_none() {
         healing::check_none_unfinished(&config)?;
     }
+    let members_file = (healer.as_ref())
+        .and_then(|healer| MembersFile::new(healer, node_tools::restore_for_server));
     let starts = Starts {
         config,
         network,
         healer,
+        members_file,
     };
+    let rereading = async {
+        match &starts.members_file {
+            Some(members_file) => members_file.reread().await,
+            None => pending().await,
+        }
+    };
+    tokio::select! {
+        never = rereading => match never {},
+        end = Box::pin(run_members(&starts, signal, beside)) => end,
+    }
+}
+
+async fn run_members(
+    starts: &Starts<impl Fn() -> PeerNetwork>,
+    signal: impl Future<Output = &'static str>,
+    beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
+) -> Result<End, Failure> {
     let (mut signal, mut finding) = (pin!(signal), None);
     loop {
         let running = tokio::select! {
@@ -147,6 +168,7 @@ struct Starts<N> {
     config: Config,
     network: N,
     healer: Option<Arc<Healer>>,
+    members_file: Option<Arc<MembersFile>>,
 }
 
 impl<N: Fn() -> PeerNetwork> Starts<N> {
@@ -159,7 +181,10 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 return Ok(start::start_on(self.config.clone(), metrics, (self.network)()).await?);
             };
             healer.show_on(&metrics.recorder());
-            let has_failed = finding.is_some() || is_empty;
+            let mut has_failed = finding.is_some() || is_empty;
+            if let Some(members_file) = &self.members_file {
+                has_failed |= members_file.has_removed_files().await?;
+            }
             let config = match has_failed {
                 true => self.prepare(healer, finding, &metrics).await?,
                 false => healer.restart().await?,
@@ -167,7 +192,9 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
             // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
             // fails would be retried forever.
             healer.note_files(!has_failed).await?;
-            (is_empty, finding) = match start::launch(config, metrics, (self.network)()).await {
+            let launching =
+                start::launch(config, metrics, (self.network)(), self.members_file.clone());
+            (is_empty, finding) = match launching.await {
                 Ok(running) => return Ok(running),
                 Err(LaunchError::Start(StartError::Boot(
                     BootError::Unlisted(_) | BootError::Bootstrapped(_),
@@ -208,36 +235,56 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         let probes = node_api::healing_probes::serve(probed.collect(), port, shown, stop.clone());
         let preparing = async {
             let _stop = stop.drop_guard();
-            healer.prepare(finding, listeners.peers).await
+            match &self.members_file {
+                Some(members_file) => members_file.prepare(finding, listeners.peers).await,
+                None => healer.prepare(finding, listeners.peers).await,
+            }
         };
         Ok(tokio::join!(preparing, probes).0?)
     }
 
+    async fn removed(&self, running: &Running) -> Result<Outcome, Failure> {
+        match (&self.members_file, &self.healer) {
+            (Some(members_file), Some(healer)) => {
+                members_file.confirm_removal(&running.member).await;
+                healer.note_files(false).await?;
+                Ok(Outcome::Restarts(None))
+            }
+            // Self-healing on another volume of this machine may have removed this member.
+            (None, Some(_)) if !running.was_ready() => {
+                Err(HealError::Superseded(running.member.id()).into())
+            }
+            _ => Ok(Outcome::Ends(End::Removed)),
+        }
+    }
+
     /// Waits until the member terminates on its own, or self-healing fails.
     async fn watch(&self, running: &Running) -> Result<Outcome, Failure> {
+        let member = &*running.member;
         let healing = async {
-            match &self.healer {
-                Some(healer) => healer.watch(&running.member).await,
-                None => pending().await,
+            match (&self.members_file, &self.healer) {
+                (Some(file), _) => file.follow(member, running.metrics().recorder()).await,
+                (None, Some(healer)) => healer.watch(member).await.map(drop),
+                (None, None) => pending().await,
             }
         };
         let spared = async {
-            match &self.healer {
-                Some(healer) => healer.until_spared(&running.member).await,
-                None => pending().await,
+            match (&self.members_file, &self.healer) {
+                (Some(file), _) => file.until_spared(member).await,
+                (None, Some(healer)) => healer.until_spared(member).await,
+                (None, None) => pending().await,
             }
         };
-        let (reason, damage) = tokio::select! {
+        let failure = tokio::select! {
             ended = running.ended() => match ended {
-                // Self-healing on another volume of this machine may have removed this member.
-                Ended::Removed if self.healer.is_some() && !running.was_ready() => {
-                    return Err(HealError::Superseded(running.member.id()).into());
-                }
-                Ended::Removed => return Ok(Outcome::Ends(End::Removed)),
-                Ended::Fatal(reason) => (reason, findings::at_end(&running.member)),
+                Ended::Removed => None,
+                Ended::Fatal(reason) => Some((reason, findings::at_end(member))),
             },
-            () = spared => (Trouble::Damaged.to_string(), Some(Damage::Corrupt)),
-            Err(error) = healing => (error.to_string(), None),
+            () = spared => Some((Trouble::Damaged.to_string(), Some(Damage::Corrupt))),
+            result = healing => result.err().map(|error| (error.to_string(), None)),
+        };
+        let Some((reason, damage)) = failure else {
+            return self.removed(running).await;
         };
         let members = running.member.reader.members();
         let is_alone = matches!(&members[..], [sole] if sole.id == running.member.id());

@@ -7,7 +7,10 @@ use std::{env, time::Duration};
 
 use node_bin::start::Running;
 use node_host::systemd;
-use node_member::{healing::awaits_promotion, server::RunningMember};
+use node_member::{
+    healing::{awaits_admission, awaits_promotion},
+    server::RunningMember,
+};
 use tokio::time::timeout;
 
 /// Interval between status updates.
@@ -52,6 +55,8 @@ fn missing(member: &RunningMember) -> String {
         format!("Waiting for other members: {}", silent.join(" "))
     } else if member.node.status().leader.is_none() {
         "Waiting for a leader".into()
+    } else if let Some(reason) = awaits_admission(member) {
+        format!("Not ready: {reason}")
     } else if awaits_promotion(member) {
         "Healing: catching up as a learner".into()
     } else {

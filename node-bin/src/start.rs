@@ -36,6 +36,7 @@ use node_member::{
         lost_data,
     },
     error::ProposalResult,
+    healing::MembersFile,
     lease_timers::LeaseTimers,
     offload::Offload,
     peer_port::PeerSecurity,
@@ -94,7 +95,7 @@ pub async fn start_on(
     metrics: Metrics,
     network: PeerNetwork,
 ) -> Result<Running, StartError> {
-    let launched = launch(config, metrics, network).await;
+    let launched = launch(config, metrics, network, None).await;
     launched.map_err(LaunchError::into_released)
 }
 
@@ -103,6 +104,7 @@ pub(crate) async fn launch(
     config: Config,
     metrics: Metrics,
     network: PeerNetwork,
+    members_file: Option<Arc<MembersFile>>,
 ) -> Result<Running, LaunchError> {
     // Set the commit here, because `main` does not run for an embedded member.
     node_config::version::set_commit(env!("NODE_BIN_COMMIT"));
@@ -236,7 +238,13 @@ pub(crate) async fn launch(
         ended,
     };
     let peers = (ports.raft_thread, &ports.security);
-    running.spawn(ports.listeners, peers, raft.followups, console);
+    running.spawn(
+        ports.listeners,
+        peers,
+        raft.followups,
+        console,
+        members_file,
+    );
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running

@@ -15,7 +15,7 @@ use node_host::{
 use node_member::{
     backend::SecureClient,
     bootstrap::boot::BootError,
-    healing::awaits_promotion,
+    healing::{awaits_admission, awaits_promotion},
     in_flight::InFlight,
     server::RunningMember,
     upkeep::{founder, tasks},
@@ -41,7 +41,7 @@ use crate::{
 
 pub use crate::compat::serve_router;
 
-/// How often a self-healing member checks whether it has been promoted from learner to voter.
+/// How often a self-healing member checks whether it has been admitted, and promoted from learner to voter.
 const PROMOTION_POLL: Duration = Duration::from_millis(50);
 
 /// State shared by the client and metrics listeners.
@@ -105,10 +105,19 @@ impl ClientUrls {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
-        let mut publishing = pin!(tasks::publish(&self.member, &self.stop));
+        let mut publishing = pin!(async {
+            while awaits_admission(&self.member).is_some() && !self.stop.is_cancelled() {
+                sleep(PROMOTION_POLL).await;
+            }
+            tasks::publish(&self.member, &self.stop).await
+        });
         tokio::select! {
             published = &mut publishing => {
                 published?;
+                // A member that is stopped before its admission may not have enabled authentication yet.
+                if self.stop.is_cancelled() && self.member.config.has_members_file() {
+                    return Ok(());
+                }
                 self.open(clients, http_only);
             }
             () = tasks::cannot_get_ready(&self.member) => {

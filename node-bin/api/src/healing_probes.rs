@@ -65,7 +65,7 @@ fn answer(request: &Request, healer: &Healer, metrics: &Metrics) -> Response {
         }
         _ => error(
             StatusCode::SERVICE_UNAVAILABLE,
-            &format!("healing: {}", healer.step()),
+            &format!("{}: {}", healer.topic(), healer.step()),
         ),
     }
 }

@@ -4,6 +4,7 @@ mod certificates;
 mod chores;
 mod links;
 mod members;
+mod members_file;
 mod quorum;
 mod speed;
 mod storage;
@@ -21,7 +22,7 @@ type Check = fn(&Cluster, &mut Notes);
 
 /// All checks with their IDs. Checks for root causes come before checks for their symptoms, and a report keeps this
 /// order among findings of the same severity.
-const CHECKS: [(&str, Check); 33] = [
+const CHECKS: [(&str, Check); 34] = [
     ("reach", members::reach),
     ("split", members::split),
     ("unwell", members::unwell),
@@ -30,6 +31,7 @@ const CHECKS: [(&str, Check); 33] = [
     ("space-alarm", storage::space_alarm),
     ("prefix", chores::prefix),
     ("healing", chores::healing),
+    ("members-file", members_file::differs),
     ("disk-log", speed::disk_log),
     ("disk-store", speed::disk_store),
     ("network", links::network),

@@ -55,6 +55,10 @@ pub struct Extras {
     pub(crate) can_heal: bool,
     pub(crate) heal_step: Option<String>,
     pub(crate) heals: f64,
+    /// Whether the cluster differs from the member's list. `None` without `--members-file`.
+    pub(crate) list_differs: Option<bool>,
+    /// What keeps the cluster from following that list: the reason, and the name of the member concerned.
+    pub(crate) list_blocker: Option<[String; 2]>,
     /// Whether `--auto-defrag` is enabled. `None` for etcd members and for node-bin versions that predate this metric.
     pub(crate) auto_defrag: Option<bool>,
     /// The Unix time up to which the continuous backup covers writes. It is set only with `--backup-url`, and is 0
@@ -103,6 +107,8 @@ impl Extras {
         bound(&mut self.received);
         bound(&mut self.certificates);
         bound(&mut self.prefixes);
+        self.list_blocker =
+            (self.list_blocker).map(|texts| texts.map(|text| printable(text, NAME_CHARS_MAX)));
         self.heal_step = self.heal_step.map(|step| printable(step, NAME_CHARS_MAX));
         self
     }
@@ -141,6 +147,11 @@ impl Extras {
             "node_bin_heal_step" => {
                 self.can_heal = true;
                 self.heal_step = Some(label("step").filter(|_| value > 0.0)?.into());
+            }
+            "node_bin_members_file_differs" => self.list_differs = Some(value > 0.0),
+            "node_bin_members_file_blocked" if value > 0.0 => {
+                self.list_blocker =
+                    Some([label("reason")?, label("member").unwrap_or_default()].map(Into::into));
             }
             "node_bin_heals_total" => self.heals += value,
             "node_bin_backup_covered_timestamp_seconds" => self.backup_covered = Some(value),

@@ -1,12 +1,16 @@
-//! The settings of `--self-heal`.
+//! The settings of `--self-heal` and `--members-file`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use kvstore::membership::Member;
 use transport_core::ClusterId;
 use transport_http::tls::TlsSettings;
 
-use super::{Config, LoadError, TlsConfig, invalid, settings::Settings};
+use super::{Config, LoadError, TlsConfig, invalid, settings::Settings, table::flags};
 
 /// Settings for self-healing, in which a member that has lost its data replaces itself.
 #[derive(Clone, Debug)]
@@ -29,6 +33,42 @@ pub struct HealingConfig {
     /// Whether the member is starting as a learner that self-healing will promote.
     #[doc(hidden)]
     pub promotes: bool,
+    /// The settings of `--members-file`, if it is set.
+    #[doc(hidden)]
+    pub members_file: Option<MembersFileConfig>,
+    /// Keeps the member from becoming ready on this startup until it has passed the checks of `--members-file`.
+    #[doc(hidden)]
+    pub gate: ReadinessGate,
+}
+
+/// The settings of `--members-file`.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct MembersFileConfig {
+    /// The file that lists the members.
+    pub path: PathBuf,
+    /// The value of `--initial-snapshot-file`.
+    pub snapshot_file: Option<PathBuf>,
+    /// The value of `--initial-root-password-file`.
+    pub root_password_file: Option<PathBuf>,
+}
+
+/// The reason why a starting member must not become ready yet. Clones share it.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct ReadinessGate(Arc<Mutex<Option<String>>>);
+
+impl ReadinessGate {
+    /// Returns the reason, or `None` if the gate is open.
+    pub fn reason(&self) -> Option<String> {
+        let reason = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reason.clone()
+    }
+
+    /// Closes the gate with a reason, or opens it.
+    pub fn set(&self, reason: Option<String>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+    }
 }
 
 /// What a member does when it starts without a WAL.
@@ -46,6 +86,12 @@ pub enum FirstStart {
 }
 
 impl Config {
+    /// Whether `--members-file` is set.
+    #[doc(hidden)]
+    pub fn has_members_file(&self) -> bool {
+        (self.healing.as_ref()).is_some_and(|healing| healing.members_file.is_some())
+    }
+
     /// Whether a member without a WAL bootstraps or joins a cluster according to its flags.
     #[doc(hidden)]
     pub fn starts_by_flags(&self) -> bool {
@@ -54,13 +100,15 @@ impl Config {
     }
 }
 
-/// Returns `None` if `--self-heal` is not set. `own` is the TLS configuration of this member's client port.
+/// Returns `None` unless `--self-heal` or `--members-file` is set. `own` is the TLS configuration of this member's
+/// client port.
 pub(super) fn read(
     settings: &Settings,
     own: &TlsConfig,
 ) -> Result<Option<HealingConfig>, LoadError> {
     let text = settings.text("self-heal-cluster-id").trim();
-    if !settings.get::<bool>("self-heal") {
+    let members_file = members_file(settings)?;
+    if !settings.get::<bool>("self-heal") && members_file.is_none() {
         return match text {
             "" => Ok(None),
             _ => invalid("--self-heal-cluster-id needs --self-heal"),
@@ -96,9 +144,39 @@ pub(super) fn read(
         user_file: settings.path("self-heal-user-file"),
         cluster_id,
         joins_as: None,
-        first_start: FirstStart::ByFlags,
+        // With a members file, the flags alone never justify a new cluster.
+        first_start: match members_file {
+            Some(_) => FirstStart::Refused,
+            None => FirstStart::ByFlags,
+        },
+        members_file,
+        gate: ReadinessGate::default(),
         promotes: false,
         interval: settings.duration("unsafe-self-heal-interval"),
+    }))
+}
+
+fn members_file(settings: &Settings) -> Result<Option<MembersFileConfig>, LoadError> {
+    const INITIAL: [&str; 2] = ["initial-snapshot-file", "initial-root-password-file"];
+    let is_set = |flag: &&str| flags().any(|it| it.name == *flag && settings.is_changed(it));
+    let Some(path) = settings.path("members-file") else {
+        // Ignoring these flags would silently start an empty or unprotected cluster.
+        return match INITIAL.into_iter().find(is_set) {
+            Some(flag) => invalid(format!("--{flag} needs --members-file")),
+            None => Ok(None),
+        };
+    };
+    let replaced = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
+    if let Some(flag) = replaced.into_iter().find(is_set) {
+        return invalid(format!(
+            "--members-file replaces --{flag}; set only one of them"
+        ));
+    }
+    let [snapshot_file, root_password_file] = INITIAL.map(|flag| settings.path(flag));
+    Ok(Some(MembersFileConfig {
+        path,
+        snapshot_file,
+        root_password_file,
     }))
 }
 

@@ -245,7 +245,7 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     pub auto_compaction: AutoCompaction,
     pub space: space::SpaceConfig,
-    /// Self-healing settings, or `None` unless `--self-heal` is set.
+    /// Self-healing settings, or `None` unless `--self-heal` or `--members-file` is set.
     pub healing: Option<healing::HealingConfig>,
     /// Continuous backup settings, or `None` unless `--backup-url` is set.
     #[doc(hidden)]

@@ -75,6 +75,11 @@ fn lack(name: &str, config: &Config) -> Option<&'static str> {
             config.tracing.is_some(),
             "it needs --enable-distributed-tracing",
         ),
+        "self-heal-cacert" | "self-heal-cert" | "self-heal-key" | "self-heal-user-file"
+            if config.has_members_file() =>
+        {
+            (false, "--members-file uses only the peer port")
+        }
         _ if name.contains("self-heal-") => (config.healing.is_some(), "it needs --self-heal"),
         _ => return None,
     };

@@ -3,7 +3,8 @@
 //! [`Healer::prepare`] runs when a member has no usable WAL. It queries the other members (`inquiry`), and then either
 //! bootstraps a cluster, joins as a member that has never started, or executes a replacement `plan`: move the files
 //! aside, remove the old member ID, and add a learner. [`Healer::watch`] later promotes that learner. From Raft's point
-//! of view, the old member has simply crashed.
+//! of view, the old member has simply crashed. With `--members-file`, the leader makes these changes instead; see
+//! `members_file`.
 //!
 //! Invariants, checked by `cargo xtask simulate --mistakes`:
 //! - A member only joins a cluster that its own flags or files identify.
@@ -15,6 +16,7 @@
 mod callers;
 mod error;
 mod inquiry;
+mod members_file;
 mod others;
 mod plan;
 mod rules;
@@ -25,7 +27,7 @@ use std::{sync::Arc, time::Duration};
 use kvstore::{membership::Member, pb::etcdserverpb::MemberRemoveRequest};
 use node_config::{
     Config,
-    healing::{FirstStart, HealingConfig},
+    healing::{FirstStart, HealingConfig, ReadinessGate},
 };
 use node_host::listen::PeerListener;
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
@@ -39,12 +41,13 @@ use self::{
     callers::Callers,
     inquiry::Inquiry,
     others::{ChangeError, Others},
-    plan::{FileIdentity, Files, Plan},
+    plan::{FileIdentity, Files, Identities, Plan},
     rules::{Replacement, has_started},
 };
 pub use self::{
     error::HealError,
-    watch::{awaits_promotion, outvoted},
+    members_file::{MembersFile, RestoreSnapshot},
+    watch::{awaits_admission, awaits_promotion, outvoted},
 };
 use crate::peer_port::PeerSecurity;
 
@@ -127,10 +130,17 @@ impl Healer {
         config: &Config,
         network: impl FnOnce() -> Arc<dyn Connector>,
     ) -> Result<Option<Healer>, HealError> {
+        if config.force_new_cluster && config.has_members_file() {
+            tracing::warn!(
+                "members file: the list is ignored until this member is restarted without --force-new-cluster"
+            );
+        }
         let Some(settings) = config.healing.clone().filter(|_| !config.force_new_cluster) else {
             return Ok(None);
         };
-        others::check_files(&settings)?;
+        if settings.members_file.is_none() {
+            others::check_files(&settings)?;
+        }
         let metrics = HealMetrics::register(&SharedRecorder::default());
         Ok(Some(Healer {
             files: Files::of(config),
@@ -154,11 +164,20 @@ impl Healer {
         self.shown.lock().0.clone()
     }
 
+    /// Returns the name of the feature that status messages are prefixed with.
+    #[doc(hidden)]
+    pub fn topic(&self) -> &'static str {
+        match self.settings.members_file {
+            Some(_) => "members file",
+            None => "healing",
+        }
+    }
+
     fn show(&self, step: &'static str, text: impl Into<String>) {
         let ((shown, metrics), text) = (&mut *self.shown.lock(), text.into());
         metrics.enter(Some(step));
         if *shown != text {
-            tracing::info!(step, "healing: {text}");
+            tracing::info!(step, "{}: {text}", self.topic());
             *shown = text;
         }
     }
@@ -199,14 +218,59 @@ impl Healer {
         finding: Option<Finding>,
         listeners: Vec<PeerListener>,
     ) -> Result<Config, HealError> {
-        let security = PeerSecurity::load(&self.config, &Default::default(), self.network.clone())?;
+        let security = self.peer_security()?;
         let (others, callers) = (Others::new(self, security.connector()), Callers::default());
+        let asking = self.ask_until_start(finding, &others, &callers);
+        self.listen_during(asking, &callers, listeners, security)
+            .await
+    }
+
+    fn peer_security(&self) -> Result<PeerSecurity, HealError> {
+        let network = self.network.clone();
+        Ok(PeerSecurity::load(
+            &self.config,
+            &Default::default(),
+            network,
+        )?)
+    }
+
+    /// Serves the peer port until `preparing` has finished.
+    async fn listen_during<T>(
+        &self,
+        preparing: impl Future<Output = T>,
+        callers: &Callers,
+        listeners: Vec<PeerListener>,
+        security: PeerSecurity,
+    ) -> T {
         let prepared = tokio::select! {
-            prepared = self.ask_until_start(finding, &others, &callers) => prepared,
+            prepared = preparing => prepared,
             never = callers.listen(listeners, &self.config.listen_peer_urls, security.tls) => match never {},
         };
         self.shown.lock().1.enter(None);
         prepared
+    }
+
+    /// Returns the files that the last start or run found unusable.
+    async fn judged_files(&self) -> Result<Identities, HealError> {
+        let mut judged = self.files.run(Files::identity).await?;
+        match self.seen.lock().take() {
+            Some((seen, true)) => judged.0 = seen,
+            Some((seen, false)) => judged.0.retain(|file| !plan::has_arrived(file, &seen)),
+            None => {}
+        }
+        Ok(judged)
+    }
+
+    /// Restarts once the files have stopped changing. A late mount or an operator can replace the data files at any
+    /// time, and only a full startup can validate the new ones.
+    async fn restart_on_new_files(&self) -> Result<Config, HealError> {
+        self.show("waiting", "files are arriving; waiting until they rest");
+        let mut last = None;
+        while last.replace(self.files.run(Files::identity).await?) != last {
+            sleep(REST / self.config.upkeep_speed).await;
+        }
+        tracing::warn!("{}: the files have changed; starting again", self.topic());
+        self.restart().await
     }
 
     async fn ask_until_start(
@@ -216,24 +280,11 @@ impl Healer {
         callers: &Callers,
     ) -> Result<Config, HealError> {
         let mut plan = (self.files.unfinished()?).filter(|plan| plan.is_moved && finding.is_none());
-        let (mut judged, mut inquiry) = (self.files.run(Files::identity).await?, None);
-        match self.seen.lock().take() {
-            Some((seen, true)) => judged.0 = seen,
-            Some((seen, false)) => judged.0.retain(|file| !plan::has_arrived(file, &seen)),
-            None => {}
-        }
+        let (mut judged, mut inquiry) = (self.judged_files().await?, None);
         let mut next = Next::Proceed;
         loop {
-            // A late mount or an operator can replace the data files at any time, and only a full startup can validate
-            // the new ones.
             if self.files.run(Files::identity).await? != judged {
-                self.show("waiting", "files are arriving; waiting until they rest");
-                let mut last = None;
-                while last.replace(self.files.run(Files::identity).await?) != last {
-                    sleep(REST / self.config.upkeep_speed).await;
-                }
-                tracing::warn!("healing: the files have changed; starting again");
-                return self.restart().await;
+                return self.restart_on_new_files().await;
             }
             match next {
                 Next::Wait(step, text) => {
@@ -313,6 +364,12 @@ impl Healer {
         let healing = config.healing.insert(self.settings.clone());
         (healing.first_start, healing.promotes) = (first_start, promotes);
         healing.joins_as = id.map(|id| id.0);
+        if healing.members_file.is_some() {
+            // The list has no permanent learners.
+            healing.promotes = true;
+            healing.gate = ReadinessGate::default();
+            healing.gate.set(Some("checking the listed members".into()));
+        }
         config
     }
 }

@@ -7,6 +7,7 @@ use node_console::Console;
 use node_host::listen::Listeners;
 use node_member::{
     bootstrap::lost_data,
+    healing::MembersFile,
     peer_port::PeerSecurity,
     prefix_limits::PrefixLimits,
     raft_thread::RaftThread,
@@ -46,11 +47,7 @@ pub struct Running {
 pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
     ended.send_if_modified(|first| {
         let is_first = first.is_none();
-        if *first.get_or_insert(end) == Ended::Removed && is_first {
-            let error = "the member has been permanently removed from the cluster";
-            tracing::warn!(error, "server error");
-            tracing::warn!("data-dir used by this member must be removed");
-        }
+        first.get_or_insert(end);
         is_first
     });
 }
@@ -91,10 +88,14 @@ impl Running {
         (raft_thread, security): (RaftThread, &PeerSecurity),
         followups: mpsc::Receiver<Followup>,
         console: Option<Console>,
+        members_file: Option<Arc<MembersFile>>,
     ) {
         let (member, clients, tasks) = (&self.member, &self.clients, &self.tasks);
         let stop = &clients.stop;
-        let more = console.as_ref().map(Console::peer_endpoints);
+        let mut more = console.as_ref().map(Console::peer_endpoints);
+        if let Some(members_file) = members_file {
+            more = Some(members_file.endpoints(member.clone(), more));
+        }
         raft_thread.serve(
             (member, security),
             more,
@@ -157,8 +158,15 @@ impl Running {
     /// Spawns a task whose result can terminate the member.
     fn ends_with(&self, task: impl Future<Output = Option<Ended>> + Send + 'static) {
         let ended = self.ended.clone();
+        // With a members file, a removed member can rejoin without help.
+        let can_rejoin = self.member.config.has_members_file();
         self.tasks.spawn(async move {
             if let Some(end) = task.await {
+                if end == Ended::Removed && !can_rejoin && ended.borrow().is_none() {
+                    let error = "the member has been permanently removed from the cluster";
+                    tracing::warn!(error, "server error");
+                    tracing::warn!("data-dir used by this member must be removed");
+                }
                 report_end(&ended, end);
             }
         });

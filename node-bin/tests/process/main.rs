@@ -35,6 +35,7 @@ mod life;
 mod log;
 mod lost_data;
 mod member;
+mod members_file;
 mod metrics;
 mod parsers;
 mod profiles;

@@ -24,9 +24,10 @@ use crate::{
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 27] = [
+const UNMOVED: [(&str, &str); 28] = [
     ("node_bin_backup_", "--backup-url"),
     ("node_bin_certificate_", "TLS"),
+    ("node_bin_members_file_", "--members-file"),
     ("node_bin_heal", "--self-heal"),
     ("node_bin_space_", "a database near its quota"),
     ("node_bin_prefix_", "--quota-prefix"),

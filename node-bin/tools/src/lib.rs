@@ -55,6 +55,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
+pub use self::restore::restore_for_server;
 use self::{
     client::ClientError, defragment::Defragment, doctor::Doctor, migrate::MigrateError,
     restore::RestoreError, save::Save,

@@ -18,7 +18,7 @@ use kvstore::{
     offline::{self, OfflineError, RestoreOptions},
 };
 use node_config::{
-    Url,
+    Config, Url,
     cluster::{ClusterError, InitialCluster, SystemResolver},
 };
 use node_go::url::UrlError;
@@ -158,6 +158,37 @@ impl Restore {
         tracing::info!(path = %file, %data_dir, "restored snapshot");
         Ok(())
     }
+}
+
+/// Restores a snapshot for the server's `--initial-snapshot-file`. Unlike the command, this allows other files in the
+/// data directory, such as the snapshot itself. An existing member is never overwritten.
+#[doc(hidden)]
+pub fn restore_for_server(
+    snapshot: &Path,
+    config: &Config,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let initial = InitialCluster::parse(&config.initial_cluster)?;
+    let members = initial.members(&config.initial_cluster_token)?;
+    let target = Target {
+        data_dir: config.data_dir.clone(),
+        wal_dir: Some(config.wal_dir()).filter(|dir| *dir != config.member_dir().join("wal")),
+    };
+    let options = RestoreOptions {
+        skip_hash_check: false,
+        bump_revision: 0,
+    };
+    let made = make_member(snapshot, &target, &config.name, members, options);
+    made.and_then(|()| target.finish()).map_err(|error| {
+        // Leave the WAL directory alone, because it was not required to be empty.
+        let _ = fs::remove_dir_all(target.unfinished());
+        match error {
+            RestoreError::Unsigned(_) => {
+                "it has no checksum, so it is truncated or was not made by `etcdctl snapshot save`"
+                    .into()
+            }
+            error => error.into(),
+        }
+    })
 }
 
 /// The directories of the new member.

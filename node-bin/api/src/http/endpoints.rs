@@ -19,8 +19,11 @@ use node_go::http::{
     JSON, TEXT, accepts_gzip, build_response, error, gzip, method_not_allowed, not_found,
 };
 use node_member::{
-    backend::ServerBackend, error::MemberError, healing::awaits_promotion,
-    peers::versions::Versions, server::RunningMember,
+    backend::ServerBackend,
+    error::MemberError,
+    healing::{awaits_admission, awaits_promotion},
+    peers::versions::Versions,
+    server::RunningMember,
 };
 use node_telemetry::metrics::{self, HealthCheck, Metrics, ServerMetrics};
 use raft_node::Role;
@@ -71,6 +74,9 @@ impl ClientState for RunningMember {
             // work, and a restart would not help.
             if let Some(trouble) = self.trouble() {
                 return Err(MemberError::from(trouble).to_string());
+            }
+            if let Some(reason) = awaits_admission(self) {
+                return Err(format!("members file: {reason}"));
             }
             if awaits_promotion(self) {
                 return Err("healing: this member does not vote yet".into());

@@ -35,7 +35,12 @@ pub(super) fn healing(cluster: &Cluster, notes: &mut Notes) {
     for member in cluster.started() {
         let now = &notes.context.of(member).now;
         let uptime = member.value(|now| now.uptime());
-        if let Some(step) = &now.heal_step {
+        // With a members file, every new member is a learner first, which the `members-file` check reports.
+        if let Some(step) = now
+            .heal_step
+            .as_ref()
+            .filter(|_| now.list_differs.is_none())
+        {
             notes
                 .blame(Warning, member, "is self-healing")
                 .because(format!("Its data was lost or corrupted. It is at step `{step}` and will become a voting \

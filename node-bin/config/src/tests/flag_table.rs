@@ -107,6 +107,7 @@ fn required(flag: &str) -> &'static [&'static str] {
         "discovery-srv-name" => &["--discovery-srv=d"],
         "auto-tls" => &["--listen-metrics-urls=https://127.0.0.1:7"],
         "cert-file" | "key-file" | "trusted-ca-file" => CLIENT_TLS,
+        "initial-snapshot-file" | "initial-root-password-file" => &["--members-file=m"],
         _ if flag.contains("self-heal-") => &["--self-heal"],
         _ if flag.starts_with("client-") => CLIENT_TLS,
         _ if flag.starts_with("distributed-tracing-") => &["--enable-distributed-tracing"],

@@ -21,7 +21,7 @@ use transport_http::{
     tls::{Tls, TlsAcceptor},
 };
 
-use crate::peers::endpoints::{CLUSTER_ID, OURS};
+use crate::peers::endpoints::{CLUSTER_ID, OURS, REPORT};
 
 /// Timeout for a peer's handshake and request.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -48,12 +48,26 @@ pub(super) struct Callers {
     /// When each request was last received.
     calls: Mutex<BTreeMap<Call, Instant>>,
     founds: Mutex<Option<ClusterId>>,
+    report: Mutex<Option<Vec<u8>>>,
+    /// The last cluster whose member has asked for the report, and when.
+    surveyed: Mutex<Option<(ClusterId, Instant)>>,
 }
 
 impl Callers {
     /// Sets whether to tell the other initial members that this member is empty and ready to bootstrap `cluster`.
     pub(super) fn say_empty(&self, cluster: Option<ClusterId>) {
         *self.founds.lock() = cluster;
+    }
+
+    /// Sets the JSON report that this process publishes for `--members-file`.
+    pub(super) fn set_report(&self, report: Option<Vec<u8>>) {
+        *self.report.lock() = report;
+    }
+
+    /// Returns a running cluster that has recently asked for the report, which means that it lists this process.
+    pub(super) fn surveyor(&self) -> Option<ClusterId> {
+        let (cluster, at) = (*self.surveyed.lock())?;
+        (at.elapsed() < RECENT).then_some(cluster)
     }
 
     pub(super) fn recent(&self) -> Vec<Call> {
@@ -119,13 +133,26 @@ impl Callers {
             );
             io.write_all(empty.as_bytes()).await.ok()?;
             io.shutdown().await.ok()?;
+        } else if head.starts_with(format!("GET {REPORT}").as_bytes()) {
+            if let Some(cluster) =
+                headers(&head).and_then(|all| Headers::new(&all).cluster_id()?.parse().ok())
+            {
+                *self.surveyed.lock() = Some((cluster, Instant::now()));
+            }
+            let report = self.report.lock().clone()?;
+            let start = format!(
+                "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+                report.len()
+            );
+            let response = [start.into_bytes(), report].concat();
+            io.write_all(&response).await.ok()?;
+            io.shutdown().await.ok()?;
         }
         Some(head)
     }
 }
 
-/// Parses an HTTP request head. Returns `None` if it is not a stream request.
-fn caller(head: &[u8]) -> Option<Call> {
+fn headers(head: &[u8]) -> Option<HeaderMap> {
     let mut lines = [httparse::EMPTY_HEADER; 32];
     let mut request = httparse::Request::new(&mut lines);
     request.parse(head).ok()?;
@@ -135,7 +162,12 @@ fn caller(head: &[u8]) -> Option<Call> {
             HeaderValue::from_bytes(line.value).ok()?,
         ))
     };
-    let headers: HeaderMap = request.headers.iter().filter_map(header).collect();
+    Some(request.headers.iter().filter_map(header).collect())
+}
+
+/// Parses an HTTP request head. Returns `None` if it is not a stream request.
+fn caller(head: &[u8]) -> Option<Call> {
+    let headers = headers(head)?;
     let headers = Headers::new(&headers);
     let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
     let (cluster, to) = (

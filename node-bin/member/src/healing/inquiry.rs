@@ -22,7 +22,7 @@ use crate::{bootstrap::boot, upkeep::files::rescued};
 
 /// How long to listen for connections from an existing cluster before bootstrapping. If such a cluster exists, its
 /// members try to connect ten times per second.
-const LISTEN: Duration = Duration::from_secs(2);
+pub(super) const LISTEN: Duration = Duration::from_secs(2);
 
 fn wait(text: impl Into<String>) -> Next {
     Next::Wait("waiting", text.into())

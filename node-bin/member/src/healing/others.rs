@@ -117,6 +117,10 @@ impl Others {
         }
     }
 
+    pub(super) fn peers(&self) -> &PeerClient {
+        &self.peers
+    }
+
     /// Fetches the cluster ID and member list from each of these peer URLs that responds.
     pub(super) async fn lists(
         &self,

@@ -1,7 +1,7 @@
 //! The on-disk state of self-healing: the plan file, and the old data files that are set aside.
 //!
 //! Invariant: a saved plan alone never causes a file to be moved. If the process crashes while moving the files, the
-//! remaining files are checked again, and are moved only if that check also fails.
+//! remaining files are checked again, and are moved only if that check also fails or their member has been removed.
 
 use std::{
     fs,
@@ -85,6 +85,9 @@ pub(super) fn now() -> u64 {
 /// volumes may be identical in every other respect.
 pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
 
+/// The identities of the member's files, and that of the plan file.
+pub(super) type Identities = (Vec<FileIdentity>, FileIdentity);
+
 /// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
 pub(super) fn has_arrived(file: &FileIdentity, earlier: &[FileIdentity]) -> bool {
     let inode = |(_, numbers): &FileIdentity| numbers.map(|[device, inode, ..]| (device, inode));
@@ -150,7 +153,7 @@ impl Files {
     }
 
     /// Returns the identities of the member's files and of the plan file, which are used to detect changes.
-    pub(super) fn identity(&self) -> Result<(Vec<FileIdentity>, FileIdentity), HealError> {
+    pub(super) fn identity(&self) -> Result<Identities, HealError> {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
         log.retain(|name| is_of_log(name));
         let log = log.iter().map(|name| self.wal_dir.join(name));
@@ -208,6 +211,42 @@ impl Files {
         save(&self.plan_path(), &plan).map(|()| plan)
     }
 
+    /// Like [`begin`](Self::begin), for a plan whose new member the leader has already added. Only a healing is
+    /// recorded for [`check_interval`](Self::check_interval).
+    pub(super) fn replace(
+        &self,
+        plan: Plan,
+        is_healing: bool,
+        old: &[FileIdentity],
+    ) -> Result<(), HealError> {
+        self.check_room(0)?;
+        save(&self.plan_path(), &plan)?;
+        let plan = self.begin(plan, 0, old)?;
+        if is_healing { self.save(&plan) } else { Ok(()) }
+    }
+
+    /// Whether [`replace`](Self::replace) was interrupted before it had moved the old member's WAL.
+    pub(super) fn are_replaced(&self) -> Result<bool, HealError> {
+        let plan = self.unfinished()?;
+        let Some(plan) = plan.filter(|plan| !plan.is_moved && plan.new_id.is_some()) else {
+            return Ok(false);
+        };
+        let owner = self.owner()?.map(|log| (log.cluster_id.0, log.node_id.0));
+        Ok(owner == Some((plan.cluster_id, plan.old_id)))
+    }
+
+    /// Sets aside the empty WAL of an interrupted bootstrap, and removes the empty directories that would block a
+    /// restore.
+    pub(super) fn clear_for_bootstrap(&self) -> Result<(), HealError> {
+        self.move_aside(now())?;
+        let inner = RealDisk.list(&self.member_dir).unwrap_or_default();
+        for name in inner {
+            // This fails for a mount point, which does not get in the way of a plain bootstrap.
+            let _ = fs::remove_dir(self.member_dir.join(name));
+        }
+        Ok(())
+    }
+
     /// Saves the plan just before the learner starts. Also saves a copy, which records when the member was last healed.
     pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
         save(&self.plan_path(), plan).and_then(|()| save(&self.record_path(), plan))
@@ -235,7 +274,7 @@ impl Files {
 
     /// Checks that the old files can be moved, and that the disk has room for a new database of `database_bytes` while
     /// they are kept.
-    fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
+    pub(super) fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
         let dir = &self.data_dir;
         RealDisk.create_dir(dir).map_err(failed("create", dir))?;
         let device = fs::metadata(dir).map_err(failed("read", dir))?.dev();

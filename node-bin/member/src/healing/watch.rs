@@ -37,15 +37,36 @@ pub fn awaits_promotion(member: &RunningMember) -> bool {
     promotes && (member.reader.member(member.id())).is_none_or(|own| own.is_learner)
 }
 
+/// Returns why `--members-file` keeps this member from becoming ready after its start, if it does.
+#[doc(hidden)]
+pub fn awaits_admission(member: &RunningMember) -> Option<String> {
+    member.config.healing.as_ref()?.gate.reason()
+}
+
+/// Resolves once a read has hit corruption.
+pub(super) async fn until_damaged(member: &RunningMember) {
+    let mut health = member.node.health();
+    let _ = health
+        .wait_for(|now| now.trouble() == Some(Trouble::Damaged))
+        .await;
+    let text =
+        "the database is damaged; waiting until the others are a majority without this member";
+    tracing::warn!("healing: {text}");
+}
+
 impl Healer {
-    /// Runs alongside the member and completes any self-healing in progress. This only ever returns an error. It never
-    /// returns a `Finding`, because reports from other members cannot trigger self-healing.
-    pub async fn watch(&self, member: &RunningMember) -> Result<Finding, HealError> {
+    pub(super) fn note_running(&self, member: &RunningMember) {
         *self.ran_as.lock() = Some(member.ids);
         let stored = member.ids.cluster_id;
         if let Some(given) = self.settings.cluster_id.filter(|given| *given != stored) {
             tracing::warn!("{}", HealError::OtherCluster { given, stored });
         }
+    }
+
+    /// Runs alongside the member and completes any self-healing in progress. This only ever returns an error. It never
+    /// returns a `Finding`, because reports from other members cannot trigger self-healing.
+    pub async fn watch(&self, member: &RunningMember) -> Result<Finding, HealError> {
+        self.note_running(member);
         match self.files.unfinished()? {
             Some(plan) if plan.is_moved => self.promote(member, &plan).await?,
             Some(_) => {
@@ -62,14 +83,8 @@ impl Healer {
     /// member keeps voting.
     #[doc(hidden)]
     pub async fn until_spared(&self, member: &RunningMember) {
-        let mut health = member.node.health();
-        let _ = health
-            .wait_for(|now| now.trouble() == Some(Trouble::Damaged))
-            .await;
+        until_damaged(member).await;
         let (others, id) = (Others::new(self, self.network.clone()), member.id());
-        let text =
-            "the database is damaged; waiting until the others are a majority without this member";
-        tracing::warn!("healing: {text}");
         loop {
             // A snapshot from the leader may have replaced the corrupt file in the meantime.
             if member.reader.has_found_corruption() {
@@ -84,7 +99,8 @@ impl Healer {
         }
     }
 
-    async fn promote(&self, member: &RunningMember, plan: &Plan) -> Result<(), HealError> {
+    /// Waits until the learner has kept up with the leader for a while, and no member reports a different hash.
+    pub(super) async fn catch_up(&self, member: &RunningMember) {
         let speed = self.config.upkeep_speed;
         self.show("learning", "catching up as a learner");
         let (mut since, mut pause) = (Instant::now(), PAUSES.0);
@@ -106,6 +122,11 @@ impl Healer {
             sleep(pause / speed).await;
             pause = PAUSES.1.min(2 * pause);
         }
+    }
+
+    async fn promote(&self, member: &RunningMember, plan: &Plan) -> Result<(), HealError> {
+        self.catch_up(member).await;
+        let (reader, id) = (&member.reader, member.id());
         // Only client ports are used here, so peer TLS is not needed.
         let others = Others::new(self, self.network.clone());
         while member.is_learner() && !plan.stays_learner {

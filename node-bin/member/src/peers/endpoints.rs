@@ -29,6 +29,8 @@ pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 const PROMOTE: &str = "/members/promote/";
 /// A path that only node-bin members serve.
 pub(crate) const OURS: &str = "/node-bin";
+/// The path of the report for `--members-file`. It is followed by the ID of the member that asks.
+pub(crate) const REPORT: &str = "/node-bin/members-file/";
 const GET_PATHS: [&str; 5] = [
     OURS,
     "/version",

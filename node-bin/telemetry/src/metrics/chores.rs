@@ -72,6 +72,38 @@ impl HealMetrics {
     }
 }
 
+/// Metrics for `--members-file`.
+#[doc(hidden)]
+pub struct MembersFileMetrics {
+    recorder: SharedRecorder,
+    differs: Gauge,
+    blocked: Option<Gauge>,
+}
+
+impl MembersFileMetrics {
+    /// Registers the metrics.
+    pub fn new(recorder: SharedRecorder) -> MembersFileMetrics {
+        MembersFileMetrics {
+            differs: MEMBERS_FILE_DIFFERS.gauge(&recorder, &[]),
+            blocked: None,
+            recorder,
+        }
+    }
+
+    /// Exports whether the cluster differs from the list, and the reason and member that block a change.
+    pub fn show(&mut self, differs: bool, blocker: Option<(&str, &str)>) {
+        self.differs.set(f64::from(differs));
+        if let Some(previous) = self.blocked.take() {
+            previous.set(0.0);
+        }
+        if let Some((reason, member)) = blocker {
+            let labels = [("reason", reason), ("member", member)];
+            let gauge = MEMBERS_FILE_BLOCKED.gauge(&self.recorder, &labels);
+            self.blocked.insert(gauge).set(1.0);
+        }
+    }
+}
+
 /// Exports whether `--auto-defrag` is enabled.
 pub fn show_auto_defrag(recorder: &SharedRecorder, is_on: bool) {
     AUTO_DEFRAG.gauge(recorder, &[]).set(f64::from(is_on));

@@ -65,11 +65,17 @@ mod member {
             "Number of requests rejected because of --quota-prefix.",
             "An increase means that a client has used up the prefix quota.";
         HEAL_STEP = Gauge Flag "node_bin_heal_step" [step],
-            "1 for the self-healing step that this member is currently in. Requires --self-heal.",
+            "1 for the self-healing step that this member is currently in. Requires --self-heal or --members-file.",
             "A step that takes minutes is waiting for a quorum or a permission; /readyz and the log show which.";
         HEALS = Counter Count "node_bin_heals_total" [reason],
-            "Number of times this member has healed itself since it was last started. Requires --self-heal.",
+            "Number of times this member has healed itself since it was last started. Requires --self-heal or --members-file.",
             "Any increase means that this member's data was lost or corrupt; check the disk.";
+        MEMBERS_FILE_DIFFERS = Gauge Flag "node_bin_members_file_differs" [],
+            "1 if the cluster differs from this member's list, or the file is unusable. Requires --members-file.",
+            "It is 1 while the cluster is scaling. If it stays 1, doctor and the leader's log say what blocks the change.";
+        MEMBERS_FILE_BLOCKED = Gauge Flag "node_bin_members_file_blocked" [reason, member],
+            "1 for what currently keeps the cluster from following the list, with the name of the member concerned. Requires --members-file.",
+            "The leader reports every reason. The other members report only problems with the file, the leader or unsupported members.";
         BACKUP_COVERED = Gauge Seconds "node_bin_backup_covered_timestamp_seconds" [],
             "Time up to which all writes can be restored from the backup, in Unix seconds; 0 until the first base snapshot is stored. Requires --backup-url.",
             "If it is minutes old, recent writes are not backed up; check the backup failure counter and the log.";

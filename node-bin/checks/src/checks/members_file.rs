@@ -1,0 +1,104 @@
+//! Explains why a cluster with `--members-file` differs from its list.
+
+use crate::{
+    cluster::Cluster,
+    finding::{
+        Level::{Hint, Warning},
+        Notes,
+    },
+};
+
+pub(super) fn differs(cluster: &Cluster, notes: &mut Notes) {
+    let (context, mut told) = (notes.context, Vec::new());
+    for member in cluster.started() {
+        let Some(blocker @ [reason, name]) = &context.of(member).now.list_blocker else {
+            continue;
+        };
+        // Several members can report the same obstacle, but each has its own file.
+        if told.contains(&blocker) && reason != "unusable_file" {
+            continue;
+        }
+        told.push(blocker);
+        let (cause, step) = explain(reason, name);
+        let level = if reason == "catching_up" {
+            Hint
+        } else {
+            Warning
+        };
+        notes
+            .blame(
+                level,
+                member,
+                "reports that the cluster does not match its members file",
+            )
+            .because(cause)
+            .step(step);
+    }
+    let differs = |member| context.of(member).now.list_differs == Some(true);
+    if told.is_empty() && cluster.started().any(differs) {
+        notes
+            .found(Hint, "the membership is changing to match the members file")
+            .because("No member reports an obstacle.")
+            .step("Wait. If this persists, read the lines in the leader's log that start with `members file`.");
+    }
+}
+
+/// Returns the cause and the remedy for the labels of `node_bin_members_file_blocked`.
+fn explain(reason: &str, name: &str) -> (String, &'static str) {
+    match reason {
+        "unusable_file" => (
+            "The file is missing, empty or malformed, which blocks scaling and healing.".into(),
+            "Correct the file. The member's log has the path and the error.",
+        ),
+        "no_current_member" => (
+            "The list names none of the current members.".into(),
+            "Keep at least one current member in the list until the new members vote.",
+        ),
+        "url_changed" => (
+            format!("The list and the cluster disagree about the peer URL of {name}."),
+            "Compare the list with `etcdctl member list`. Correct the list, or run `etcdctl member update`.",
+        ),
+        "unsupported" => (
+            format!("{name} runs etcd, an earlier release, or without `--members-file`."),
+            "Run every member with this release and with `--members-file`.",
+        ),
+        "lists_differ" => (
+            format!("{name} holds a different list."),
+            "Give all members the same file. A mounted ConfigMap can take two minutes to reach every pod.",
+        ),
+        "no_majority" => (
+            format!(
+                "Too few voters are healthy and hold the list for a safe change; {name} is one that is needed."
+            ),
+            "Start or repair the voters that are down, and give them the current file.",
+        ),
+        "no_leader" => (
+            "Only a leader can change the membership, and there is none.".into(),
+            "Start a majority of the current voters, including any that the list omits.",
+        ),
+        "no_learners" => (
+            "Members join as learners, which `--max-learners=0` forbids.".into(),
+            "Remove that flag from all members.",
+        ),
+        "not_running" => (
+            format!("{name} is listed, but does not respond at its peer URL."),
+            "Start it with `--members-file`, or remove it from the list. The leader's log has the connection error.",
+        ),
+        "other_cluster" => (
+            format!("{name} belongs to a different cluster."),
+            "If that cluster is not needed, stop the member, move its data directory aside, and start it again.",
+        ),
+        "not_joining" => (
+            format!("{name} is running, but has not asked to join."),
+            "Check its log or its `/readyz` endpoint for the reason.",
+        ),
+        "catching_up" => (
+            format!("{name} is catching up as a learner, and will then be promoted."),
+            "Wait. If this takes much longer than copying the database, check the learner's log.",
+        ),
+        _ => (
+            format!("The reported reason is `{reason}`."),
+            "Read the lines in its log that start with `members file`.",
+        ),
+    }
+}

@@ -1,0 +1,254 @@
+//! Parses the members file, and rereads it when it changes.
+
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    fmt, fs,
+    io::{self, Read},
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use kvstore::membership::Member;
+use node_config::Url;
+use ring::digest::{SHA256, digest};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+use transport_http::net::PeerUrl;
+
+/// Interval between reads. Polling works on every file system, and follows the symlinks that a kubelet swaps.
+const POLL: Duration = Duration::from_secs(1);
+/// A read that takes longer than this is reported as an error.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const FILE_BYTES_MAX: u64 = 64 << 10;
+/// Maximum number of entries, each of which costs the leader one request per second.
+const ENTRIES_MAX: usize = 64;
+
+/// A member as the file describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ListedMember {
+    pub name: String,
+    pub urls: Vec<String>,
+}
+
+impl ListedMember {
+    /// Members match by name. One that was added has no name until it starts, so it matches by its URLs.
+    pub(super) fn matches(&self, member: &Member) -> bool {
+        member.name == self.name || (member.name.is_empty() && self.has_urls(&member.peer_urls))
+    }
+
+    pub(super) fn has_urls(&self, urls: &[String]) -> bool {
+        self.urls.iter().collect::<BTreeSet<_>>() == urls.iter().collect()
+    }
+
+    pub(super) fn shares_url(&self, member: &Member) -> bool {
+        self.urls.iter().any(|url| member.peer_urls.contains(url))
+    }
+
+    fn entries(&self) -> impl Iterator<Item = String> {
+        self.urls.iter().map(|url| format!("{}={url}", self.name))
+    }
+}
+
+/// The members in the order of the file. There is at least one, and no two share a URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MemberList(pub Vec<ListedMember>);
+
+impl MemberList {
+    /// Parses `name=URL` entries that are separated by commas or line breaks. `#` starts a comment.
+    pub(super) fn parse(text: &str) -> Result<MemberList, String> {
+        let (mut members, mut seen) = (Vec::<ListedMember>::new(), BTreeSet::new());
+        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+            let entries = line.split('#').next().unwrap_or_default().split(',');
+            for entry in entries.map(str::trim).filter(|entry| !entry.is_empty()) {
+                let (name, url) = parse_entry(entry).ok_or_else(|| {
+                    format!(
+                        "line {number} has an entry that is not of the form name=http://host:port"
+                    )
+                })?;
+                if !seen.insert(url.clone()) {
+                    return Err(format!("line {number} repeats the URL {url}"));
+                } else if seen.len() > ENTRIES_MAX {
+                    return Err(format!("it has more than {ENTRIES_MAX} entries"));
+                }
+                match members.iter_mut().find(|member| member.name == name) {
+                    Some(member) => member.urls.push(url),
+                    None => members.push(ListedMember {
+                        name: name.into(),
+                        urls: vec![url],
+                    }),
+                }
+            }
+        }
+        if members.is_empty() {
+            return Err("it lists no members".into());
+        }
+        members.iter_mut().for_each(|member| member.urls.sort());
+        Ok(MemberList(members))
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<&ListedMember> {
+        self.0.iter().find(|listed| listed.name == name)
+    }
+
+    pub(super) fn entry_of(&self, member: &Member) -> Option<&ListedMember> {
+        self.0.iter().find(|listed| listed.matches(member))
+    }
+
+    /// Returns a hash by which members compare their lists. It ignores order, spacing and comments.
+    pub(super) fn digest(&self) -> String {
+        BASE64_STANDARD.encode(digest(&SHA256, self.to_string().as_bytes()))
+    }
+}
+
+/// Formats the list as a sorted value for `--initial-cluster`.
+impl fmt::Display for MemberList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut entries: Vec<_> = self.0.iter().flat_map(ListedMember::entries).collect();
+        entries.sort();
+        f.write_str(&entries.join(","))
+    }
+}
+
+fn parse_entry(entry: &str) -> Option<(&str, String)> {
+    let (name, url) = entry.split_once('=')?;
+    let (name, url) = (name.trim(), url.trim().parse::<Url>().ok()?.to_string());
+    let is_name = !name.is_empty() && !name.contains(char::is_control);
+    (is_name && PeerUrl::parse(&url).is_ok()).then_some((name, url))
+}
+
+/// The list, or why the file is unusable.
+pub(super) type Loaded = Result<Arc<MemberList>, String>;
+
+/// The members file and its most recent contents.
+pub(super) struct ListFile {
+    path: PathBuf,
+    interval: Duration,
+    /// `None` until the file has been read.
+    loaded: watch::Sender<Option<Loaded>>,
+}
+
+impl ListFile {
+    pub(super) fn new(path: PathBuf, speed: u32) -> ListFile {
+        ListFile {
+            path,
+            interval: POLL / speed,
+            loaded: watch::Sender::new(None),
+        }
+    }
+
+    pub(super) fn current(&self) -> Loaded {
+        let loaded = self.loaded.borrow().clone();
+        loaded.unwrap_or_else(|| Err(self.unusable("it has not been read yet")))
+    }
+
+    /// Like [`current`](Self::current), but waits for the first read.
+    pub(super) async fn loaded(&self) -> Loaded {
+        // Cannot fail: `self` holds the sender.
+        let _ = self.loaded.subscribe().wait_for(Option::is_some).await;
+        self.current()
+    }
+
+    /// Rereads the file forever. Contents take effect only once two consecutive reads agree, because a file that is
+    /// being written in place can look like a valid, shorter list.
+    pub(super) async fn poll(&self) -> Infallible {
+        let mut previous = self.read().await;
+        // The first pause is shorter, because it delays every start.
+        sleep(self.interval / 4).await;
+        loop {
+            let now = self.read().await;
+            if now == previous {
+                self.publish(now.clone());
+            } else if self.loaded.borrow().is_none() {
+                self.publish(Err(self.unusable("it is being written")));
+            }
+            previous = now;
+            sleep(self.interval).await;
+        }
+    }
+
+    async fn read(&self) -> Loaded {
+        let mut reading = pin!(read_file(&self.path, FILE_BYTES_MAX));
+        let read = match timeout(READ_TIMEOUT, &mut reading).await {
+            Ok(read) => read,
+            // Keep waiting for the same read, so that a hung file system blocks only one thread.
+            Err(_) => {
+                self.publish(Err(self.unusable("its file system does not respond")));
+                reading.await
+            }
+        };
+        let bytes = read.map_err(|error| self.unusable(error))?;
+        let text = str::from_utf8(&bytes).map_err(|_| self.unusable("it is not UTF-8 text"))?;
+        let list = MemberList::parse(text).map_err(|error| self.unusable(error))?;
+        Ok(Arc::new(list))
+    }
+
+    fn publish(&self, loaded: Loaded) {
+        if self.loaded.send_replace(Some(loaded.clone())).as_ref() != Some(&loaded)
+            && let Ok(list) = loaded
+        {
+            tracing::info!(path = %self.path.display(), members = %list, "members file: loaded the list");
+        }
+    }
+
+    fn unusable(&self, reason: impl fmt::Display) -> String {
+        format!("cannot use {}: {reason}", self.path.display())
+    }
+}
+
+/// Reads a regular file of limited size on a blocking thread.
+pub(super) async fn read_file(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let path = path.to_owned();
+    let read = move || {
+        if !fs::metadata(&path)?.is_file() {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        let mut bytes = Vec::new();
+        (fs::File::open(&path)?.take(bytes_max + 1)).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > bytes_max {
+            let reason = format!("it is larger than {bytes_max} bytes");
+            return Err(io::Error::other(reason));
+        }
+        Ok(bytes)
+    };
+    spawn_blocking(read).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn order_spacing_comments_and_line_endings_do_not_change_a_list() {
+        let plain = MemberList::parse("a=http://a:1,a=http://a:2,b=https://b:1").unwrap();
+        let text = "\u{feff}# Ansible managed\r\n b = https://b:1, # rack 2\r\n\r\na=http://a:2\na=http://a:1";
+        let edited = MemberList::parse(text).unwrap();
+        assert_eq!(edited.digest(), plain.digest());
+        assert_eq!(edited.0[0].name, "b");
+    }
+
+    #[test]
+    fn one_bad_entry_makes_the_whole_list_unusable() {
+        let many: String = (1..=65).map(|n| format!("n{n}=http://h:{n},")).collect();
+        for (text, error) in [
+            (" \n# none\n", "no members"),
+            ("a=http://a:1\nb", "line 2"),
+            ("a=http://a:1\nb=http://b", "line 2"),
+            ("a=a:1", "line 1"),
+            ("=http://a:1", "line 1"),
+            ("a=http://a:1 b=http://b:1", "line 1"),
+            ("ETCD_INITIAL_CLUSTER=a=http://a:1", "line 1"),
+            ("a=http://a:1,b=http://a:1", "repeats"),
+            (&many, "more than 64"),
+        ] {
+            let found = MemberList::parse(text).unwrap_err();
+            assert!(found.contains(error), "{text}: {found}");
+        }
+    }
+}
