@@ -10,16 +10,16 @@ spec:
   policyTypes: [Ingress]
   ingress:
     # The console and `etcdctl doctor` in a pod also use the other members' client and metrics ports.
-    - ports: [{port: 2379}, {port: 2380}, {port: 2381}]
+    - ports: [{protocol: TCP, port: 2379}, {protocol: TCP, port: 2380}, {protocol: TCP, port: 2381}]
       from:
         - podSelector:
             {{- toYaml $pods | nindent 12 }}
-    - ports: [{port: 2379}]
+    - ports: [{protocol: TCP, port: 2379}]
       {{- with .Values.networkPolicy.clientsFrom }}
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-    - ports: [{port: 2381}]
+    - ports: [{protocol: TCP, port: 2381}]
       {{- with .Values.networkPolicy.metricsFrom }}
       from:
         {{- toYaml . | nindent 8 }}
