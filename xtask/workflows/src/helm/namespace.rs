@@ -19,8 +19,8 @@ use crate::{client::block_on, workspace};
 
 /// Timeout for one command. Deleting pods can take their whole grace period.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
-/// Timeout for the cluster to reach a state. A changed ConfigMap alone can take 90 s to reach the pods.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for the cluster to reach a state. The slowest change, a rolling upgrade, takes about half as long.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(420);
 /// Most checks start `kubectl`, which would compete with a local cluster for CPU if it ran more often.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a long wait reports its reason.
