@@ -144,7 +144,7 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "xtask/workflows/src",
-        "monitoring
+        "helm monitoring
         compare dist soak tutorial
         pgo
         bench clients failover fuzz interop suites
