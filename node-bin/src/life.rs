@@ -183,6 +183,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
             healer.show_on(&metrics.recorder());
             let mut has_failed = finding.is_some() || is_empty;
             if let Some(members_file) = &self.members_file {
+                members_file.undo_interrupted_restore().await?;
                 has_failed |= members_file.has_removed_files().await?;
             }
             let config = match has_failed {
@@ -246,7 +247,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
     async fn removed(&self, running: &Running) -> Result<Outcome, Failure> {
         match (&self.members_file, &self.healer) {
             (Some(members_file), Some(healer)) => {
-                members_file.confirm_removal(&running.member).await;
+                members_file.confirm_removal(&running.member).await?;
                 healer.note_files(false).await?;
                 Ok(Outcome::Restarts(None))
             }

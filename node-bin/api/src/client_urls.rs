@@ -105,19 +105,17 @@ impl ClientUrls {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
-        let mut publishing = pin!(async {
-            while awaits_admission(&self.member).is_some() && !self.stop.is_cancelled() {
-                sleep(PROMOTION_POLL).await;
+        // Not even a member without a quorum opens its ports before this, because it may get one later.
+        while awaits_admission(&self.member).is_some() {
+            if self.stop.is_cancelled() {
+                return Ok(());
             }
-            tasks::publish(&self.member, &self.stop).await
-        });
+            sleep(PROMOTION_POLL).await;
+        }
+        let mut publishing = pin!(tasks::publish(&self.member, &self.stop));
         tokio::select! {
             published = &mut publishing => {
                 published?;
-                // A member that is stopped before its admission may not have enabled authentication yet.
-                if self.stop.is_cancelled() && self.member.config.has_members_file() {
-                    return Ok(());
-                }
                 self.open(clients, http_only);
             }
             () = tasks::cannot_get_ready(&self.member) => {

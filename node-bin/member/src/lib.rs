@@ -16,6 +16,8 @@ pub mod backend;
 pub mod bootstrap {
     pub mod boot;
     pub mod cluster_version;
+    #[doc(hidden)]
+    pub mod forced;
     pub mod history;
     pub mod join;
     pub mod lost_data;

@@ -18,7 +18,7 @@ use kvstore::{
 use node_config::{ClusterState, Config};
 use node_host::memory;
 use node_member::{
-    bootstrap::{boot, history},
+    bootstrap::{boot, forced, history},
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
     upkeep::{files, tasks::Ended},
@@ -139,6 +139,11 @@ fn force_new_cluster(
     }
     // The last entries may add, promote or remove this member.
     let mut is_readmitted = catch_up(store, log)?;
+    if config.has_members_file()
+        && let Err(error) = forced::record(config, id, &store.reader().members())
+    {
+        tracing::warn!(%error, "failed to record the removed members; do not start them on their old data");
+    }
     let known = store.reader().member(id);
     boot::force_new_cluster(config, log, store.applied().0, known.as_ref())?;
     is_readmitted |= catch_up(store, log)?;

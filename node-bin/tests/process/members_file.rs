@@ -237,6 +237,46 @@ fn a_member_that_finds_another_cluster_stays_unready_and_names_both() {
     waits_for(&n0, &both);
     stranger.terminate();
     n0.until(SERVING);
+
+    // Once its cluster outnumbers the other, a member restarts normally.
+    machines.list(&[0, 1, 2]);
+    let _n2 = machines.start([2]);
+    waits_for(&machines.spawn(1), "two clusters");
+    let _stranger = MemberProcess::serving(machines.without_file(1), machines.ports[1]);
+    n0.terminate();
+    machines.start([0]);
+}
+
+#[test]
+fn a_member_that_was_dropped_by_force_keeps_its_data_until_an_operator_decides() {
+    let mut machines = Machines::listing(&[0, 1]);
+    drop(machines.start([0, 1]));
+    machines.flags.push("--force-new-cluster".into());
+    machines.start([0])[0].terminate();
+    machines.flags.pop();
+    let [n0] = machines.start([0]);
+    let (log, code) = machines.spawn(1).end();
+    assert!(code == Some(1) && format!("{log:?}").contains("may be missing writes"));
+    assert_eq!(machines.kept_directories("n1"), 0);
+    fs::rename(machines.path("n1"), machines.path("aside")).unwrap();
+    let _n1 = machines.spawn(1);
+    converges(&n0, "n0 n1");
+}
+
+#[test]
+fn an_interrupted_restore_with_a_separate_wal_is_repeated() {
+    let machines = Machines::listing(&[0])
+        .with_file("--initial-snapshot-file", "snapshot")
+        .with_file("--wal-dir", "wal");
+    let source = MemberProcess::fresh(&[]);
+    puts(&source, "restored");
+    source.etcdctl(&format!(
+        "snapshot save {}",
+        machines.path("snapshot").display()
+    ));
+    machines.start([0])[0].terminate();
+    fs::rename(machines.path("n0/member"), machines.path("n0/member.part")).unwrap();
+    has(&machines.start([0])[0], "restored");
 }
 
 #[test]

@@ -179,8 +179,8 @@ pub fn restore_for_server(
     };
     let made = make_member(snapshot, &target, &config.name, members, options);
     made.and_then(|()| target.finish()).map_err(|error| {
-        // Leave the WAL directory alone, because it was not required to be empty.
-        let _ = fs::remove_dir_all(target.unfinished());
+        // Only free the space. The empty directory tells the server that a separate WAL belongs to this attempt.
+        let _ = fs::remove_dir_all(target.unfinished().join("snap"));
         match error {
             RestoreError::Unsigned(_) => {
                 "it has no checksum, so it is truncated or was not made by `etcdctl snapshot save`"

@@ -99,4 +99,12 @@ pub enum HealError {
     )]
     #[doc(hidden)]
     Superseded(MemberId),
+    /// Another member has removed this one without a quorum.
+    #[error(
+        "member {0} has removed this member with --force-new-cluster, and may be missing writes that this member has. \
+         To keep that member's data, move this member's directories aside and start it again. To keep the old cluster, \
+         stop that member and move its directories aside"
+    )]
+    #[doc(hidden)]
+    Dropped(MemberId),
 }

@@ -40,6 +40,7 @@ use node_go::http::{JSON, build_response};
 use node_host::listen::PeerListener;
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
 use tokio::time::sleep;
+use transport_core::MemberId;
 
 use self::{
     list::ListFile,
@@ -91,6 +92,14 @@ impl MembersFile {
     /// Keeps the list up to date until the future is dropped.
     pub async fn reread(&self) -> Infallible {
         self.file.poll().await
+    }
+
+    /// Sets aside the WAL of a restore that was interrupted before its database was in place.
+    pub async fn undo_interrupted_restore(&self) -> Result<(), HealError> {
+        if self.settings.snapshot_file.is_none() {
+            return Ok(());
+        }
+        self.healer.files.run(Files::undo_interrupted_restore).await
     }
 
     /// Whether the files belong to a member that is known to have been removed, and must not be started again.
@@ -185,9 +194,13 @@ impl MembersFile {
 
     /// Checks whether a member that appears to have been removed really was, in which case it next waits to be added
     /// again. A rejected Raft request alone proves nothing, because a proxy can also respond with status 403.
-    pub async fn confirm_removal(&self, member: &RunningMember) {
-        let is_confirmed = member.reader.is_removed(member.id())
-            || (self.survey(member).await).confirms_removal(member.ids.cluster_id);
+    pub async fn confirm_removal(&self, member: &RunningMember) -> Result<(), HealError> {
+        let (survey, cluster) = (self.survey(member).await, member.ids.cluster_id);
+        if let Some(forced) = survey.running_in(cluster).find(|it| it.has_dropped_asker) {
+            return Err(HealError::Dropped(MemberId(forced.id)));
+        }
+        let is_confirmed =
+            member.reader.is_removed(member.id()) || survey.confirms_removal(cluster);
         self.is_removed.store(is_confirmed, Relaxed);
         if is_confirmed {
             tracing::warn!(id = %member.id(), "members file: this member was removed; it keeps its files, and rejoins under a new ID if it is listed");
@@ -197,6 +210,7 @@ impl MembersFile {
             );
             sleep(UNCONFIRMED_PAUSE / self.healer.config.upkeep_speed).await;
         }
+        Ok(())
     }
 
     /// Like [`Healer::until_spared`], but uses only the peer ports.

@@ -102,6 +102,7 @@ pub(super) struct Files {
     member_dir: PathBuf,
     wal_dir: PathBuf,
     segment_bytes: u64,
+    has_members_file: bool,
 }
 
 fn failed(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> HealError + use<> {
@@ -120,6 +121,7 @@ impl Files {
             member_dir: config.member_dir(),
             wal_dir: config.wal_dir(),
             segment_bytes: config.wal_segment_bytes.unwrap_or(wal::SEGMENT_BYTES),
+            has_members_file: config.has_members_file(),
         }
     }
 
@@ -247,6 +249,14 @@ impl Files {
         Ok(())
     }
 
+    /// A restore renames `member.part` last, but writes a separate WAL directory in place.
+    pub(super) fn undo_interrupted_restore(&self) -> Result<(), HealError> {
+        if beside(&self.member_dir, ".part").exists() && files_below(&self.member_dir).is_empty() {
+            self.move_aside(now())?;
+        }
+        Ok(())
+    }
+
     /// Saves the plan just before the learner starts. Also saves a copy, which records when the member was last healed.
     pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
         save(&self.plan_path(), plan).and_then(|()| save(&self.record_path(), plan))
@@ -281,7 +291,11 @@ impl Files {
         let inner = [self.member_dir.clone(), self.member_dir.join("snap")].into_iter();
         let is_foreign = |found: fs::Metadata| found.is_symlink() || found.dev() != device;
         let mut inner = inner.chain((!self.has_log_apart()).then(|| self.wal_dir.clone()));
-        if let Some(path) = inner.find(|path| path.symlink_metadata().is_ok_and(is_foreign)) {
+        // With a members file, every new member gets here, although it has nothing to move.
+        let is_new = self.has_members_file && files_below(&self.member_dir).is_empty();
+        if !is_new
+            && let Some(path) = inner.find(|path| path.symlink_metadata().is_ok_and(is_foreign))
+        {
             return Err(HealError::Immovable(path));
         }
         // The WAL needs its current segment and the preallocated next one.

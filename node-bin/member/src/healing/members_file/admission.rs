@@ -3,7 +3,11 @@
 use node_config::healing::{MembersFileConfig, ReadinessGate};
 use tokio::time::sleep;
 
-use super::{list::ListFile, report::Survey, root_user};
+use super::{
+    list::{ListFile, MemberList},
+    report::Survey,
+    root_user,
+};
 use crate::{
     healing::{RETRY, rules::has_started},
     server::RunningMember,
@@ -38,10 +42,27 @@ async fn check(
     // A broken file or a silent peer must not keep an intact member out of service.
     if let Ok(list) = file.loaded().await {
         let survey = Survey::by_member(member, Some(&list)).await;
-        (survey.other_cluster(&list, member.ids.cluster_id)).map_or(Ok(()), Err)?;
+        if let Some(conflict) = survey.other_cluster(&list, member.ids.cluster_id)
+            && !is_established(member, &list, &survey)
+        {
+            return Err(conflict);
+        }
     }
     match &settings.root_password_file {
-        Some(path) => root_user::ensure(member, path).await,
+        Some(path) => root_user::ensure(member, path, settings.snapshot_file.is_some()).await,
         None => Ok(()),
     }
+}
+
+/// Whether the member has served before, and its cluster has more of the listed members than all others together. One
+/// stray volume then cannot keep a working cluster from restarting, while the member on that volume stays unready.
+fn is_established(member: &RunningMember, list: &MemberList, survey: &Survey) -> bool {
+    let (foreign, rest): (Vec<_>, Vec<_>) = list.0.iter().partition(|listed| {
+        (survey.at(&listed.urls).cluster()).is_some_and(|id| id != member.ids.cluster_id)
+    });
+    let members = member.reader.members();
+    let own = rest
+        .iter()
+        .filter(|listed| members.iter().any(|it| listed.matches(it)));
+    has_published(member) && own.count() > foreign.len()
 }

@@ -58,7 +58,7 @@ pub(super) struct Reconciler<'a> {
     metrics: MembersFileMetrics,
     /// The state that was last logged: whether the cluster differed from the list, and what blocked a change.
     shown: (bool, Option<Blocker>),
-    /// The learners that are not live, and since when.
+    /// The learners that are not live or do not hold the list, and since when.
     unavailable: BTreeMap<MemberId, Instant>,
 }
 
@@ -135,7 +135,7 @@ impl<'a> Reconciler<'a> {
     }
 
     fn stalled_learners(&mut self, view: &View<'_>) -> Vec<MemberId> {
-        let learners = view.learners().filter(|learner| !view.is_live(learner));
+        let learners = view.learners().filter(|learner| !view.supports(learner));
         let since = |id| (id, *self.unavailable.get(&id).unwrap_or(&Instant::now()));
         self.unavailable = learners.map(|learner| since(learner.id)).collect();
         let grace = LEARNER_GRACE / self.member.config.upkeep_speed;

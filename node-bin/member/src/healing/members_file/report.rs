@@ -21,7 +21,7 @@ use transport_core::{ClusterId, MemberId};
 use super::list::MemberList;
 use crate::{
     backend::ServerBackend,
-    bootstrap::join,
+    bootstrap::{forced, join},
     healing::rules::has_started,
     peers::{
         endpoints::REPORT,
@@ -82,6 +82,8 @@ pub(super) struct MemberState {
     pub is_pristine: bool,
     /// Whether it has applied the removal of the member that asked.
     pub has_removed_asker: bool,
+    /// Whether it has done so with `--force-new-cluster`.
+    pub has_dropped_asker: bool,
     #[serde(with = "etcd_format")]
     pub members: Vec<Member>,
     /// Whether it is the leader, and a quorum has confirmed that `members` is current.
@@ -106,6 +108,8 @@ impl Report {
         };
         let progress = timeout(config.election_timeout(), confirming).await;
         let progress = progress.ok().flatten().unwrap_or_default();
+        let has_removed_asker = member.reader.is_removed(asker);
+        let has_dropped_asker = has_removed_asker && forced::has_dropped(config, asker).await;
         let members = member.reader.members();
         let own = members.iter().filter(|own| own.id == member.id());
         let mut urls = url::strings(&config.advertise_peer_urls);
@@ -120,7 +124,8 @@ impl Report {
             // The entries that add the initial members have term 1.
             is_pristine: member.node.last_term() == u64::from(!members.is_empty())
                 && !members.iter().any(has_started),
-            has_removed_asker: member.reader.is_removed(asker),
+            has_removed_asker,
+            has_dropped_asker,
             is_confirmed_leader: !progress.is_empty() && member.node.status().term == status.term,
             unheard: unheard.map(|(id, _)| id.0).collect(),
             database_bytes: member.reader.size(),
@@ -249,17 +254,20 @@ async fn request(
     within: Duration,
 ) -> Result<Response, String> {
     let response = peers.get(&format!("{url}{REPORT}{asker}"), within).await?;
-    if response.status() != StatusCode::OK {
+    let (advertised, response) = if response.status() == StatusCode::OK {
+        let report: Report = serde_json::from_slice(response.body())
+            .map_err(|_| "the response is not a member's report")?;
+        (report.urls.clone(), Response::Report(report))
+    } else {
         let cluster = join::described_by(peers, url, within).await;
         let cluster = cluster.ok_or_else(|| format!("status {}", response.status()))?;
-        return Ok(Response::Unsupported(cluster.id));
+        let urls = cluster.members.into_iter().flat_map(|it| it.peer_urls);
+        (urls.collect(), Response::Unsupported(cluster.id))
+    };
+    if !advertised.iter().any(|advertised| advertised == url) {
+        return Err("the server at this URL advertises a different peer URL".into());
     }
-    let report: Report = serde_json::from_slice(response.body())
-        .map_err(|_| "the response is not a member's report")?;
-    if !report.urls.iter().any(|advertised| advertised == url) {
-        return Err("the server at this URL has a different --initial-advertise-peer-urls".into());
-    }
-    Ok(Response::Report(report))
+    Ok(response)
 }
 
 /// Serializes members as `/members` does.

@@ -42,7 +42,11 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
 
 /// Succeeds once authentication is enabled, or if the flag does not apply to this cluster. Otherwise, returns what the
 /// member is waiting for.
-pub(super) async fn ensure(member: &RunningMember, path: &Path) -> Result<(), String> {
+pub(super) async fn ensure(
+    member: &RunningMember,
+    path: &Path,
+    is_restored: bool,
+) -> Result<(), String> {
     let failed = |error: MemberError| format!("cannot enable authentication yet: {error}");
     let is_new = || !member.reader.members().iter().any(has_started);
     if is_new() {
@@ -65,7 +69,10 @@ pub(super) async fn ensure(member: &RunningMember, path: &Path) -> Result<(), St
         return ignored("the cluster is not new");
     }
     let password = read_password(path).await?;
-    if (has_restored_users(member, &auth, &password).await).map_err(failed)? {
+    // In a store that started empty, any user is from this setup, even if an earlier leader had another password.
+    if (is_restored || member.reader.revision() > 1)
+        && (has_restored_users(member, &auth, &password).await).map_err(failed)?
+    {
         return ignored("the restored data already has users");
     }
     if !member.is_leader() {
@@ -87,10 +94,9 @@ async fn has_restored_users(
     let Some(root) = auth.user(ROOT).filter(|_| users == 1) else {
         return Ok(users > 0);
     };
-    // If no key was ever written, finish the setup even if an earlier leader had a different password.
     let passwords = &member.authentication.passwords;
     let matches = passwords.matches(&member.offload, root.password.clone(), password.clone());
-    Ok(member.reader.revision() > 1 && !matches.await?)
+    Ok(!matches.await?)
 }
 
 async fn enable(

@@ -59,7 +59,7 @@ pub(super) struct View<'a> {
 
 impl View<'_> {
     /// Returns the leader's next change, or `None` if there is nothing to do. `stalled` holds the learners that have
-    /// not been live for a long time.
+    /// been unavailable for a long time.
     pub(super) fn next_change(&self, stalled: &[MemberId]) -> Result<Option<Change>, Blocker> {
         let lost = |member: &&Member| self.is_lost(member);
         if is_in_sync(self.list, self.members) && !self.members.iter().any(|m| self.is_lost(m)) {
@@ -277,7 +277,7 @@ impl View<'_> {
     }
 
     /// Whether the member is running, has no local fault, and follows the current leader.
-    pub(super) fn is_live(&self, member: &Member) -> bool {
+    fn is_live(&self, member: &Member) -> bool {
         if member.id == self.local {
             return self.is_healthy;
         }
@@ -291,7 +291,7 @@ impl View<'_> {
                 Response::Report(report) if report.list == Some(self.list.digest()))
     }
 
-    fn supports(&self, member: &Member) -> bool {
+    pub(super) fn supports(&self, member: &Member) -> bool {
         self.is_live(member) && self.holds_list(member)
     }
 

@@ -191,7 +191,12 @@ impl<'a> Waiter<'a> {
     }
 
     fn veto_because_of(&mut self, cluster: ClusterId) {
-        let reason = || format!("it has seen cluster {cluster} since it was started");
+        let reason = || {
+            format!(
+                "it has seen cluster {cluster} since it was started. List a running member of that cluster or, if it is gone \
+             for good, restart this member"
+            )
+        };
         self.veto.get_or_insert_with(reason);
     }
 

@@ -61,7 +61,7 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
         survey: &Survey(('b'..).zip(states.chars()).map(respond).collect()),
         max_learners: 1,
     };
-    let stalled = view.learners().filter(|learner| !view.is_live(learner));
+    let stalled = view.learners().filter(|learner| !view.supports(learner));
     let name = |id: MemberId| id.0 as u8 as char;
     match view.next_change(&stalled.map(|learner| learner.id).collect::<Vec<_>>()) {
         Ok(None) => "nothing".into(),

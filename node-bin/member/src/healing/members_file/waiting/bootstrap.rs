@@ -58,7 +58,8 @@ impl Waiter<'_> {
             ));
         } else if let Some(cluster) = self.callers.surveyor() {
             return wait(format!(
-                "waiting, because cluster {cluster} is looking for this member, but none of its members responds at a listed URL"
+                "waiting, because cluster {cluster} is looking for this member, but none of its members responds at a listed \
+                 URL; the list must name at least one of its running members"
             ));
         } else if !has_listened {
             return wait("listening for an existing cluster");
@@ -137,6 +138,8 @@ impl Waiter<'_> {
         let (restore, path) = (self.parent.restore, snapshot.to_owned());
         let restored = tokio::task::spawn_blocking(move || restore(&path, &config)).await;
         if let Err(error) = restored.unwrap_or_else(|panic| Err(panic.into())) {
+            // If this fails, the next start tries again.
+            let _ = self.parent.undo_interrupted_restore().await;
             let (at, error) = (Instant::now(), error.to_string());
             let failed = FailedRestore { at, file, error };
             return Err(self.failed_restore.insert(failed).error.clone());
