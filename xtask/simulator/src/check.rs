@@ -27,6 +27,7 @@ mod leases;
 mod ledger;
 mod links;
 mod members;
+mod members_file;
 mod mistakes;
 mod restarts;
 mod service;
@@ -58,6 +59,9 @@ fn broken<T>(rule: &'static str, at: Duration, evidence: String) -> Checked<T> {
 pub fn check(history: &History) -> Checked {
     if history.settings.mistakes {
         return mistakes::healing(history).and_then(|()| members::liveness(history));
+    }
+    if history.settings.members_file {
+        return with_members_file(history);
     }
     let log = members::agreement(history)?;
     restarts::requests(history)?;
@@ -92,6 +96,21 @@ pub fn check(history: &History) -> Checked {
     violations
         .min_by_key(|violation| violation.at)
         .map_or(Ok(()), Err)
+}
+
+/// The checks of service and links do not apply here, because they take every machine for a member.
+fn with_members_file(history: &History) -> Checked {
+    members_file::bootstraps(history)?;
+    if history.has_second_cluster() {
+        return Ok(());
+    }
+    let log = members::agreement(history)?;
+    members_file::changes(history)?;
+    members_file::data(history)?;
+    members::liveness(history)?;
+    keys::answers(history, &Model::replay(&log))?;
+    keys::real_time(history)?;
+    hashes::equal(history, &log)
 }
 
 #[cfg(test)]

@@ -3,7 +3,9 @@
 //! The state of links, disks and clocks follows from the list of faults, so faults may overlap in any way. As under
 //! systemd, a member that has ended is started again.
 
+mod exits;
 mod flags;
+mod members_file;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,10 +18,9 @@ use crate::{
     disk::{Disks, Drive, Health, create_bucket, empty_disks},
     history::{Harm, Sign},
     journal::Journal,
-    ledger::FILE_ERROR,
     member::{Exit, Member, Setup},
     network::{Link, Network, second_url, url},
-    plan::{Fault, Settings, Volume},
+    plan::{Fault, Listing, MEMBERS_MAX, Settings, Volume},
     scheduler::Clock,
     system,
 };
@@ -50,6 +51,8 @@ struct Machine {
     initial: Vec<(usize, String)>,
     /// The URL at which the others reach it.
     url: String,
+    /// The version and contents of its members file.
+    file: Option<(usize, Listing)>,
     loss: Loss,
     /// Whether its member has ended because of that loss.
     has_refused: bool,
@@ -75,7 +78,12 @@ enum Loss {
 impl Cluster {
     /// Starts the first members.
     pub fn start(settings: Settings, journal: Journal) -> Arc<Cluster> {
-        let first: Vec<_> = (0..settings.members).collect();
+        let machines = if settings.members_file {
+            MEMBERS_MAX
+        } else {
+            settings.members
+        };
+        let first: Vec<_> = (0..machines).collect();
         journal.open().history.settings = settings.clone();
         let cluster = Arc::new(Cluster {
             journal,
@@ -85,6 +93,9 @@ impl Cluster {
         });
         for number in &first {
             cluster.add(*number, first.clone());
+            if cluster.settings.members_file {
+                cluster.deliver(*number, 0, cluster.settings.first_listing());
+            }
         }
         cluster
     }
@@ -125,6 +136,7 @@ impl Cluster {
             member: None,
             initial: initial.into_iter().map(with_url).collect(),
             url: url(number),
+            file: None,
             loss: Loss::None,
             has_refused: false,
             is_stranger: false,
@@ -395,6 +407,7 @@ impl Cluster {
     fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
         // Ends the connections from before a power loss.
         self.network.leave(number);
+        machine.mount_files();
         let drive = Drive::new(machine.disks.clone()).with_bucket(machine.bucket.clone());
         let drive = Arc::new(drive);
         let network = self.network.clone();
@@ -454,51 +467,6 @@ impl Cluster {
         }
         let down = Harm::new(Fault::Kill, vec![number]);
         self.suffer(&down, sleep(RESTART_PAUSE)).await;
-    }
-}
-
-impl Machine {
-    /// The rule that the end of its member breaks.
-    fn judge(&mut self, exit: &Exit, drive: &Drive) -> Option<&'static str> {
-        self.has_refused |= self.loss != Loss::None && !self.excuses(exit, drive);
-        match (exit, self.loss) {
-            (Exit::Failed(_), Loss::Unnoticed) => self.loss = Loss::Noticed,
-            (Exit::Failed(_), Loss::Noticed) => {
-                return Some("liveness: a member that has lost entries starts again");
-            }
-            (Exit::CannotStart(_), Loss::Unnoticed | Loss::Noticed) => {}
-            _ if self.excuses(exit, drive) => {}
-            _ => return Some("liveness: a member ends by itself"),
-        }
-        None
-    }
-
-    /// Whether a fault explains the end of its member.
-    fn excuses(&self, exit: &Exit, drive: &Drive) -> bool {
-        match exit {
-            Exit::Stopped => true,
-            Exit::StopTimedOut => self.was_slow,
-            Exit::Removed => self.is_leaving,
-            // A member that heals cannot tell who has removed it.
-            Exit::CannotStart(why) if why.contains("was removed") => self.is_leaving,
-            Exit::Failed(why) => {
-                let is_of_file = [FILE_ERROR, "--self-heal: cannot"].map(|text| why.contains(text));
-                drive.has_failed() || (drive.was_full() && is_of_file.contains(&true))
-            }
-            Exit::CannotStart(why) => {
-                // A new member needs an answer of another one that knows it already.
-                let joins = [
-                    "cannot fetch cluster info",
-                    "error validating peerURLs",
-                    "incompatible with current",
-                    "cannot reach the cluster to join",
-                    "the cluster has no member",
-                ];
-                drive.has_failed()
-                    || drive.was_full()
-                    || joins.iter().any(|text| why.contains(text))
-            }
-        }
     }
 }
 

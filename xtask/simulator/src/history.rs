@@ -1,5 +1,7 @@
 //! What happened in a run: what members applied, and what clients asked and learned. All times are simulated ones.
 
+mod members_file;
+
 use std::{any::Any, collections::BTreeMap, fmt, ops::Range, time::Duration};
 
 use bytes::Bytes;
@@ -9,6 +11,7 @@ use kvstore::{
 };
 use node_bin::grpc::error::ServerError;
 
+pub use self::members_file::{ListEvent, LoggedChange, LoggedMember, Membership};
 use crate::{
     ledger,
     plan::{Fault, Settings, Volume},
@@ -57,6 +60,10 @@ pub struct History {
     pub troubles: Vec<(Duration, &'static str, String)>,
     /// What the checks of mistakes read, with the machine.
     pub signs: Vec<(Duration, usize, Sign)>,
+    /// What the checks of `--members-file` read, with the machine.
+    pub list_events: Vec<(Duration, usize, ListEvent)>,
+    /// Whether more voters have lost their data than a cluster with `--members-file` is certain to survive.
+    pub may_lose_quorum: bool,
     /// The bytes that each link has carried until the last step has ended.
     pub traffic: BTreeMap<(usize, usize), usize>,
     /// Number of snapshots that were begun.

@@ -22,7 +22,7 @@ use tracing_subscriber::{
 
 use crate::{
     channel::{Receiver, Sender, channel},
-    history::{Applied, History, Leadership, Sign},
+    history::{Applied, History, Leadership, ListEvent, Sign},
     system::{self, Process},
 };
 
@@ -191,6 +191,14 @@ impl Pages {
         let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
         let cued = cued.collect();
         self.note_sign(at, member, &text);
+        if self.history.settings.members_file
+            && let Some(event) = ListEvent::parse(&text)
+        {
+            self.history.list_events.push((at, member, event));
+            if let ListEvent::Decides(_) = event {
+                self.count("changes of members");
+            }
+        }
         if target == "disk" {
             return cued;
         }

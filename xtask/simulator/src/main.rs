@@ -86,6 +86,8 @@ fn simulate(options: cli::Simulate) -> Result<()> {
         Plan::of_mistakes
     } else if options.backup {
         Plan::of_backup
+    } else if options.members_file {
+        Plan::of_members_file
     } else if options.restarts {
         Plan::of_restarts
     } else {

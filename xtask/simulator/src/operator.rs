@@ -1,6 +1,7 @@
 //! Lets the faults of a plan happen, and adds and removes members as etcd's guides say: one at a time.
 
 mod loss;
+mod members_file;
 mod mistakes;
 
 use std::{sync::Arc, time::Duration};
@@ -25,7 +26,7 @@ use crate::{
     ledger::Request,
     member::replica_id,
     network::{address, second_url, url},
-    plan::{Fault, MEMBERS_MAX, Strike},
+    plan::{Fault, Listing, MEMBERS_MAX, Strike},
     replicas, system,
 };
 
@@ -42,6 +43,8 @@ pub struct Operator {
     turn: RwLock<()>,
     /// Locked while the disks of a machine are swapped, and while a stranger has its address.
     machines: [Mutex<()>; MEMBERS_MAX],
+    /// Every version of the members file so far.
+    versions: parking_lot::Mutex<Vec<Listing>>,
 }
 
 impl Operator {
@@ -49,6 +52,7 @@ impl Operator {
         let next = Mutex::new(cluster.numbers().len());
         let turn = RwLock::new(());
         Operator {
+            versions: vec![cluster.settings.first_listing()].into(),
             cluster,
             next,
             turn,
@@ -60,7 +64,11 @@ impl Operator {
     pub async fn strike(&self, strike: Strike, time: Duration) {
         let (cluster, fault) = (&self.cluster, strike.fault);
         let client = &mut Client::new(cluster.clone(), rand::random());
-        if fault.loses_data() && cluster.settings.mistakes {
+        if let Fault::Edit(listing) = fault {
+            return self.edit(listing, time).await;
+        } else if fault.loses_data() && cluster.settings.members_file {
+            return self.lose_listed(&strike).await;
+        } else if fault.loses_data() && cluster.settings.mistakes {
             return self.make_mistake(client, &strike, time).await;
         } else if fault.loses_data() {
             return self.lose_data(client, &strike, time).await;

@@ -13,6 +13,9 @@ pub const MEMBERS_MAX: usize = 5;
 /// The slowest and the fastest clock, in percent.
 pub const CLOCK_RATES: [u32; 2] = [90, 110];
 
+/// The file that holds the root password on each machine with a members file.
+pub const ROOT_PASSWORD_FILE: &str = "/password";
+
 /// Largest command of a replica. A ledger does not keep these bytes, so more would show nothing.
 const REPLICA_BYTES_MAX: usize = 3000;
 
@@ -51,6 +54,9 @@ pub struct Settings {
     /// Whether members that heal lose files in any number. Then only the checks of mistakes apply.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub mistakes: bool,
+    /// Whether all machines run with `--members-file`. The first list has the first `members` of them.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub members_file: bool,
     /// Whether the only faults are graceful restarts and leadership transfers, so that no request may fail.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub graceful: bool,
@@ -181,6 +187,37 @@ pub enum Fault {
     Stranger,
     /// These members are wiped in turn, each when the one before it is ready.
     Rollout,
+    /// The operator edits the members file. Each machine receives it at a random time during the step.
+    Edit(Listing),
+}
+
+/// The contents of a members file. A number is a bit set of machines.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Listing {
+    Members(u8),
+    Missing,
+    Empty,
+    /// These members, followed by half an entry.
+    Truncated(u8),
+    /// Only a member that does not exist.
+    Strangers,
+    /// These members, with different peer URLs.
+    OtherUrls(u8),
+}
+
+impl Listing {
+    /// Returns the listed machines, if a cluster may act on this file.
+    pub fn usable(self) -> Option<u8> {
+        match self {
+            Listing::Members(set) => Some(set),
+            _ => None,
+        }
+    }
+}
+
+pub fn machines_in(set: u8) -> impl Iterator<Item = usize> {
+    (0..MEMBERS_MAX).filter(move |number| set >> number & 1 == 1)
 }
 
 /// The part of a member's files that a fault damages.
@@ -323,6 +360,10 @@ impl Plan {
 }
 
 impl Settings {
+    pub fn first_listing(&self) -> Listing {
+        Listing::Members((1 << self.members) - 1)
+    }
+
     /// The value of a flag, such as `--pre-vote`.
     pub fn flag(&self, name: &str) -> Option<&str> {
         let mut flags = self.flags.iter().rev();

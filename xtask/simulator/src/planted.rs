@@ -26,6 +26,9 @@
 //! | `mistake-founds-without-all` | two empty founders are enough | last copy |
 //! | `mistake-trusts-caller` | any caller names the cluster | identity |
 //! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
+//! | `list-bootstraps-without-all` | with `--members-file`, as the next two: a silent member does not prevent a bootstrap | members file 1 |
+//! | `list-ignores-other-copies` | the leader follows its own copy of the file alone | members file 2 |
+//! | `list-removes-silent-voter` | a silent voter counts as having lost its data | members file 4 |
 //! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader appends a forwarded proposal twice | KV |
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
@@ -84,6 +87,7 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
         let plan_of = match name.split('-').next() {
             Some("healing") => Plan::of_healing,
             Some("mistake") => Plan::of_mistakes,
+            Some("list") => Plan::of_members_file,
             Some("restart") => Plan::of_restarts,
             _ => Plan::of,
         };

@@ -49,7 +49,8 @@ pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Result<RunResult
     if prints_log {
         pages.lines.iter().for_each(|line| println!("{line}"));
     }
-    let watched = Some(watched_seconds(&pages.history)).filter(|seconds| *seconds > 0);
+    let watched = Some(watched_seconds(&pages.history))
+        .filter(|seconds| *seconds > 0 && !pages.history.settings.members_file);
     let watched = watched.map(|seconds| ("seconds of service beside a fault".into(), seconds));
     pages.counts.extend(watched);
     let failure = check(&pages.history).err();
@@ -110,13 +111,18 @@ async fn play(plan: Plan, journal: Journal) {
     if cluster.settings.mistakes {
         return;
     }
+    let serving = if cluster.settings.members_file {
+        operator.converge().await
+    } else {
+        cluster.numbers()
+    };
     let calm = journal.open().history.calm();
     sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
     if cluster.settings.replica {
         replicas::examine(&cluster, TIMEOUT).await;
         return replicas::recover(&cluster, TIMEOUT).await;
     }
-    for member in cluster.numbers() {
+    for member in serving {
         let survivor = examine(&cluster, member).await;
         journal.open().history.survivors.push(survivor);
     }

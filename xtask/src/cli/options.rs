@@ -100,6 +100,9 @@ pub struct Simulate {
     /// Restart members gracefully under load; no request may fail.
     #[arg(long, group = "kind")]
     pub restarts: bool,
+    /// Edit a members file, with a different delay for each member.
+    #[arg(long, group = "kind")]
+    pub members_file: bool,
     /// Run a saved plan; with seeds, in other orders of threads.
     #[arg(long, value_name = "FILE")]
     pub plan: Option<PathBuf>,

@@ -2,7 +2,7 @@
 
 use node_bin::config::cluster::InitialCluster;
 
-use super::Machine;
+use super::{Machine, members_file};
 use crate::{
     disk::{BUCKET_MOUNT, LOG_MOUNT},
     member,
@@ -33,6 +33,8 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
     if machine.is_stranger {
         flags.push(format!("--initial-cluster={name}={}", url(number)));
         flags.push("--initial-cluster-token=stranger".into());
+    } else if settings.members_file {
+        flags.push(format!("--members-file={}", members_file::PATH));
     } else {
         let initial = (machine.initial.iter()).map(|(number, url)| format!("n{number}={url}"));
         flags.push(format!(
@@ -52,7 +54,7 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
         flags.push(format!("--backup-url=file://{BUCKET_MOUNT}"));
         flags.extend(BACKUP.map(String::from));
     }
-    if settings.heals {
+    if settings.heals && !settings.members_file {
         flags.extend(HEALING.map(String::from));
     }
     [

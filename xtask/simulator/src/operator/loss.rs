@@ -107,7 +107,7 @@ impl Operator {
     }
 
     /// Kills the member, and starts it again on other disks.
-    async fn take_down(&self, harm: &Harm, disks: impl Future<Output = Disks>) {
+    pub(super) async fn take_down(&self, harm: &Harm, disks: impl Future<Output = Disks>) {
         let (cluster, member) = (&self.cluster, harm.members[0]);
         let down = Harm::new(Fault::Kill, vec![member]);
         self.tell(&down, "");
@@ -119,7 +119,7 @@ impl Operator {
         self.tell(harm, "");
     }
 
-    fn damaged_disks(&self, harm: &Harm) -> Disks {
+    pub(super) fn damaged_disks(&self, harm: &Harm) -> Disks {
         let Fault::Damage(part) = harm.fault else {
             return empty_disks();
         };

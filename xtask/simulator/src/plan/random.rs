@@ -9,6 +9,7 @@
 
 mod healing;
 mod links;
+mod members_file;
 mod mistakes;
 mod restarts;
 mod themes;
@@ -179,6 +180,7 @@ impl Draft {
             replica: false,
             heals: false,
             mistakes: false,
+            members_file: false,
             graceful: false,
             backup: false,
             bucket_outage_ms: None,

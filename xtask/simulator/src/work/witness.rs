@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use kvstore::pb::etcdserverpb::RangeRequest;
 
 use super::{put, read_all};
 use crate::{
@@ -23,15 +22,10 @@ pub async fn write_and_look(client: &mut Client, acknowledged: &mut BTreeSet<Byt
         acknowledged.insert(key);
     }
     client.change_member();
-    let (member, keys_only) = (client.member, true);
+    let member = client.member;
     if ask_readiness(client).await.is_ok_and(|is_ready| is_ready)
         && is_own(client)
-        && let Ok(found) = client
-            .call(RangeRequest {
-                keys_only,
-                ..read_all()
-            })
-            .await
+        && let Ok(found) = client.call(read_all()).await
     {
         let found = BTreeSet::from_iter(found.kvs.into_iter().map(|kv| kv.key));
         let mut pages = client.cluster.journal.open();

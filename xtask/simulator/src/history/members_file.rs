@@ -1,0 +1,139 @@
+//! The part of the history that only runs with `--members-file` record.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvstore::membership::json;
+use prost::Message;
+use raft_node::{ConfChange, ConfChangeType};
+
+use super::{Applied, History};
+use crate::plan::Listing;
+
+/// Something that happened on a machine.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum ListEvent {
+    /// The machine has received this version of the file.
+    File(usize, Listing),
+    /// Its data directory was wiped or corrupted.
+    LosesData,
+    Bootstraps,
+    /// It starts with an empty log under this ID.
+    Joins(u64),
+    Publishes,
+    /// It decides to change the member with this ID.
+    Decides(u64),
+    SetsAside,
+}
+
+impl ListEvent {
+    /// Recognizes an event in a line of a member's log.
+    pub fn parse(text: &str) -> Option<ListEvent> {
+        let id = || u64::from_str_radix(text.split_once(" id=")?.1.split(' ').next()?, 16).ok();
+        if text.starts_with("published local member") {
+            return Some(ListEvent::Publishes);
+        } else if text.starts_with("healing: moved the old files aside") {
+            return Some(ListEvent::SetsAside);
+        }
+        match text.strip_prefix("members file: ")?.split(' ').next()? {
+            "all" => Some(ListEvent::Bootstraps),
+            "joining" => id().map(ListEvent::Joins),
+            "adding" | "promoting" | "removing" => id().map(ListEvent::Decides),
+            _ => None,
+        }
+    }
+}
+
+/// A member according to the Raft log.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct LoggedMember {
+    pub id: u64,
+    pub machine: usize,
+    pub is_learner: bool,
+    pub added: Duration,
+}
+
+/// The members by ID.
+pub type Membership = BTreeMap<u64, LoggedMember>;
+
+/// A committed membership change.
+pub struct LoggedChange<'h> {
+    /// The first application of the entry.
+    pub applied: &'h Applied,
+    pub id: u64,
+    pub before: Membership,
+    pub after: Membership,
+}
+
+impl History {
+    /// Replays the membership changes in the log.
+    pub fn changes(&self) -> Vec<LoggedChange<'_>> {
+        let (mut changes, mut members, mut index) = (Vec::new(), Membership::new(), 0);
+        for applied in self.applied.iter().filter(|it| it.entry.changes_members) {
+            if applied.index <= index {
+                continue;
+            }
+            index = applied.index;
+            let change = ConfChange::decode(&applied.entry.data[..]).unwrap_or_default();
+            let (id, before) = (change.node_id, members.clone());
+            if change.kind() == Some(ConfChangeType::RemoveNode) {
+                members.remove(&id);
+            } else if let Some(member) = members.get_mut(&id) {
+                member.is_learner &= change.kind() != Some(ConfChangeType::AddNode);
+            } else {
+                members.extend(added_member(&change, applied.at).map(|member| (id, member)));
+            }
+            let after = members.clone();
+            changes.push(LoggedChange {
+                applied,
+                id,
+                before,
+                after,
+            });
+        }
+        changes
+    }
+
+    pub fn membership_at(&self, at: Duration) -> Membership {
+        let last = self.changes().into_iter().rfind(|it| it.applied.at <= at);
+        last.map(|change| change.after).unwrap_or_default()
+    }
+
+    /// Returns the times at which a machine had this event.
+    pub fn times_of(&self, machine: usize, event: ListEvent) -> impl Iterator<Item = Duration> {
+        let events = self.list_events.iter();
+        events.filter_map(move |it| ((it.1, it.2) == (machine, event)).then_some(it.0))
+    }
+
+    /// Whether the member's machine lost its data between the member's first start and `at`.
+    pub fn has_lost_data(&self, member: &LoggedMember, at: Duration) -> bool {
+        let mut losses = self.times_of(member.machine, ListEvent::LosesData);
+        let starts = self.times_of(member.machine, ListEvent::Joins(member.id));
+        let started = starts.max().unwrap_or(member.added);
+        losses.any(|loss| (started..=at).contains(&loss))
+    }
+
+    pub fn has_published(&self, member: &LoggedMember, at: Duration) -> bool {
+        let mut times = self.times_of(member.machine, ListEvent::Publishes);
+        times.any(|time| (member.added..=at).contains(&time))
+    }
+
+    /// Whether a second cluster was bootstrapped after the first had started. That is allowed if all members in
+    /// some list were empty, but the log then says nothing about either cluster.
+    pub fn has_second_cluster(&self) -> bool {
+        let first = self.applied.first().map_or(Duration::MAX, |it| it.at);
+        let mut events = self.list_events.iter();
+        events.any(|(at, _, event)| *event == ListEvent::Bootstraps && *at > first)
+    }
+}
+
+fn added_member(change: &ConfChange, added: Duration) -> Option<LoggedMember> {
+    let member = json::parse_member(&change.context).ok()?;
+    // Machine 0 has the address 10.0.0.1.
+    let host = member.peer_urls.first()?.rsplit(['.', ':']).nth(1)?;
+    Some(LoggedMember {
+        id: change.node_id,
+        machine: host.parse::<usize>().ok()? - 1,
+        is_learner: member.is_learner,
+        added,
+    })
+}

@@ -1,0 +1,110 @@
+//! Plans for `--members-file`: edits that reach each machine at a different time, mixed with crashes, partitions and
+//! lost data. All five machines run throughout, whether they are listed or not.
+
+use rand::Rng;
+
+use super::{Draft, LENGTH_MS, alone};
+use crate::plan::{Fault, Listing, Part, Plan, ROOT_PASSWORD_FILE, Strike, Task};
+
+const FAULTS: [Fault; 9] = [
+    Fault::Kill,
+    Fault::Kill,
+    Fault::PowerLoss,
+    Fault::PowerLoss,
+    Fault::Stop,
+    Fault::Cut,
+    Fault::Cut,
+    Fault::Split,
+    Fault::Firewall,
+];
+/// Log lines after which a fault is most dangerous, while scaling and while bootstrapping.
+const SCALING: [&str; 9] = [
+    "members file: adding",
+    "members file: promoting",
+    "members file: removing",
+    "members file: transferring",
+    "members file: joining",
+    "removed member",
+    "promote member",
+    "disk: rename /data/member",
+    "moved the old files aside",
+];
+const BOOTSTRAP: [&str; 4] = [
+    "bootstrapping a cluster",
+    "members file: joining",
+    "starting local member",
+    "became leader",
+];
+
+impl Plan {
+    /// The plan of a seed for a cluster that follows a members file.
+    pub fn of_members_file(seed: u64) -> Plan {
+        let mut draft = Draft::new(seed);
+        draft.client(Task::Witness, 100);
+        match draft.random.random_range(0..6) {
+            0 => draft.disturb(0, &[]),
+            1 | 2 => draft.disturb(0, &BOOTSTRAP),
+            3 => draft.edit(0),
+            _ => {}
+        }
+        for _ in 0..draft.random.random_range(2..6) {
+            let at_ms = 5000 + draft.time() * 4 / 5;
+            draft.edit(at_ms);
+            for _ in 0..draft.one_of(&[0, 1, 1, 2]) {
+                let later_ms = at_ms + draft.length();
+                draft.disturb(later_ms, &SCALING);
+            }
+        }
+        for _ in 0..draft.one_of(&[0, 1, 1, 2]) {
+            let fault = draft.one_of(&[Fault::Wipe, Fault::Wipe, Fault::Damage(Part::AllPages)]);
+            // The other plans keep the daily limit, which rejoining must not count towards. A wipe resets it.
+            if fault != Fault::Wipe {
+                draft.flags.push("--unsafe-self-heal-interval=0");
+            }
+            let loss = Strike {
+                first: draft.random.random_range(0..5),
+                members: 1 + usize::from(draft.random.random_ratio(1, 12)),
+                ..alone(fault)
+            };
+            let at_ms = draft.random.random_range(6000..LENGTH_MS - 10_000);
+            draft.strike(at_ms, 0, loss);
+            draft.disturb(at_ms, &SCALING);
+        }
+        draft.flags.push("--unsafe-upkeep-speed=4");
+        let members = draft.one_of(&[1, 2, 3, 3, 3, 5]);
+        let mut plan = draft.finish(seed, members);
+        (plan.settings.heals, plan.settings.members_file) = (true, true);
+        if seed.is_multiple_of(3) {
+            let flag = format!("--initial-root-password-file={ROOT_PASSWORD_FILE}");
+            plan.settings.flags.push(flag);
+        }
+        plan
+    }
+}
+
+impl Draft {
+    fn edit(&mut self, at_ms: u64) {
+        let any = self.random.random_range(1..32);
+        let set = self.one_of(&[0b111, 0b11111, any, any]);
+        let listing = if self.random.random_ratio(1, 5) {
+            use Listing::*;
+            self.one_of(&[Missing, Empty, Truncated(any), Strangers, OtherUrls(any)])
+        } else {
+            Listing::Members(set)
+        };
+        let delay_ms = self.one_of(&[0, 2000, 8000, 25_000]);
+        self.strike(at_ms, delay_ms, alone(Fault::Edit(listing)));
+    }
+
+    fn disturb(&mut self, at_ms: u64, cues: &[&str]) {
+        let is_cued = !cues.is_empty() && self.random.random_ratio(2, 3);
+        let strike = Strike {
+            cue: is_cued.then(|| (self.one_of(cues).into(), self.one_of(&[0, 0, 2, 20, 300]))),
+            first: self.one_of(&[0, 0, 0, 1, 2, 4]),
+            members: self.one_of(&[1, 1, 1, 2, 5]),
+            ..alone(self.one_of(&FAULTS))
+        };
+        let for_ms = self.one_of(&[100, 100, 3000, 15_000]);
+        self.strike(at_ms, for_ms, strike);
+    }
+}
