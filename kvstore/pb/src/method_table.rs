@@ -7,70 +7,126 @@
 ///
 /// Each row lists the path, followed by the method's `Traffic`, `WhenBehind`, `AtLearner`, `Effect`, `KeysIn` and
 /// `Reserve`. Next comes `impl` if the request type implements `Method`, and finally the request and response types.
+///
+/// The row's second line tells the server how to serve the method. The braces hold the RPC type and the handler (see
+/// `grpc/methods.rs` in `node-api`), and the brackets hold the method's paths under `/v3/` in the JSON gateway.
+///
 /// The most frequently used methods come first.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_method_table { ($reader:ident) => { $reader! {
     "/etcdserverpb.KV/Put"         Plain  Continues Refuses      Write   Both    None    impl PutRequest PutResponse
+        { Unary [often] put } ["kv/put"]
     "/etcdserverpb.KV/Range"       Plain  Continues Serializable OfRange Both    OfRange impl RangeRequest RangeResponse
+        { Unary [often] answer_range } ["kv/range"]
     "/etcdserverpb.KV/Txn"         Plain  Continues Refuses      OfTxn   Both    OfTxn   impl TxnRequest TxnResponse
+        { Unary [often] answer_txn } ["kv/txn"]
     "/etcdserverpb.KV/DeleteRange" Plain  Continues Refuses      Write   Both    None    impl DeleteRangeRequest DeleteRangeResponse
+        { Unary answer_delete_range } ["kv/deleterange"]
     "/etcdserverpb.KV/Compact"     Urgent Continues Refuses      Write   Neither None    impl CompactionRequest CompactionResponse
+        { Unary compact } ["kv/compaction"]
     "/etcdserverpb.KV/RangeStream" Plain  Continues Refuses      OfRange Both    Long    -    RangeRequest RangeStreamResponse
+        { ServerStream range_stream } []
 
     "/etcdserverpb.Watch/Watch" Events Ends Refuses LocalRead Both None impl WatchRequest WatchResponse
+        { BidiStream watch } ["watch"]
 
     "/etcdserverpb.Lease/LeaseKeepAlive"  Urgent Moves     Refuses Read      Neither  None impl LeaseKeepAliveRequest LeaseKeepAliveResponse
+        { BidiStream lease_keep_alive } ["lease/keepalive"]
     "/etcdserverpb.Lease/LeaseGrant"      Plain  Continues Refuses Write     Neither  None impl LeaseGrantRequest LeaseGrantResponse
+        { Unary lease_grant } ["lease/grant"]
     "/etcdserverpb.Lease/LeaseRevoke"     Urgent Continues Refuses Write     Neither  None impl LeaseRevokeRequest LeaseRevokeResponse
+        { Unary lease_revoke } ["lease/revoke", "kv/lease/revoke"]
     "/etcdserverpb.Lease/LeaseTimeToLive" Plain  Continues Refuses Read      Response None impl LeaseTimeToLiveRequest LeaseTimeToLiveResponse
+        { Unary lease_time_to_live } ["lease/timetolive", "kv/lease/timetolive"]
     "/etcdserverpb.Lease/LeaseLeases"     Plain  Continues Refuses LocalRead Neither  None impl LeaseLeasesRequest LeaseLeasesResponse
+        { Unary leases } ["lease/leases", "kv/lease/leases"]
 
     "/etcdserverpb.Cluster/MemberAdd"     Urgent Continues Refuses Write        Neither None impl MemberAddRequest MemberAddResponse
+        { Unary member_add } ["cluster/member/add"]
     "/etcdserverpb.Cluster/MemberRemove"  Urgent Continues Refuses Write        Neither None impl MemberRemoveRequest MemberRemoveResponse
+        { Unary member_remove } ["cluster/member/remove"]
     "/etcdserverpb.Cluster/MemberUpdate"  Urgent Continues Refuses Write        Neither None impl MemberUpdateRequest MemberUpdateResponse
+        { Unary member_update } ["cluster/member/update"]
     "/etcdserverpb.Cluster/MemberList"    Urgent Continues Refuses OfMemberList Neither None impl MemberListRequest MemberListResponse
+        { Unary member_list } ["cluster/member/list"]
     "/etcdserverpb.Cluster/MemberPromote" Urgent Continues Refuses Write        Neither None impl MemberPromoteRequest MemberPromoteResponse
+        { Unary member_promote } ["cluster/member/promote"]
 
     "/etcdserverpb.Maintenance/Alarm"      Urgent Continues Refuses OfAlarm    Neither None impl AlarmRequest AlarmResponse
+        { Unary alarm } ["maintenance/alarm"]
     "/etcdserverpb.Maintenance/Status"     Urgent Continues Serves  LocalRead  Neither None impl StatusRequest StatusResponse
+        { Unary status } ["maintenance/status"]
     "/etcdserverpb.Maintenance/Hash"       Plain  Continues Refuses LocalRead  Neither None -    HashRequest HashResponse
+        { Unary hash } ["maintenance/hash"]
     "/etcdserverpb.Maintenance/HashKV"     Plain  Continues Refuses LocalRead  Neither None impl HashKvRequest HashKvResponse
+        { Unary hash_kv } ["maintenance/hashkv"]
     "/etcdserverpb.Maintenance/MoveLeader" Urgent Continues Refuses LocalWrite Neither None impl MoveLeaderRequest MoveLeaderResponse
+        { Unary move_leader } ["maintenance/transfer-leadership"]
     "/etcdserverpb.Maintenance/Defragment" Plain  Continues Refuses LocalWrite Neither None impl DefragmentRequest DefragmentResponse
+        { Unary defragment } ["maintenance/defragment"]
     "/etcdserverpb.Maintenance/Downgrade"  Plain  Continues Refuses Write      Neither None impl DowngradeRequest DowngradeResponse
+        { Unary downgrade } ["maintenance/downgrade"]
     "/etcdserverpb.Maintenance/Snapshot"   Plain  Continues Serves  LocalRead  Neither Long impl SnapshotRequest SnapshotResponse
+        { ServerStream snapshot } ["maintenance/snapshot"]
 
     "/etcdserverpb.Auth/AuthEnable"           Plain Continues Refuses Write Neither None impl AuthEnableRequest AuthEnableResponse
+        { Unary propose(AuthEnable) } ["auth/enable"]
     "/etcdserverpb.Auth/AuthDisable"          Plain Continues Refuses Write Neither None impl AuthDisableRequest AuthDisableResponse
+        { Unary propose(AuthDisable) } ["auth/disable"]
     "/etcdserverpb.Auth/AuthStatus"           Plain Continues Refuses Read  Neither None impl AuthStatusRequest AuthStatusResponse
+        { Unary read_auth(AuthStatus) } ["auth/status"]
     "/etcdserverpb.Auth/Authenticate"         Plain Continues Refuses Read  Neither None impl AuthenticateRequest AuthenticateResponse
+        { Unary authenticate } ["auth/authenticate"]
     "/etcdserverpb.Auth/UserAdd"              Plain Continues Refuses Write Neither None impl AuthUserAddRequest AuthUserAddResponse
+        { Unary user_add } ["auth/user/add"]
     "/etcdserverpb.Auth/UserGet"              Plain Continues Refuses Read  Neither None impl AuthUserGetRequest AuthUserGetResponse
+        { Unary read_auth(AuthUserGet) } ["auth/user/get"]
     "/etcdserverpb.Auth/UserList"             Plain Continues Refuses Read  Neither None impl AuthUserListRequest AuthUserListResponse
+        { Unary read_auth(AuthUserList) } ["auth/user/list"]
     "/etcdserverpb.Auth/UserDelete"           Plain Continues Refuses Write Neither None impl AuthUserDeleteRequest AuthUserDeleteResponse
+        { Unary propose(AuthUserDelete) } ["auth/user/delete"]
     "/etcdserverpb.Auth/UserChangePassword"   Plain Continues Refuses Write Neither None impl AuthUserChangePasswordRequest AuthUserChangePasswordResponse
+        { Unary user_change_password } ["auth/user/changepw"]
     "/etcdserverpb.Auth/UserGrantRole"        Plain Continues Refuses Write Neither None impl AuthUserGrantRoleRequest AuthUserGrantRoleResponse
+        { Unary propose(AuthUserGrantRole) } ["auth/user/grant"]
     "/etcdserverpb.Auth/UserRevokeRole"       Plain Continues Refuses Write Neither None impl AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse
+        { Unary propose(AuthUserRevokeRole) } ["auth/user/revoke"]
     "/etcdserverpb.Auth/RoleAdd"              Plain Continues Refuses Write Neither None impl AuthRoleAddRequest AuthRoleAddResponse
+        { Unary propose(AuthRoleAdd) } ["auth/role/add"]
     "/etcdserverpb.Auth/RoleGet"              Plain Continues Refuses Read  Neither None impl AuthRoleGetRequest AuthRoleGetResponse
+        { Unary read_auth(AuthRoleGet) } ["auth/role/get"]
     "/etcdserverpb.Auth/RoleList"             Plain Continues Refuses Read  Neither None impl AuthRoleListRequest AuthRoleListResponse
+        { Unary read_auth(AuthRoleList) } ["auth/role/list"]
     "/etcdserverpb.Auth/RoleDelete"           Plain Continues Refuses Write Neither None impl AuthRoleDeleteRequest AuthRoleDeleteResponse
+        { Unary propose(AuthRoleDelete) } ["auth/role/delete"]
     "/etcdserverpb.Auth/RoleGrantPermission"  Plain Continues Refuses Write Neither None impl AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse
+        { Unary propose(AuthRoleGrantPermission) } ["auth/role/grant"]
     "/etcdserverpb.Auth/RoleRevokePermission" Plain Continues Refuses Write Neither None impl AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse
+        { Unary propose(AuthRoleRevokePermission) } ["auth/role/revoke"]
 
     "/v3lockpb.Lock/Lock"   Contest Ends Refuses Write Both    None impl LockRequest LockResponse
+        { Unary [uncoded] lock } ["lock/lock"]
     "/v3lockpb.Lock/Unlock" Urgent  Ends Refuses Write Request None -    UnlockRequest UnlockResponse
+        { Unary [uncoded] unlock } ["lock/unlock"]
 
     "/v3electionpb.Election/Campaign" Contest Ends Refuses Write     Both    None - CampaignRequest CampaignResponse
+        { Unary [uncoded] campaign } ["election/campaign"]
     "/v3electionpb.Election/Proclaim" Plain   Ends Refuses Write     Request None - ProclaimRequest ProclaimResponse
+        { Unary [uncoded] proclaim } ["election/proclaim"]
     "/v3electionpb.Election/Leader"   Plain   Ends Refuses Read      Both    None - LeaderRequest LeaderResponse
+        { Unary [uncoded] leader } ["election/leader"]
     "/v3electionpb.Election/Resign"   Urgent  Ends Refuses Write     Request None - ResignRequest ResignResponse
+        { Unary [uncoded] resign } ["election/resign"]
     "/v3electionpb.Election/Observe"  Events  Ends Refuses LocalRead Both    None - LeaderRequest LeaderResponse
+        { ServerStream observe } ["election/observe"]
 
     "/grpc.health.v1.Health/Check" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
+        { Unary health_check } []
     "/grpc.health.v1.Health/List"  Urgent Continues Refuses LocalRead Neither None - HealthListRequest HealthListResponse
+        { Unary health_list } []
     "/grpc.health.v1.Health/Watch" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
+        { ServerStream health_watch } []
 } } }
 
 /// One row of the table.
@@ -86,7 +142,7 @@ pub struct Properties {
 }
 
 macro_rules! lookup {
-    ($($path:literal $traffic:ident $behind:ident $learner:ident $effect:ident $keys:ident $reserve:ident $_impl:tt $_q:ident $_a:ident)*) => {
+    ($($path:literal $traffic:ident $behind:ident $learner:ident $effect:ident $keys:ident $reserve:ident $_impl:tt $_q:ident $_a:ident $_handler:tt $_routes:tt)*) => {
         impl Properties {
             /// Looks up a method by its gRPC path. Returns `None` if there is no such method.
             #[inline]

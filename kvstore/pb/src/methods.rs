@@ -30,7 +30,7 @@ macro_rules! methods {
             }
         }
     };
-    ($($path:literal $_t:ident $_b:ident $_l:ident $_e:ident $_k:ident $_r:ident $impl:tt $request:ident $response:ident)*) => {
+    ($($path:literal $_t:ident $_b:ident $_l:ident $_e:ident $_k:ident $_r:ident $impl:tt $request:ident $response:ident $_handler:tt $_routes:tt)*) => {
         $(methods!($impl $path $request $response);)*
     };
 }

@@ -30,7 +30,7 @@ macro_rules! rewrites {
     (Request $q:ident $a:ident) => { (Some(rewrite::<$q>), None) };
     (Response $q:ident $a:ident) => { (None, Some(rewrite::<$a>)) };
     (Both $q:ident $a:ident) => { (Some(rewrite::<$q>), Some(rewrite::<$a>)) };
-    ($($path:literal $_t:ident $_b:ident $_l:ident $_e:ident $keys:ident $_r:ident $_impl:tt $q:ident $a:ident)*) => {
+    ($($path:literal $_t:ident $_b:ident $_l:ident $_e:ident $keys:ident $_r:ident $_impl:tt $q:ident $a:ident $_handler:tt $_routes:tt)*) => {
         fn rewrites_of(path: &str) -> Option<Rewrites> {
             let rewrites: Rewrites = match path {
                 $($path => rewrites!($keys $q $a),)*

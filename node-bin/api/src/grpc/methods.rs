@@ -1,10 +1,10 @@
 //! Dispatches each gRPC method to its handler.
 //!
-//! A new method needs a row in `kvstore/pb/src/method_table.rs`, which declares its properties, and a row in this
-//! module.
+//! A new method needs a row in `kvstore/pb/src/method_table.rs`, which declares its properties, its handler and
+//! its gateway paths.
 //!
 //! To add a **unary** method, implement `async fn name(&self, request: Q) -> Result<A>` on [`Call`] in its service's
-//! module, and name that function in the method's row of [the table](METHODS). `Q` and `A` are message types from
+//! module, and name that function in the method's row of that table. `Q` and `A` are message types from
 //! `kvstore::pb`. The future is dropped if the client cancels the RPC or its deadline expires. A row with
 //! `propose(Kind)` needs no handler: it proposes the request unchanged.
 //!
@@ -46,7 +46,10 @@ use super::{
 
 /// Generates the list of methods and the dispatch from each row to its function.
 macro_rules! methods {
-    ($($flow:ident $path:literal => $([$mode:ident])? $function:ident $(($kind:ident))?;)*) => {
+    ($(
+        $path:literal $_t:ident $_b:ident $_l:ident $_e:ident $_k:ident $_r:ident $_impl:tt $_q:ident $_a:ident
+        { $flow:ident $([$mode:ident])? $function:ident $(($kind:ident))? } $_routes:tt
+    )*) => {
         /// All methods by path, the most frequent first.
         pub const METHODS: &[(&str, Flow)] = &[$(($path, Flow::$flow)),*];
         #[cfg(test)]
@@ -126,68 +129,7 @@ macro_rules! serve {
     }};
 }
 
-methods! {
-    Unary "/etcdserverpb.KV/Put" => [often] put;
-    Unary "/etcdserverpb.KV/Range" => [often] answer_range;
-    Unary "/etcdserverpb.KV/Txn" => [often] answer_txn;
-    Unary "/etcdserverpb.KV/DeleteRange" => answer_delete_range;
-    Unary "/etcdserverpb.KV/Compact" => compact;
-    ServerStream "/etcdserverpb.KV/RangeStream" => range_stream;
-
-    BidiStream "/etcdserverpb.Watch/Watch" => watch;
-
-    BidiStream "/etcdserverpb.Lease/LeaseKeepAlive" => lease_keep_alive;
-    Unary "/etcdserverpb.Lease/LeaseGrant" => lease_grant;
-    Unary "/etcdserverpb.Lease/LeaseRevoke" => lease_revoke;
-    Unary "/etcdserverpb.Lease/LeaseTimeToLive" => lease_time_to_live;
-    Unary "/etcdserverpb.Lease/LeaseLeases" => leases;
-
-    Unary "/etcdserverpb.Cluster/MemberAdd" => member_add;
-    Unary "/etcdserverpb.Cluster/MemberRemove" => member_remove;
-    Unary "/etcdserverpb.Cluster/MemberUpdate" => member_update;
-    Unary "/etcdserverpb.Cluster/MemberList" => member_list;
-    Unary "/etcdserverpb.Cluster/MemberPromote" => member_promote;
-
-    Unary "/etcdserverpb.Maintenance/Alarm" => alarm;
-    Unary "/etcdserverpb.Maintenance/Status" => status;
-    Unary "/etcdserverpb.Maintenance/Hash" => hash;
-    Unary "/etcdserverpb.Maintenance/HashKV" => hash_kv;
-    Unary "/etcdserverpb.Maintenance/MoveLeader" => move_leader;
-    Unary "/etcdserverpb.Maintenance/Defragment" => defragment;
-    Unary "/etcdserverpb.Maintenance/Downgrade" => downgrade;
-    ServerStream "/etcdserverpb.Maintenance/Snapshot" => snapshot;
-
-    Unary "/etcdserverpb.Auth/AuthEnable" => propose(AuthEnable);
-    Unary "/etcdserverpb.Auth/AuthDisable" => propose(AuthDisable);
-    Unary "/etcdserverpb.Auth/AuthStatus" => read_auth(AuthStatus);
-    Unary "/etcdserverpb.Auth/Authenticate" => authenticate;
-    Unary "/etcdserverpb.Auth/UserAdd" => user_add;
-    Unary "/etcdserverpb.Auth/UserGet" => read_auth(AuthUserGet);
-    Unary "/etcdserverpb.Auth/UserList" => read_auth(AuthUserList);
-    Unary "/etcdserverpb.Auth/UserDelete" => propose(AuthUserDelete);
-    Unary "/etcdserverpb.Auth/UserChangePassword" => user_change_password;
-    Unary "/etcdserverpb.Auth/UserGrantRole" => propose(AuthUserGrantRole);
-    Unary "/etcdserverpb.Auth/UserRevokeRole" => propose(AuthUserRevokeRole);
-    Unary "/etcdserverpb.Auth/RoleAdd" => propose(AuthRoleAdd);
-    Unary "/etcdserverpb.Auth/RoleGet" => read_auth(AuthRoleGet);
-    Unary "/etcdserverpb.Auth/RoleList" => read_auth(AuthRoleList);
-    Unary "/etcdserverpb.Auth/RoleDelete" => propose(AuthRoleDelete);
-    Unary "/etcdserverpb.Auth/RoleGrantPermission" => propose(AuthRoleGrantPermission);
-    Unary "/etcdserverpb.Auth/RoleRevokePermission" => propose(AuthRoleRevokePermission);
-
-    Unary "/v3lockpb.Lock/Lock" => [uncoded] lock;
-    Unary "/v3lockpb.Lock/Unlock" => [uncoded] unlock;
-
-    Unary "/v3electionpb.Election/Campaign" => [uncoded] campaign;
-    Unary "/v3electionpb.Election/Proclaim" => [uncoded] proclaim;
-    Unary "/v3electionpb.Election/Leader" => [uncoded] leader;
-    Unary "/v3electionpb.Election/Resign" => [uncoded] resign;
-    ServerStream "/v3electionpb.Election/Observe" => observe;
-
-    Unary "/grpc.health.v1.Health/Check" => health_check;
-    Unary "/grpc.health.v1.Health/List" => health_list;
-    ServerStream "/grpc.health.v1.Health/Watch" => health_watch;
-}
+kvstore::pb::with_method_table!(methods);
 
 /// A gRPC request whose messages have not been read yet.
 pub struct GrpcRequest {
