@@ -13,6 +13,8 @@ mod corruption;
 mod error;
 mod fields;
 mod flush;
+#[doc(hidden)]
+pub mod grouping;
 mod image;
 pub mod lease;
 pub mod membership;
@@ -30,6 +32,8 @@ mod response;
 #[doc(hidden)]
 pub mod salvage;
 mod store;
+#[doc(hidden)]
+pub mod usage;
 pub mod v2store;
 pub mod version;
 pub mod watch;

@@ -5,6 +5,7 @@
 //! - `index` is the in-memory key index. It is a lock-protected `tree`, whose leaves are defined in `block`.
 //! - `view` reads the keys at one revision, and `write` modifies them.
 //! - `range`, `txn`, `hash` and `compact` implement etcd's operations on top of these modules.
+//! - `sizes` measures the keys and their histories.
 //! - `restore` rebuilds the index from a backend.
 //! - `deferred` postpones large reads, and `answer` later streams their results in chunks.
 //!
@@ -28,6 +29,7 @@ pub(crate) mod range;
 pub(crate) mod restore;
 pub mod revision;
 pub(crate) mod row;
+pub(crate) mod sizes;
 pub(crate) mod stored_hashes;
 pub(crate) mod tree;
 pub(crate) mod txn;

@@ -82,7 +82,7 @@ impl Shared {
 #[derive(Clone)]
 pub struct Reader {
     shared: Arc<Shared>,
-    cancellation: Pace,
+    pub(crate) cancellation: Pace,
 }
 
 impl Reader {

@@ -35,6 +35,7 @@
 //! duplicates.
 
 mod catch_up;
+mod census;
 mod delivery;
 mod encoding;
 mod follow;

@@ -27,7 +27,7 @@ const ORDERS: &[(&str, &str)] = &[
         "healing
         raft_thread upkeep
         peer_port
-        lease membership prefix_limits
+        lease membership prefix_limits prefix_metrics
         server state_machine
         backend
         bootstrap
@@ -47,7 +47,7 @@ const ORDERS: &[(&str, &str)] = &[
         "kvstore/src",
         "salvage
         store
-        watch
+        usage watch
         reader
         image offline received
         compaction v2store
@@ -60,7 +60,7 @@ const ORDERS: &[(&str, &str)] = &[
         convert error
         backend operation
         quota request
-        fields version",
+        fields grouping version",
     ),
     (
         "raft-node/src",

@@ -5,5 +5,6 @@ pub mod etcdserverpb;
 pub mod leasepb;
 pub mod membershippb;
 pub mod mvccpb;
+pub mod nodebinpb;
 pub mod v3electionpb;
 pub mod v3lockpb;

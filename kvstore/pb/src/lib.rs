@@ -8,7 +8,10 @@ mod generated;
 #[macro_use]
 pub mod method_table;
 pub mod methods;
+mod sums;
 
+#[doc(hidden)]
+pub use generated::nodebinpb;
 pub use generated::{authpb, etcdserverpb, leasepb, membershippb, mvccpb, v3electionpb, v3lockpb};
 
 #[cfg(test)]

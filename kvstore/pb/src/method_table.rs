@@ -121,6 +121,11 @@ macro_rules! with_method_table { ($reader:ident) => { $reader! {
     "/v3electionpb.Election/Observe"  Events  Ends Refuses LocalRead Both    None - LeaderRequest LeaderResponse
         { ServerStream observe } ["election/observe"]
 
+    "/nodebinpb.Usage/Space" Plain  Continues Serves LocalRead Unconfined None impl SpaceRequest SpaceResponse
+        { Unary space_usage } []
+    "/nodebinpb.Usage/Load"  Urgent Continues Serves LocalRead Unconfined None impl LoadRequest LoadResponse
+        { Unary client_load } []
+
     "/grpc.health.v1.Health/Check" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
         { Unary health_check } []
     "/grpc.health.v1.Health/List"  Urgent Continues Refuses LocalRead Neither None - HealthListRequest HealthListResponse
@@ -238,6 +243,8 @@ pub enum KeysIn {
     Request,
     Response,
     Both,
+    /// The response describes the whole key space, so the method is rejected in a namespace.
+    Unconfined,
 }
 
 /// How much memory the proxy reserves for a request before it knows the size of the response.

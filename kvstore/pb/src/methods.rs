@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use prost::Message;
 
-use crate::{etcdserverpb::*, v3lockpb::*};
+use crate::{etcdserverpb::*, nodebinpb::*, v3lockpb::*};
 
 /// A request type that belongs to a gRPC method.
 pub trait Method: Message + Clone + Debug + Default + 'static {

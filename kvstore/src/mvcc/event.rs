@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     error::ApplyError,
-    fields::field_len,
+    fields::{Value, field_len, next},
     pb::mvccpb::{self, KeyValue},
 };
 
@@ -95,6 +95,17 @@ impl Event {
     pub(crate) fn key(&self) -> &[u8] {
         // The row was checked when it was read or written.
         RowHead::parse(&self.row).map_or(&[], |head| head.key)
+    }
+
+    /// Returns the key and the event's encoded size. This runs for every event that is sent, so it parses only the
+    /// row's first field.
+    #[doc(hidden)]
+    pub fn key_and_size(&self, with_previous: bool) -> (&[u8], usize) {
+        let key = match next(&mut &self.row[..]) {
+            Some((1, Value::Bytes(key))) => key,
+            _ => self.key(),
+        };
+        (key, self.encoded_len(with_previous))
     }
 
     /// Returns whether the event is a put or a delete.

@@ -282,6 +282,22 @@ impl History {
         last + usize::from(mark.is_tombstone() && mark.main() < at)
     }
 
+    /// Iterates over the changes from `from` up to main revision `at`. Yields each change's revision and, unless it is a
+    /// tombstone, the length of its row.
+    pub(crate) fn row_lengths(
+        &self,
+        from: Revision,
+        at: i64,
+    ) -> impl Iterator<Item = (Revision, Option<u32>)> {
+        (self.marks.before(from)..self.marks.up_to(at)).map(|place| {
+            let mark = self.marks.get(place);
+            (
+                mark.revision(),
+                (!mark.is_tombstone()).then(|| mark.shape().bytes),
+            )
+        })
+    }
+
     /// Returns whether the key's last change in main revision `at` was a delete.
     pub(crate) fn ends_at(&self, at: i64) -> bool {
         let last = self.marks.up_to(at).checked_sub(1);

@@ -179,6 +179,11 @@ impl Index {
         Ok(any)
     }
 
+    /// Calls `read` with the lock held, for a scan at revision `at` that divides its work into steps itself.
+    pub(super) fn step<T>(&self, at: i64, read: impl FnOnce(&Tree) -> T) -> Result<T, BelowFloor> {
+        Ok(read(&self.at(at)?.tree))
+    }
+
     fn walk(
         &self,
         interval: KeyInterval<'_>,

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
+    net::IpAddr,
     sync::Arc,
     task::Waker,
 };
@@ -76,6 +77,8 @@ pub(super) struct Stream {
     ended: VecDeque<i64>,
     /// Whether a progress request is waiting for its response.
     pub progress_requested: bool,
+    /// The client's address and user name, if the stream's owner has provided them.
+    pub client: Option<(IpAddr, Box<[u8]>)>,
 }
 
 /// The revision up to which events have been delivered to the synced watchers. That revision is pinned, so compaction
@@ -303,6 +306,7 @@ impl Stream {
             next_id: 0,
             ended: VecDeque::new(),
             progress_requested: false,
+            client: None,
         }
     }
 

@@ -20,3 +20,4 @@ mod snapshot;
 mod space;
 mod transactions;
 mod txn_rules;
+mod usage;

@@ -383,7 +383,12 @@ impl<B: ServerBackend> Respond for Opened<B> {
 
     fn refuse(&self) -> Response<ResponseBody> {
         match self {
-            Opened::Grpc(services, request) => response::grpc(Err(services.refuse(request.path()))),
+            Opened::Grpc(services, request) => {
+                if let Some(remote) = request.remote() {
+                    services.count_unread(request.path(), remote);
+                }
+                response::grpc(Err(services.refuse(request.path())))
+            }
             Opened::Http(_, errors) => errors
                 .unary(&ServerError::TooManyRequests)
                 .map(ResponseBody::Http),

@@ -15,4 +15,5 @@ pub mod healing_probes;
 pub mod http;
 #[doc(hidden)]
 pub mod internal;
+mod load;
 pub mod local_client;

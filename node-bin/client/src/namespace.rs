@@ -26,6 +26,7 @@ type Rewrites = (Option<Rewrite>, Option<Rewrite>);
 /// Generates `rewrites_of` from the method table. A message that has keys but does not implement [`Keys`] is a compile
 /// error.
 macro_rules! rewrites {
+    (Unconfined $q:ident $a:ident) => { return None };
     (Neither $q:ident $a:ident) => { (None, None) };
     (Request $q:ident $a:ident) => { (Some(rewrite::<$q>), None) };
     (Response $q:ident $a:ident) => { (None, Some(rewrite::<$a>)) };

@@ -47,10 +47,11 @@ pub struct Flag {
 }
 
 /// Size and list settings that are specific to node-bin. They also accept units, and spaces after commas.
-const HUMAN: [&str; 6] = [
+const HUMAN: [&str; 7] = [
     "backup-recipient",
     "client-cert-allowed-cn",
     "max-in-flight-bytes",
+    "metrics-prefix",
     "quota-prefix",
     "snapshot-bytes-per-second",
     "unsafe-wal-segment-bytes",

@@ -113,7 +113,7 @@ pub enum Note {
 
 impl Settings {
     /// Sets a value, replacing any earlier one. As in etcd, an empty URL list keeps the earlier value, and feature
-    /// gates accumulate. Prefix quotas and backup recipients also accumulate.
+    /// gates accumulate. Prefix quotas, metrics prefixes and backup recipients also accumulate.
     pub(crate) fn insert(&mut self, flag: &'static Flag, value: Value) {
         match (self.given.get_mut(flag.name), value) {
             (Some(_), Value::Null) => {}
@@ -121,7 +121,10 @@ impl Settings {
                 *gates += &format!(",{more}");
             }
             (Some(Value::Array(list)), Value::Array(more))
-                if matches!(flag.name, "quota-prefix" | "backup-recipient") =>
+                if matches!(
+                    flag.name,
+                    "quota-prefix" | "metrics-prefix" | "backup-recipient"
+                ) =>
             {
                 list.extend(more);
             }

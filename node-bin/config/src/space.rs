@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use super::{LoadError, duration, human, invalid, settings::Settings};
 
+/// Maximum number of prefixes in `--metrics-prefix`. Each one adds four series and a periodic scan.
+const METRICS_PREFIXES_MAX: usize = 64;
+
 /// How a member manages its storage space.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -14,6 +17,9 @@ pub struct SpaceConfig {
     pub compaction: CompactionAtQuota,
     /// `--quota-prefix`: each prefix with its limit in bytes.
     pub prefixes: Vec<(String, u64)>,
+    /// `--metrics-prefix`, sorted and without duplicates.
+    #[doc(hidden)]
+    pub metrics_prefixes: Vec<String>,
 }
 
 /// Which history a member compacts when the database approaches its quota.
@@ -54,7 +60,17 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
         }
         prefixes.push((prefix.into(), bytes));
     }
+    let mut metrics_prefixes = settings.list("metrics-prefix");
+    metrics_prefixes.sort();
+    metrics_prefixes.dedup();
+    if metrics_prefixes.len() > METRICS_PREFIXES_MAX {
+        return invalid(format!(
+            "--metrics-prefix names {} prefixes, but at most {METRICS_PREFIXES_MAX} are allowed; use `etcdctl du` for the others",
+            metrics_prefixes.len()
+        ));
+    }
     Ok(SpaceConfig {
+        metrics_prefixes,
         auto_defrag: settings.get("auto-defrag"),
         compaction,
         prefixes,
@@ -96,6 +112,23 @@ mod tests {
     fn from_file(text: &str) -> Result<Config, LoadError> {
         let settings = file::parse("f.yml", text.as_bytes())?.settings;
         validate::build(&settings, false, &mut Vec::new())
+    }
+
+    #[test]
+    fn at_most_64_distinct_prefixes_have_metrics() {
+        let list = |count| {
+            (0..count)
+                .map(|n| format!("/{n}/, /0/,"))
+                .collect::<String>()
+        };
+        for config in configs("metrics-prefix", &list(64)) {
+            assert_eq!(config.unwrap().space.metrics_prefixes.len(), 64);
+        }
+        assert!(
+            configs("metrics-prefix", &list(65))
+                .iter()
+                .all(Result::is_err)
+        );
     }
 
     #[test]

@@ -255,6 +255,8 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Serve CPU profiles at /debug/pprof/ on the client URLs."),
         flag("metrics", Text, "basic", Used,
             "Level of detail for metrics: 'basic', or 'extensive' to add gRPC request histograms."),
+        flag("metrics-prefix", List, "", Used,
+            "Key prefix whose live size, history size, key count and requests are exported as metrics, such as /registry/pods/.\nMay be repeated, for up to 64 prefixes."),
         flag("listen-metrics-urls", Urls, "", Used,
             "Comma-separated list of additional URLs that serve /metrics, /health, /livez and /readyz."),
     ]),

@@ -62,6 +62,8 @@ pub mod peers {
 }
 
 pub mod prefix_limits;
+#[doc(hidden)]
+pub mod prefix_metrics;
 pub mod raft_thread;
 
 /// Per-request helpers: request IDs, limits, timeout errors and logging.

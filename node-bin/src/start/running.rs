@@ -10,6 +10,7 @@ use node_member::{
     healing::MembersFile,
     peer_port::PeerSecurity,
     prefix_limits::PrefixLimits,
+    prefix_metrics::PrefixMetrics,
     raft_thread::RaftThread,
     server::RunningMember,
     state_machine::Followup,
@@ -115,6 +116,7 @@ impl Running {
         }
         tasks::spawn(member, tasks, stop);
         self.keep_space();
+        self.track_usage();
         let watching = watchers::drive(member.clone(), stop.clone());
         self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
@@ -153,6 +155,19 @@ impl Running {
         }
         let keeping = space::keep(member.clone(), recorder);
         self.tasks.spawn(stop().run_until_cancelled_owned(keeping));
+    }
+
+    fn track_usage(&self) {
+        let (member, clients) = (&self.member, &self.clients);
+        let stop = || clients.stop.clone();
+        if let Some(metrics) = PrefixMetrics::new(&member.config, &clients.metrics.recorder()) {
+            let metrics = clients.services.prefix_metrics.get_or_init(|| metrics);
+            let measuring = metrics.clone().measure(member.clone());
+            self.tasks
+                .spawn(stop().run_until_cancelled_owned(measuring));
+        }
+        let rotating = clients.services.clone().rotate_load();
+        self.tasks.spawn(stop().run_until_cancelled_owned(rotating));
     }
 
     /// Spawns a task whose result can terminate the member.

@@ -57,10 +57,12 @@ impl<B: ServerBackend> Call<'_, B> {
     {
         let (services, caller) = (self.services, self.caller);
         let message = requests.only().await?;
+        let mut counted = self.count(method, message.len());
         if TypeId::of::<Q>() == TypeId::of::<TxnRequest>() {
             check::encoded_txn(&message, services.options.txn_ops_max)?;
         }
         let request: Q = frames::decode(message.clone())?;
+        counted.decoded(&request);
         let record = Record::begin(method, caller.remote(), services.options.slow);
         let mut record = record.with(caller.span());
         record.received(message, &request);
@@ -100,10 +102,12 @@ impl<B: ServerBackend> Call<'_, B> {
         match handled.await {
             // As in etcd, the recorded duration excludes the time that the client takes to read the response.
             Ok((reply, length, summary)) => {
+                counted.succeeded(length);
                 record.succeeded(length, summary);
                 Ok(reply)
             }
             Err(error) => {
+                counted.failed(&error);
                 record.failed(&error);
                 Err(error)
             }
@@ -164,6 +168,7 @@ impl<B: ServerBackend> Services<B> {
         let (rule, traffic) = (method.properties.when_behind, method.properties.traffic);
         let admitted = self.admit(method, &caller, None);
         if let Some(error) = admitted.err().or_else(|| self.interruptions.refusal(rule)) {
+            self.count_unread(method.path, caller.remote());
             record.failed(&error);
             return Err(error);
         }

@@ -1,11 +1,11 @@
 //! The context of an RPC: the client's connection and the request metadata.
 //!
-//! Invariant: nothing here is trusted. The token and common name are only what the client presents; `auth` verifies
-//! them.
+//! Invariant: nothing here is trusted for authorization. The token and common name are only what the client presents;
+//! `auth` verifies them.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, OnceLock},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::error::{Result, ServerError};
+use crate::load::source::User;
 
 // These keys are `HeaderName`s because the map would otherwise parse a string on every lookup.
 
@@ -59,6 +60,8 @@ pub struct Caller {
     /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
     account: Option<Account>,
+    /// Set once a handler has identified the user. It is used only to attribute load.
+    user: OnceLock<User>,
     /// Whether every write is subject to admission control. If false, a connection may have a few small writes in
     /// flight that are exempt.
     pub(crate) always_counts_writes: bool,
@@ -80,6 +83,7 @@ impl Caller {
             deadline,
             span: None,
             account: None,
+            user: OnceLock::new(),
             always_counts_writes: false,
         })
     }
@@ -100,6 +104,7 @@ impl Caller {
             deadline: None,
             span: None,
             account: None,
+            user: OnceLock::new(),
             always_counts_writes: false,
         }
     }
@@ -135,6 +140,21 @@ impl Caller {
     pub fn common_name(&self) -> Option<&str> {
         let name = self.client.common_name.as_deref()?;
         (!self.metadata.contains_key(&GATEWAY)).then_some(name)
+    }
+
+    /// Records the result of authentication. The name is empty for an anonymous client.
+    #[inline]
+    pub(super) fn identified(&self, user: &[u8]) {
+        if !user.is_empty() {
+            self.user.get_or_init(|| User::new(user));
+        }
+    }
+
+    /// The authenticated user if there is one so far, or else the name in the client's certificate.
+    #[inline]
+    pub(super) fn verified_user(&self) -> Option<&[u8]> {
+        let user = self.user.get().map(User::as_bytes);
+        user.or_else(|| Some(self.client.common_name.as_deref()?.as_bytes()))
     }
 
     /// The auth token, without its optional prefix.

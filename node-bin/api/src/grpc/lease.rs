@@ -16,6 +16,7 @@ use kvstore::{
     quota::LEASE_COST,
 };
 use node_member::{backend::ServerBackend, error::MemberError};
+use prost::Message;
 
 use super::{
     error::{Result, ServerError},
@@ -70,6 +71,7 @@ impl<B: ServerBackend> Call<'_, B> {
                 return Ok(());
             };
             has_renewed = true;
+            let mut counted = self.count(responses.method(), request.encoded_len());
             self.check_renewal(id).await?;
             // Read the revision before renewing, so that a successful renewal is never reported with a revision at
             // which the lease had already expired.
@@ -80,9 +82,9 @@ impl<B: ServerBackend> Call<'_, B> {
                 renewed => renewed?,
             };
             drop(step);
-            responses
-                .send(&LeaseKeepAliveResponse { header, id, ttl })
-                .await?;
+            let response = LeaseKeepAliveResponse { header, id, ttl };
+            counted.succeeded(response.encoded_len());
+            responses.send(&response).await?;
         }
     }
 

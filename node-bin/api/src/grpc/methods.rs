@@ -13,11 +13,12 @@
 //! A `ServerStream` handler takes `request: Q` instead of `requests`. Read with `requests.next()` and write with
 //! `responses.send(&response)`, which waits if the client is slow. The stream ends with the handler's result. It is
 //! also closed if the server shuts down, or if the client requires a leader and there is none.
+//! A `BidiStream` handler counts its own requests for `etcdctl top`; see the `counting` module.
 //!
 //! The `call` module handles everything that all methods have in common, such as metrics and the leader check. Each
 //! handler checks the client's permissions itself, using the methods on [`Call`].
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use http::{Request, Response, Uri};
 use kvstore::pb::method_table::Traffic;
@@ -25,6 +26,7 @@ use node_member::{
     backend::ServerBackend,
     in_flight::{Account, Kind},
 };
+use prost::Message;
 use tonic::Code;
 
 use super::{
@@ -113,7 +115,11 @@ macro_rules! serve {
             .stream($method, $caller.clone(), |caller, responses| async move {
                 let request = requests.only().await?;
                 let call = Call::new(&services, &caller);
-                call.$function(request, responses).await
+                let mut counted = call.count(responses.method(), Message::encoded_len(&request));
+                counted.decoded(&request);
+                let take_sent = responses.sent_bytes();
+                let handler = pin!(call.$function(request, responses));
+                counted.stream(handler, take_sent).await
             })
             .map(Answered::Whole)
     }};
@@ -141,6 +147,11 @@ pub struct GrpcRequest {
 impl GrpcRequest {
     pub(crate) fn path(&self) -> &str {
         self.path.path()
+    }
+
+    /// The client's address, unless the request's metadata is malformed.
+    pub(crate) fn remote(&self) -> Option<SocketAddr> {
+        self.caller.as_ref().ok().map(Caller::remote)
     }
 }
 
@@ -227,9 +238,12 @@ impl<B: ServerBackend> Services<B> {
         }
         caller.count_on(&self.local);
         let account = caller.account();
-        let counted = |error: ServerError| match error {
-            ServerError::TooManyRequests => self.refuse(path),
-            error => error,
+        let counted = |error: ServerError| {
+            self.count_unread(path, caller.remote());
+            match error {
+                ServerError::TooManyRequests => self.refuse(path),
+                error => error,
+            }
         };
         if !account.may_answer() && method.properties.traffic != Traffic::Urgent {
             let has_read = Box::pin(account.has_read_answers()).await;
@@ -301,6 +315,7 @@ mod tests {
             assert!(METHODS.iter().any(|(served, _)| *served == path), "{path}");
             let expected = match [method.request, method.response].map(|it| has_keys(it, 8)) {
                 _ if path.starts_with("/etcdserverpb.Auth/") => KeysIn::Neither,
+                _ if path.starts_with("/nodebinpb.") => KeysIn::Unconfined,
                 [false, false] => KeysIn::Neither,
                 [true, false] => KeysIn::Request,
                 [false, true] => KeysIn::Response,

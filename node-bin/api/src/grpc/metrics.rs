@@ -148,6 +148,8 @@ pub struct MethodMetrics {
     /// The RPC type.
     pub flow: Flow,
     pub(super) properties: Properties,
+    /// The method's position in [`GrpcMetrics`].
+    pub(super) index: u8,
     started: Counter,
     received: Counter,
     received_bytes: Counter,
@@ -200,6 +202,7 @@ impl MethodMetrics {
         path: &'static str,
         flow: Flow,
         properties: Properties,
+        index: u8,
     ) -> MethodMetrics {
         let (service, method) = path[1..].split_once('/').unwrap_or_default();
         let labels = [
@@ -219,6 +222,7 @@ impl MethodMetrics {
             path,
             flow,
             properties,
+            index,
             started: CALLS_STARTED.counter(recorder, &labels),
             received: MESSAGES_RECEIVED.counter(recorder, &labels),
             received_bytes: CLIENT_RECEIVED_BYTES.counter(recorder, &[]),
@@ -249,15 +253,28 @@ impl GrpcMetrics {
         methods: &[(&'static str, Flow)],
         detail: MetricsDetail,
     ) -> GrpcMetrics {
-        let methods = methods.iter().filter_map(|(path, flow)| {
-            let properties = *Properties::of(path)?;
-            let method = MethodMetrics::register(recorder, detail, path, *flow, properties);
-            Some(Arc::new(method))
-        });
+        let known = methods
+            .iter()
+            .filter_map(|(path, flow)| Some((*path, *flow, *Properties::of(path)?)));
+        let methods = known
+            .zip(0..=u8::MAX)
+            .map(|((path, flow, properties), index)| {
+                Arc::new(MethodMetrics::register(
+                    recorder, detail, path, flow, properties, index,
+                ))
+            });
         GrpcMetrics {
             methods: methods.collect(),
             watch: (detail == MetricsDetail::Extensive).then(|| WatchSeconds::register(recorder)),
         }
+    }
+
+    /// Returns the name of the method with this index. Only the health service is named too, because it has its own
+    /// `Watch`.
+    pub(super) fn name_of(&self, index: u8) -> &'static str {
+        let path = self.methods[usize::from(index)].path;
+        let name = path.strip_prefix("/grpc.health.v1.");
+        name.or(path.rsplit('/').next()).unwrap_or(path)
     }
 
     /// Finds a method by its path. Frequent methods come first in the list.

@@ -16,7 +16,10 @@ impl<B: ServerBackend> Call<'_, B> {
     /// # Errors
     /// Returns `InvalidAuthToken`, or a timeout if this member is too far behind to know the token yet.
     pub async fn identify(&self) -> Result<Identity> {
-        Ok(try_identify(self.backend, self.caller.token(), self.caller.common_name()).await?)
+        let user =
+            try_identify(self.backend, self.caller.token(), self.caller.common_name()).await?;
+        self.caller.identified(&user.username);
+        Ok(user)
     }
 
     /// Identifies the client for an RPC that any authenticated user may call.

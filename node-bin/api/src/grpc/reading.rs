@@ -23,7 +23,7 @@ use super::{
 };
 
 /// Maximum size of a message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
-const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
+pub(super) const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
 /// Lower bound on the memory that one RPC may use for sorting. An RPC may use the entire in-flight budget or this
 /// amount, whichever is larger. This amount is enough to sort over a million keys.
 const SORT_BYTES_MIN: usize = 128 << 20;

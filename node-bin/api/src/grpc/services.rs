@@ -11,6 +11,7 @@ use node_member::{
     backend::ServerBackend,
     in_flight::{Account, InFlight},
     prefix_limits::PrefixLimits,
+    prefix_metrics::PrefixMetrics,
 };
 use node_telemetry::{
     metrics::ServerMetrics,
@@ -18,13 +19,14 @@ use node_telemetry::{
 };
 use parking_lot::Mutex;
 use raft_node::{Health, Trouble};
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     caller::Caller, error::Result, interruption::Interruptions, metrics::GrpcMetrics,
     record::SlowAfter,
 };
+use crate::load::LoadMeter;
 
 /// Settings for the gRPC services.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +69,12 @@ pub struct Services<B> {
     pub is_serving: watch::Sender<bool>,
     /// The per-prefix quotas. If `--quota-prefix` is given, they are set before the member starts serving clients.
     pub prefix_limits: OnceLock<Arc<PrefixLimits>>,
+    /// The metrics of `--metrics-prefix`, which are set in the same way.
+    #[doc(hidden)]
+    pub prefix_metrics: OnceLock<Arc<PrefixMetrics>>,
+    pub(super) load: LoadMeter,
+    /// Held while a load report is built. Reports bypass admission control, so this bounds their memory and CPU usage.
+    pub(super) load_reports: Arc<tokio::sync::Mutex<()>>,
     /// The tracer, if `--enable-distributed-tracing` is set.
     pub(super) tracer: Option<Tracer>,
 }
@@ -118,6 +126,9 @@ impl<B: ServerBackend> Services<B> {
             withdrawals: Mutex::default(),
             is_serving: watch::Sender::new(true),
             prefix_limits: OnceLock::new(),
+            prefix_metrics: OnceLock::new(),
+            load: LoadMeter::new(Instant::now()),
+            load_reports: Arc::default(),
             tracer,
         })
     }

@@ -72,6 +72,16 @@ pub struct Responses<A> {
 }
 
 impl<A: Message> Responses<A> {
+    pub(super) fn method(&self) -> &MethodMetrics {
+        &self.outbox.method
+    }
+
+    /// Returns a function that yields the size of the responses that were sent since its last call.
+    pub(super) fn sent_bytes(&self) -> impl Fn() -> usize + use<A> {
+        let outbox = Arc::clone(&self.outbox);
+        move || outbox.sent_bytes.swap(0, Relaxed)
+    }
+
     /// Sends a response, waiting if the client is slow to read.
     ///
     /// # Errors
@@ -108,7 +118,7 @@ impl<A: Message> Responses<A> {
     pub async fn send_encoded(&self, frames: BytesMut) -> Result<()> {
         let (count, bytes) = frames::measure(&frames);
         self.outbox.replace(frames, None).await?;
-        self.outbox.method.sent(count, bytes);
+        self.outbox.sent(count, bytes);
         Ok(())
     }
 
@@ -137,7 +147,7 @@ impl<A: Message> Responses<A> {
             left -= bytes;
             self.outbox.replace(piece, Some(permit)).await?;
         }
-        self.outbox.method.sent(1, length);
+        self.outbox.sent(1, length);
         Ok(())
     }
 }

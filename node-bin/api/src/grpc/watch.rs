@@ -19,6 +19,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::{
     error::{Result, ServerError},
+    metrics::MethodMetrics,
     reading::at_once_bytes,
     services::Call,
     stream::{Encode, Requests, Responses},
@@ -44,7 +45,7 @@ impl<B: ServerBackend> Call<'_, B> {
             tokio::select! {
                 biased;
                 request = requests.next(), if listening && !stream.is_full() => match self.on_stream("receive", "watch", request)? {
-                    Some(request) => self.watch_request(&stream, request).await,
+                    Some(request) => self.watch_request(responses.method(), &stream, request).await,
                     None => listening = false,
                 },
                 notification = stream.next_or_broken() => {
@@ -59,19 +60,31 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    async fn watch_request(&self, stream: &WatchStream, request: WatchRequest) {
+    async fn watch_request(
+        &self,
+        method: &MethodMetrics,
+        stream: &WatchStream,
+        request: WatchRequest,
+    ) {
+        let mut counted = self.count(method, prost::Message::encoded_len(&request));
+        counted.decoded(&request);
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 let user = self.identify().await;
                 let _step = self.step(&request);
-                stream.create(request, |key, range_end| {
-                    self.may_watch(user, key, range_end).map_err(reason)
+                let name = self.caller.verified_user().unwrap_or_default();
+                stream.set_client(self.caller.remote().ip(), name);
+                return stream.create(request, |key, range_end| {
+                    self.may_watch(user, key, range_end).map_err(reason)?;
+                    counted.succeeded(0);
+                    Ok(())
                 });
             }
             Some(RequestUnion::CancelRequest(request)) => stream.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
             None => {}
         }
+        counted.succeeded(0);
     }
 
     /// Checks that the user may read these keys. The check runs only when a watcher is created, so an existing watcher
@@ -93,6 +106,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let is_large = |bytes| bytes > SMALL_BYTES && bytes > at_once_bytes(self.caller.account());
         let (mut next, mut sent) = (Some(first), 0);
         while let Some(notification) = next {
+            self.count_events(responses.method(), &notification);
             let seconds = self.services.metrics.watch.as_ref();
             let timed = seconds.map(|seconds| (seconds, std::time::Instant::now()));
             #[cfg(feature = "failpoints")]

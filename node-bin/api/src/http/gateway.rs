@@ -134,7 +134,8 @@ async fn handle<B: ServerBackend>(
             first.await.ok_or(ServerError::Stopped)??
         } else {
             let offload = services.backend.offload();
-            match reader.only(offload, &head.headers, body).await {
+            let read = reader.only(offload, &head.headers, body).await;
+            match read.inspect_err(|_| services.count_unread(method.path, caller.remote())) {
                 Err(ServerError::TooManyRequests) => return Err(services.refuse(method.path)),
                 read => read?,
             }

@@ -60,6 +60,7 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
     ),
     ("auto-compaction-retention", "5h", &[]),
     ("auto-compaction-at-quota", "1h", &[]),
+    ("metrics-prefix", "/a/", &[]),
     ("quota-prefix", "/a/=1MiB", &[]),
     ("announced-server-version", "3.5.0", &[]),
     ("backup-url", "file:///b", &["--backup-recipient=none"]),

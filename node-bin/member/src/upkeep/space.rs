@@ -355,13 +355,15 @@ impl SpaceTask {
             .read(&self.member.reader, largest)
             .await?;
         let (live, history) = (size(bytes), size(usage.in_use.saturating_sub(bytes)));
+        let hint = "run `etcdctl du` for details";
         if bytes >= usage.in_use / 2 {
-            tracing::error!(live, largest, "live data fills the quota");
+            tracing::error!(live, largest, hint, "live data fills the quota");
         } else if usage.may_compact {
             tracing::warn!(
                 history,
                 live,
                 largest,
+                hint,
                 "history fills the quota, and is too young to be compacted"
             );
         } else {
@@ -369,6 +371,7 @@ impl SpaceTask {
                 history,
                 live,
                 largest,
+                hint,
                 "history fills the quota, and nobody compacts it; set --auto-compaction-retention"
             );
         }

@@ -219,6 +219,16 @@ pub static METHODS: &[Method] = &[
         &ETCDSERVERPB_AUTH_ROLE_REVOKE_PERMISSION_RESPONSE,
     ),
     method(
+        "/nodebinpb.Usage/Space",
+        &NODEBINPB_SPACE_REQUEST,
+        &NODEBINPB_SPACE_RESPONSE,
+    ),
+    method(
+        "/nodebinpb.Usage/Load",
+        &NODEBINPB_LOAD_REQUEST,
+        &NODEBINPB_LOAD_RESPONSE,
+    ),
+    method(
         "/v3electionpb.Election/Campaign",
         &V3ELECTIONPB_CAMPAIGN_REQUEST,
         &V3ELECTIONPB_CAMPAIGN_RESPONSE,
@@ -1078,6 +1088,66 @@ static MVCCPB_KEY_VALUE: Message = Message(&[
     field(4, "version", Kind::Int64),
     field(5, "value", Kind::Bytes),
     field(6, "lease", Kind::Int64),
+]);
+
+static NODEBINPB_COUNTS: Message = Message(&[
+    field(1, "requests", Kind::Uint64),
+    field(2, "failed", Kind::Uint64),
+    field(3, "received_bytes", Kind::Uint64),
+    field(4, "sent_bytes", Kind::Uint64),
+    field(5, "watchers", Kind::Uint64),
+    field(6, "weight", Kind::Uint64),
+]);
+
+static NODEBINPB_HEAVY_HITTERS: Message = Message(&[
+    field(1, "rows", Kind::Message(&NODEBINPB_LOAD_ROW)).repeated(),
+    field(2, "error", Kind::Uint64),
+]);
+
+static NODEBINPB_LOAD_REQUEST: Message = Message(&[field(1, "window_ms", Kind::Uint64)]);
+
+static NODEBINPB_LOAD_RESPONSE: Message = Message(&[
+    field(1, "header", Kind::Message(&ETCDSERVERPB_RESPONSE_HEADER)),
+    field(2, "window_ms", Kind::Uint64),
+    field(3, "total", Kind::Message(&NODEBINPB_COUNTS)),
+    field(4, "sources", Kind::Message(&NODEBINPB_HEAVY_HITTERS)),
+    field(5, "clients", Kind::Message(&NODEBINPB_HEAVY_HITTERS)),
+    field(6, "prefixes", Kind::Message(&NODEBINPB_HEAVY_HITTERS)),
+    field(7, "members", Kind::Uint64).repeated(),
+]);
+
+static NODEBINPB_LOAD_ROW: Message = Message(&[
+    field(1, "client", Kind::String),
+    field(2, "user", Kind::Bytes),
+    field(3, "method", Kind::String),
+    field(4, "prefix", Kind::Bytes),
+    field(5, "counts", Kind::Message(&NODEBINPB_COUNTS)),
+]);
+
+static NODEBINPB_NAMED_SIZES: Message = Message(&[
+    field(1, "name", Kind::Bytes),
+    field(2, "sizes", Kind::Message(&NODEBINPB_SIZES)),
+]);
+
+static NODEBINPB_SIZES: Message = Message(&[
+    field(1, "live_bytes", Kind::Uint64),
+    field(2, "history_bytes", Kind::Uint64),
+    field(3, "keys", Kind::Uint64),
+    field(4, "versions", Kind::Uint64),
+]);
+
+static NODEBINPB_SPACE_REQUEST: Message = Message(&[
+    field(1, "prefix", Kind::Bytes),
+    field(2, "limit", Kind::Uint32),
+]);
+
+static NODEBINPB_SPACE_RESPONSE: Message = Message(&[
+    field(1, "header", Kind::Message(&ETCDSERVERPB_RESPONSE_HEADER)),
+    field(2, "database_bytes", Kind::Uint64),
+    field(3, "quota_bytes", Kind::Uint64),
+    field(4, "total", Kind::Message(&NODEBINPB_SIZES)),
+    field(5, "groups", Kind::Message(&NODEBINPB_NAMED_SIZES)).repeated(),
+    field(6, "keys", Kind::Message(&NODEBINPB_NAMED_SIZES)).repeated(),
 ]);
 
 static V3ELECTIONPB_CAMPAIGN_REQUEST: Message = Message(&[

@@ -64,6 +64,18 @@ mod member {
         PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
             "Number of requests rejected because of --quota-prefix.",
             "An increase means that a client has used up the prefix quota.";
+        PREFIX_LIVE_BYTES = Gauge Bytes "node_bin_prefix_live_bytes" [prefix],
+            "Size of the current versions of the keys under a prefix configured with --metrics-prefix.",
+            "Steady growth means that keys are not being deleted; `etcdctl du PREFIX` shows which.";
+        PREFIX_HISTORY_BYTES = Gauge Bytes "node_bin_prefix_history_bytes" [prefix],
+            "Size of the superseded versions and tombstones under a prefix configured with --metrics-prefix.",
+            "If it never drops, the history is not being compacted.";
+        PREFIX_KEYS = Gauge Count "node_bin_prefix_keys" [prefix],
+            "Number of keys under a prefix configured with --metrics-prefix.",
+            "Steady growth means that keys are not being deleted; `etcdctl du PREFIX` shows which.";
+        PREFIX_REQUESTS = Counter Count "node_bin_prefix_requests_total" [prefix],
+            "Number of requests to this member whose first key is under a prefix configured with --metrics-prefix.",
+            "If the rate jumps, `etcdctl top` shows which client is responsible.";
         HEAL_STEP = Gauge Flag "node_bin_heal_step" [step],
             "1 for the self-healing step that this member is currently in. Requires --self-heal or --members-file.",
             "A step that takes minutes is waiting for a quorum or a permission; /readyz and the log show which.";

@@ -6,7 +6,10 @@
 
 use std::{
     iter::Peekable,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use bytes::BytesMut;
@@ -57,6 +60,8 @@ pub(super) struct Outbox {
     pub(super) account: OnceLock<Account>,
     /// Whether the buffer may end in the middle of a message.
     pub(super) may_split: AtomicBool,
+    /// The size of the responses that were sent since this was last reset.
+    pub(super) sent_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -87,7 +92,14 @@ impl Outbox {
             method,
             account: OnceLock::new(),
             may_split: AtomicBool::new(false),
+            sent_bytes: AtomicUsize::new(0),
         }
+    }
+
+    /// Records responses and their total size.
+    pub(super) fn sent(&self, messages: u64, bytes: usize) {
+        self.method.sent(messages, bytes);
+        self.sent_bytes.fetch_add(bytes, Relaxed);
     }
 
     /// Drops the buffer, which makes all further sends fail.
@@ -156,7 +168,7 @@ impl Outbox {
             count += 1;
             bytes += length;
         };
-        self.method.sent(count, bytes);
+        self.sent(count, bytes);
         Ok(appended)
     }
 

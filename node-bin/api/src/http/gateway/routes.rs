@@ -37,10 +37,11 @@ mod tests {
             .map(|(path, _)| method(path).expect(path).path)
             .collect();
         let known = methods::METHODS.iter().map(|(path, _)| *path);
-        // Like etcd's gateway, this one omits the health service, which is not part of etcd's API, and RangeStream, whose
+        // Like etcd's gateway, this one omits the services that are not part of etcd's API, and RangeStream, whose
         // parts are of no use to a REST client.
         let known: BTreeSet<_> = known
-            .filter(|path| !path.starts_with("/grpc.") && !path.ends_with("/RangeStream"))
+            .filter(|path| !path.starts_with("/grpc.") && !path.starts_with("/nodebinpb."))
+            .filter(|path| !path.ends_with("/RangeStream"))
             .collect();
         assert_eq!(reached, known);
         assert!(method("kv/nope").is_none() && method("kv/range/").is_none());

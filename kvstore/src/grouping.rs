@@ -1,0 +1,72 @@
+//! The rule by which all reports group keys: `du`, `top`, `doctor --writers` and the quota log message.
+//!
+//! Invariant: a group is named by a prefix of its keys, and depends on nothing but the key.
+
+/// Maximum length of a group's name, or of the part that [`group_below`] adds to a prefix.
+pub const GROUP_BYTES_MAX: usize = 128;
+
+/// Returns the prefix that names a key's group.
+///
+/// This is normally the first two directories, which for Kubernetes are its `--etcd-prefix` and the resource. If the
+/// second directory is an API group or `services`, the resource is in the third. If it contains a digit instead, it is
+/// probably an ID, which would put every object in a group of its own, so it is left out. A key that has no directory
+/// is grouped by its first word.
+#[inline]
+pub fn group(key: &[u8]) -> &[u8] {
+    let key = &key[..key.len().min(GROUP_BYTES_MAX)];
+    let Some(first) = directory_end(key, 1) else {
+        return &key[..word_end(key)];
+    };
+    let Some(second) = directory_end(key, first) else {
+        return &key[..first];
+    };
+    let name = &key[first..second - 1];
+    let is_plain = name.iter().all(|byte| *byte > b'9');
+    let is_domain = || name.contains(&b'.') && name.last().is_some_and(u8::is_ascii_alphabetic);
+    if name == b"services" || (!is_plain && is_domain()) {
+        &key[..directory_end(key, second).unwrap_or(second)]
+    } else if !is_plain && name.iter().any(u8::is_ascii_digit) {
+        &key[..first]
+    } else {
+        &key[..second]
+    }
+}
+
+/// Returns a key's group in a report that is limited to the key's first `prefix_len` bytes. The group extends at least
+/// to the next directory or, if there is none, to the next word.
+pub fn group_below(key: &[u8], prefix_len: usize) -> &[u8] {
+    let usual = group(key);
+    if prefix_len == 0 {
+        return usual;
+    }
+    let rest = &key[prefix_len..key.len().min(prefix_len + GROUP_BYTES_MAX)];
+    let level = directory_end(rest, 1).unwrap_or_else(|| word_end(rest));
+    &key[..usual.len().max(prefix_len + level)]
+}
+
+/// Returns the position after the first slash at or after `from`. This runs for every request, so it examines eight
+/// bytes at a time.
+#[inline]
+fn directory_end(key: &[u8], from: usize) -> Option<usize> {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let mut rest = key.get(from..)?;
+    while let Some((word, after)) = rest.split_first_chunk() {
+        let word = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'/'));
+        // The lowest bit that is set belongs to the first zero byte.
+        let zeros = word.wrapping_sub(ONES) & !word & (ONES << 7);
+        if zeros != 0 {
+            return Some(key.len() - rest.len() + zeros.trailing_zeros() as usize / 8 + 1);
+        }
+        rest = after;
+    }
+    let slash = rest.iter().position(|byte| *byte == b'/')?;
+    Some(key.len() - rest.len() + slash + 1)
+}
+
+/// Returns the length of the first word, including the punctuation mark that ends it, if any.
+fn word_end(key: &[u8]) -> usize {
+    let end = (1..key.len()).find(|at| key[*at].is_ascii() && !key[*at].is_ascii_alphabetic());
+    end.map_or(key.len(), |at| {
+        at + usize::from(key[at].is_ascii_punctuation())
+    })
+}

@@ -1,0 +1,191 @@
+//! The grouping rule, and the space report against sizes that are computed from the records.
+
+use std::{cmp::Reverse, collections::BTreeMap, fs, sync::Mutex};
+
+use kvstore::{
+    ApplyError, Pace,
+    grouping::{GROUP_BYTES_MAX, group, group_below},
+    pb::{
+        mvccpb::KeyValue,
+        nodebinpb::{NamedSizes, Sizes},
+    },
+    usage,
+};
+use proptest::{collection::vec, option, prelude::*};
+use prost::Message;
+
+use crate::common::{Log, get};
+
+#[test]
+fn keys_are_grouped_by_resource_directory_or_word() {
+    // `<` ends the prefix of the report, and `|` ends the group.
+    for case in [
+        "</registry/pods/|default/web",
+        "</registry/pods/|",
+        "</registry/minions/|node-1.example.com",
+        "</registry/services/specs/|default/web",
+        "</registry/argoproj.io/workflows/|ci/build-7",
+        "</registry/apiextensions.k8s.io/customresourcedefinitions/|a.b.io",
+        "</kubernetes.io/pods/|default/web",
+        "</jobs/|17",
+        "</jobs/|3f2a-77/status",
+        "</nodes/|10.0.0.1/load",
+        "<a/b/|c/d",
+        "<session|42",
+        "<user:|alice",
+        "<größe|7",
+        "</key|",
+        "</|",
+        "<|",
+        "/registry/<argoproj.io/workflows/|ci/build-7",
+        "/registry/pods/<default/|web",
+        "/registry/pods</default/|web",
+        "/registry/pods/default/<web-|7d9f",
+        "/jobs/<3f2a-77/|status",
+        "/jobs/17<|",
+    ] {
+        let key = case.replace(['<', '|'], "");
+        let found = group_below(key.as_bytes(), case.find('<').unwrap());
+        assert_eq!(found.len(), case.find('|').unwrap() - 1, "{case}");
+    }
+}
+
+/// A store, and the sizes that its keys should have.
+struct Measured {
+    log: Log,
+    keys: BTreeMap<String, Sizes>,
+}
+
+impl Measured {
+    fn new() -> Measured {
+        Measured {
+            log: Log::new(),
+            keys: BTreeMap::new(),
+        }
+    }
+
+    /// Puts a value of this length, or deletes the key.
+    fn change(&mut self, key: &str, length: Option<usize>) {
+        let (live, tombstone) = match length {
+            Some(length) => {
+                self.log.put(key, &"v".repeat(length));
+                (get(&self.log, key).encoded_len(), 0)
+            }
+            None if self.log.delete(key, "") == 0 => return,
+            None => {
+                let key = key.to_owned().into();
+                (
+                    0,
+                    KeyValue {
+                        key,
+                        ..KeyValue::default()
+                    }
+                    .encoded_len(),
+                )
+            }
+        };
+        let sizes = self.keys.entry(key.into()).or_default();
+        *sizes = Sizes {
+            live_bytes: live as u64,
+            history_bytes: sizes.bytes() + tombstone as u64,
+            keys: length.is_some().into(),
+            versions: sizes.versions + 1,
+        };
+    }
+
+    fn check(&self, prefix: &str, limit: usize) {
+        let (mut total, mut groups, mut keys) =
+            (Sizes::default(), BTreeMap::new(), BTreeMap::new());
+        for (key, sizes) in self.keys.iter().filter(|(key, _)| key.starts_with(prefix)) {
+            total += *sizes;
+            *groups
+                .entry(group_below(key.as_bytes(), prefix.len()))
+                .or_default() += *sizes;
+            keys.insert(key.as_bytes(), *sizes);
+        }
+        let reader = self.log.store.reader();
+        let report = usage::of_store(&reader, prefix.as_bytes(), limit).unwrap();
+        assert_eq!(report.total, Some(total));
+        assert_largest(&report.groups, groups, limit);
+        assert_largest(&report.keys, keys, 5);
+
+        let (file, mut image) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
+        reader
+            .flushed_image()
+            .unwrap()
+            .write_to(&mut image)
+            .unwrap();
+        fs::write(&file, &image).unwrap();
+        let mut of_file = usage::of_file(file.path(), prefix.as_bytes(), limit).unwrap();
+        of_file.database_bytes = report.database_bytes;
+        assert_eq!(of_file, report);
+        assert!(fs::read(&file).unwrap() == image);
+    }
+}
+
+fn assert_largest(found: &[NamedSizes], mut all: BTreeMap<&[u8], Sizes>, limit: usize) {
+    let mut largest: Vec<u64> = all.values().map(Sizes::bytes).collect();
+    largest.sort_by_key(|bytes| Reverse(*bytes));
+    assert_eq!(found.len(), limit.min(all.len()));
+    for (row, bytes) in found.iter().zip(largest) {
+        assert_eq!(row.sizes, all.remove(&row.name[..]));
+        assert_eq!(row.sizes.unwrap().bytes(), bytes);
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_group_has_a_short_name_and_ends_at_a_slash_if_there_is_one(key in vec(any::<u8>(), 1..300)) {
+        let name = group(&key);
+        prop_assert!((1..=GROUP_BYTES_MAX).contains(&name.len()));
+        prop_assert_eq!(name[1..].ends_with(b"/"), key[1..key.len().min(GROUP_BYTES_MAX)].contains(&b'/'));
+        // A list of the group's keys counts for the same group.
+        prop_assert_eq!(group(name), name);
+    }
+
+    #[test]
+    fn a_store_and_its_snapshot_report_exactly_the_largest_groups(
+        keys in vec("(/|/|a|b|1|a\\.b/){1,6}", 30),
+        changes in vec((0..30_usize, option::weighted(0.8, 0..300_usize)), 0..100),
+        prefix in "[/a]{0,2}",
+        limit in 0..20_usize,
+    ) {
+        let mut store = Measured::new();
+        for (key, length) in changes {
+            store.change(&keys[key], length);
+        }
+        store.check(&prefix, limit);
+    }
+}
+
+#[test]
+fn long_histories_and_long_names_are_measured_in_steps_between_which_writes_proceed() {
+    let mut store = Measured::new();
+    for n in 0..10_000 {
+        store.change("/hot/key", (n % 7 != 0).then_some(n % 50));
+        store.change(&format!("/many/{}", n % 700), Some(1));
+    }
+    for n in 0..300 {
+        store.change(&format!("/long/{}{n}", "x".repeat(1000)), Some(1));
+    }
+    store.check("", 10);
+    store.check("/many/", 3);
+
+    let reader = store.log.store.reader();
+    let before = usage::of_store(&reader, b"/hot/", 10).unwrap();
+    let (revision, log) = (reader.revision(), Mutex::new(store.log));
+    let writing = reader.paced(Pace::new(move |_| {
+        log.lock().unwrap().put("/hot/key", "new") > 0
+    }));
+    assert_eq!(
+        usage::of_store(&writing, b"/hot/", 10).unwrap().groups,
+        before.groups
+    );
+    assert!(reader.revision() >= revision + 3);
+
+    let cancelled = reader.paced(Pace::new(|_| false));
+    assert_eq!(
+        usage::of_store(&cancelled, b"", 10),
+        Err(ApplyError::Interrupted)
+    );
+}

@@ -1,0 +1,131 @@
+//! The Usage service, which serves `etcdctl du` and `etcdctl top`.
+//!
+//! Invariant: both methods require the root role and read only this member's memory, so they work without a leader and
+//! while an alarm is active.
+
+use std::{hash::Hash, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kvstore::{
+    grouping::group,
+    pb::{etcdserverpb::WatchRequest, methods::Method, nodebinpb::*},
+    usage::{self, PREFIX_BYTES_MAX},
+};
+use node_member::backend::ServerBackend;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+
+use super::{
+    counting::REQUEST_WEIGHT,
+    error::{Result, ServerError},
+    services::{Call, Services},
+};
+use crate::load::{SLOT, Sketch, source::Source};
+
+/// How long a load report waits for the earlier ones to finish.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(5);
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Reports which keys fill the database.
+    pub(super) async fn space_usage(&self, request: SpaceRequest) -> Result<SpaceResponse> {
+        self.admin().await?;
+        if request.prefix.len() > PREFIX_BYTES_MAX {
+            let text = format!("the prefix must not be longer than {PREFIX_BYTES_MAX} bytes");
+            return Err(ServerError::Grpc(Code::InvalidArgument, text));
+        }
+        let report = self.read_in_turn(move |reader| {
+            usage::of_store(reader, &request.prefix, request.limit as usize)
+        });
+        let mut report = report.await?;
+        self.backend.fill(&mut report.header);
+        report.quota_bytes = self.services.options.quota.limit().unwrap_or(0);
+        Ok(report)
+    }
+
+    /// Reports which clients have loaded this member recently.
+    pub(super) async fn client_load(&self, request: LoadRequest) -> Result<LoadResponse> {
+        self.admin().await?;
+        let services = Arc::clone(self.services);
+        let permit = timeout(
+            REPORT_WAIT_MAX,
+            Arc::clone(&services.load_reports).lock_owned(),
+        );
+        let permit = permit.await.map_err(|_| ServerError::TooManyRequests)?;
+        let report = self.backend.offload().compute(move || {
+            // The thread owns the permit, because it continues if the request is cancelled.
+            let _permit = permit;
+            services.load_report(Duration::from_millis(request.window_ms))
+        });
+        let mut report = report.await?;
+        self.backend.fill(&mut report.header);
+        Ok(report)
+    }
+}
+
+impl<B: ServerBackend> Services<B> {
+    /// Divides the counted load into time slots until the future is dropped. Without it, every report covers the whole
+    /// time since startup.
+    #[doc(hidden)]
+    pub async fn rotate_load(self: Arc<Self>) {
+        loop {
+            sleep(SLOT).await;
+            self.load.rotate(Instant::now());
+        }
+    }
+
+    fn load_report(&self, window: Duration) -> LoadResponse {
+        let now = Instant::now();
+        let mut summary = self.load.summary(now, window);
+        if let Some(watch) = self.metrics.method(WatchRequest::PATH) {
+            let watcher = Counts {
+                watchers: 1,
+                weight: REQUEST_WEIGHT,
+                ..Counts::default()
+            };
+            self.backend.watch_hub().each_watcher(|client, user, key| {
+                let mut source = Source::new(client, watch.index);
+                source.user.fill(user);
+                source.prefix.fill(group(key));
+                summary.add(&source, watcher);
+            });
+        }
+        let membership = self.backend.reader().membership();
+        LoadResponse {
+            header: None,
+            window_ms: now.duration_since(summary.start).as_millis() as u64,
+            total: Some(summary.total),
+            sources: Some(heavy_hitters(summary.sources, |source, row| {
+                row.client = source.client.to_canonical().to_string();
+                row.user = Bytes::copy_from_slice(source.user.as_bytes());
+                row.method = self.metrics.name_of(source.method).into();
+                row.prefix = Bytes::copy_from_slice(source.prefix.as_bytes());
+            })),
+            clients: Some(heavy_hitters(summary.clients, |client, row| {
+                row.client = client.to_canonical().to_string();
+            })),
+            prefixes: Some(heavy_hitters(summary.prefixes, |prefix, row| {
+                row.prefix = Bytes::copy_from_slice(prefix.as_bytes());
+            })),
+            members: membership.members().map(|member| member.id.0).collect(),
+        }
+    }
+}
+
+fn heavy_hitters<K: Copy + Eq + Hash>(
+    sketch: Sketch<K>,
+    name: impl Fn(K, &mut LoadRow),
+) -> HeavyHitters {
+    let (heaviest, error) = sketch.into_heaviest();
+    let rows = heaviest.map(|(key, counts)| {
+        let mut row = LoadRow {
+            counts: Some(counts),
+            ..LoadRow::default()
+        };
+        name(key, &mut row);
+        row
+    });
+    HeavyHitters {
+        rows: rows.collect(),
+        error,
+    }
+}

@@ -1,0 +1,128 @@
+//! Checks the meter's invariants against exact counts.
+
+use std::{collections::HashMap, fmt::Debug, hash::Hash, net::Ipv4Addr, thread};
+
+use proptest::prelude::{ProptestConfig, proptest};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{
+    sketch::{Counter, KEYS_MAX},
+    *,
+};
+
+fn source(client: u32, prefix: u32) -> Source {
+    Source {
+        prefix: Prefix::new(format!("/registry/example.com/{prefix}/").as_bytes()),
+        ..Source::new(Ipv4Addr::from(client).into(), 0)
+    }
+}
+
+fn request(weight: u64) -> Counts {
+    Counts {
+        requests: 1,
+        weight,
+        ..Counts::default()
+    }
+}
+
+fn assert_bounds<K: Copy + Debug + Eq + Hash>(
+    sketch: Sketch<K>,
+    requests: &[(Source, u64)],
+    key_of: fn(&Source) -> K,
+) {
+    let mut exact = HashMap::<K, u64>::new();
+    for (source, weight) in requests {
+        *exact.entry(key_of(source)).or_default() += weight;
+    }
+    let (found, error) = sketch.into_heaviest();
+    let mut found: HashMap<K, Counts> = found.collect();
+    assert!(error * 65 <= exact.values().sum());
+    for (key, weight) in exact {
+        let counted = found.remove(&key).unwrap_or_default().weight;
+        assert!((counted..=counted + error).contains(&weight), "{key:?}");
+    }
+    assert!(found.is_empty());
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn counts_are_within_the_reported_error(seed: u64, slots in 1..8_u32, skipped in 0..3_u32) {
+        let (mut random, start) = (SmallRng::seed_from_u64(seed), Instant::now());
+        let (meter, mut requests) = (LoadMeter::new(start), Vec::new());
+        for slot in 0..skipped + slots {
+            meter.rotate(start + SLOT * slot);
+            // 66 equally heavy keys are close to the worst case for a sealed sketch.
+            let [clients, prefixes, weights] = [(); 3].map(|()| [1, 66, 500, 100_000][random.random_range(0..4)]);
+            for _ in 0..random.random_range(0..3000) {
+                let mut pick = |count| if random.random_bool(0.02) { 0 } else { random.random_range(0..count) };
+                let (source, weight) = (source(pick(clients), pick(prefixes)), 1 + u64::from(pick(weights)));
+                meter.add(&source, request(weight));
+                requests.extend((slot >= skipped).then_some((source, weight)));
+            }
+        }
+        let summary = meter.summary(start + SLOT * (skipped + slots), SLOT * slots);
+        assert_eq!(summary.total.requests, requests.len() as u64);
+        assert_bounds(summary.sources, &requests, |source| *source);
+        assert_bounds(summary.clients, &requests, |source| source.client);
+        assert_bounds(summary.prefixes, &requests, |source| source.prefix);
+    }
+}
+
+#[test]
+fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
+    let start = Instant::now();
+    let meter = LoadMeter::new(start);
+    for slot in 1..=100 {
+        for n in slot * 1000..(slot + 1) * 1000 {
+            meter.add(&source(n, n), request(1));
+        }
+        meter.rotate(start + SLOT * slot);
+    }
+    let now = start + SLOT * 100;
+    let summary = meter.summary(now, Duration::MAX);
+    assert_eq!(now - summary.start, Duration::from_secs(15 * 60));
+    assert_eq!(summary.total.requests, 90_000);
+    assert!(meter.pending.own().lock().capacity() * meter.pending.all().count() <= PENDING_MAX);
+
+    let slot_bytes = |slot: &Arc<Slot>| {
+        size_of_val(&*slot.sources.counters)
+            + size_of_val(&*slot.clients.counters)
+            + size_of_val(&*slot.prefixes.counters)
+    };
+    let finished: usize = meter.slots.lock().finished.iter().map(slot_bytes).sum();
+    // The current slot and a report each have three sketches and a buffer for evictions.
+    let tables = (PENDING_MAX + 8 * KEYS_MAX) * 8 / 7 * size_of::<(Source, Counter)>();
+    assert!(finished + tables < 8_000_000, "{finished} + {tables}");
+}
+
+#[test]
+fn no_request_is_lost_while_threads_flush_and_slots_rotate() {
+    let now = Instant::now();
+    let meter = LoadMeter::new(now);
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                for n in 0..5000 {
+                    meter.add(&source(n, 0), request(1));
+                    if n % 2000 == 0 {
+                        meter.rotate(now);
+                    }
+                }
+            });
+        }
+    });
+    let (mut prefixes, error) = meter.summary(now, SLOT).prefixes.into_heaviest();
+    assert_eq!((prefixes.next().unwrap().1.requests, error), (20_000, 0));
+}
+
+#[test]
+fn counting_does_not_take_the_shared_lock() {
+    let meter = LoadMeter::new(Instant::now());
+    let _held = meter.slots.lock();
+    for n in 0..10_000 {
+        meter.add(&source(n % 2, 0), request(1));
+    }
+    assert_eq!(meter.pending.own().lock()[&source(1, 0)].requests, 5000);
+}
