@@ -11,6 +11,7 @@ mod migrate;
 mod read;
 mod restore;
 mod save;
+pub(crate) mod sizes;
 mod status;
 
 use std::{
@@ -123,17 +124,11 @@ fn damaged(path: &Path) -> impl Fn(RestoreError) -> OfflineError {
     }
 }
 
-/// Opens a file read-only and builds its key index. Also returns the size of the database in bytes.
-pub(crate) fn open_keyspace(path: &Path) -> Result<(Keyspace, u64), OfflineError> {
-    let view = Arc::new(FileView::open(path, CACHE_BYTES).map_err(about(path))?);
-    let restored = restore_keys(&*view, &mut Leases::default()).map_err(damaged(path))?;
-    let bytes = view.image_len();
-    Ok((Keyspace::new(restored, view, 0), bytes))
-}
-
 /// Computes a file's HashKV at `revision`, where 0 means the newest revision.
 pub fn hash_kv(path: &Path, revision: i64) -> Result<KeyValueHash, OfflineError> {
-    let (keyspace, _) = open_keyspace(path)?;
+    let view = Arc::new(FileView::open(path, CACHE_BYTES).map_err(about(path))?);
+    let restored = restore_keys(&*view, &mut Leases::default()).map_err(damaged(path))?;
+    let keyspace = Keyspace::new(restored, view, 0);
     match hash::hash_kv(&keyspace, revision, &Pace::default()) {
         Ok((hash, _)) => Ok(hash),
         Err(error) => Err(OfflineError::Hash(error)),

@@ -192,7 +192,7 @@ pub(crate) fn check_keys(view: &dyn View) -> Result<i64, RestoreError> {
     Ok(latest)
 }
 
-fn damaged(key: &[u8]) -> RestoreError {
+pub(crate) fn damaged(key: &[u8]) -> RestoreError {
     RestoreError::Damaged {
         bucket: Bucket::Key,
         reason: format!("{key:02x?}"),

@@ -151,6 +151,8 @@ proptest! {
         limit in 0..20_usize,
     ) {
         let mut store = Measured::new();
+        // A store that has applied nothing has no snapshot.
+        store.log.grant(1);
         for (key, length) in changes {
             store.change(&keys[key], length);
         }
