@@ -54,6 +54,7 @@ mod undelete;
 mod undelete_kubernetes;
 mod unix_sockets;
 mod unwell;
+mod usage;
 mod users;
 mod version;
 mod websocket;

@@ -30,7 +30,7 @@ const UNMOVED: [(&str, &str); 28] = [
     ("node_bin_members_file_", "--members-file"),
     ("node_bin_heal", "--self-heal"),
     ("node_bin_space_", "a database near its quota"),
-    ("node_bin_prefix_", "--quota-prefix"),
+    ("node_bin_prefix_", "--quota-prefix or --metrics-prefix"),
     ("raft_node_trouble", "a full or hanging disk"),
     ("raft_node_behind", "a full or hanging disk"),
     ("raft_node_held_", "an etcd member during a transfer"),

@@ -52,6 +52,7 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
     member.put("/registry/pods/a", "small").unwrap();
     fill_with_reports(&member);
     let line = member.until("live data fills the quota").pop().unwrap();
+    assert!(line["hint"].as_str().unwrap().contains("etcdctl du"));
     let largest = line["largest"].as_str().unwrap();
     assert!(largest.starts_with("/registry/reports/ "), "{largest}");
     assert_eq!(member.put("key", "").unwrap_err().message(), NO_SPACE);

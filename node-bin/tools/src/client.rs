@@ -5,7 +5,7 @@ use std::{io, slice, sync::Arc, time::Duration};
 use clap::{Arg, ArgAction, Args, Command};
 use http::HeaderValue;
 use kvstore::ApplyError;
-use node_client::{Client, Config, Error, User, endpoint};
+use node_client::{Client, Code, Config, Error, User, endpoint};
 use node_go::{duration, list};
 use tokio::time::timeout;
 use transport_http::{
@@ -64,6 +64,22 @@ pub(crate) fn terse(error: &Error) -> String {
 /// Whether `error` is the server error `known`. In etcd's API, errors are identified by their status message.
 pub(crate) fn is_status(error: &Error, known: ApplyError) -> bool {
     matches!(error, Error::Status { message, .. } if *message == known.to_string())
+}
+
+/// Whether the server does not have the requested method.
+pub(crate) fn is_unimplemented(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Status {
+            code: Code::Unimplemented,
+            ..
+        }
+    )
+}
+
+/// Whether a request was rejected because its user is missing or does not have permission.
+pub(crate) fn is_denied(error: &Error) -> bool {
+    is_status(error, ApplyError::PermissionDenied) || is_status(error, ApplyError::UserEmpty)
 }
 
 /// Options for endpoints and credentials. They use the same environment variables as `etcdctl`.

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 use transport_http::net::PeerUrl;
 
 use self::observe::Observer;
+pub(crate) use self::observe::{Roster, RosterMember, reason};
 use crate::{
     ToolError,
     client::{ClientError, Connection},

@@ -7,6 +7,7 @@
 //! Invariant: a command that does not support the requested output format sends no request.
 
 mod check;
+mod du;
 mod endpoints;
 mod failure;
 mod files;
@@ -18,6 +19,7 @@ mod mirror;
 mod options;
 mod program;
 mod table;
+mod top;
 mod txn;
 mod undelete;
 mod users;
@@ -35,7 +37,7 @@ use bytes::Bytes;
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource};
 use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
-use kvstore::methods::Method;
+use kvstore::{methods::Method, usage::GROUPS_MAX};
 use node_client::{Client, Error};
 use node_config::{
     discovery::DnsDiscovery,
@@ -116,6 +118,15 @@ impl Arguments {
             .get_one(number.name())
             .copied()
             .unwrap_or_default()
+    }
+
+    /// Returns `--limit` as the number of rows in a report.
+    fn row_limit(&self) -> Outcome<usize> {
+        let limit = usize::try_from(self.number(Number::Limit)).ok();
+        let limit = limit.filter(|limit| (1..=GROUPS_MAX).contains(limit));
+        limit.ok_or_else(|| {
+            Failure::arguments(format!("--limit must be between 1 and {GROUPS_MAX}"))
+        })
     }
 
     pub(crate) fn option(&self, text: Text) -> &str {

@@ -15,6 +15,7 @@ use node_config::version::{announced, short};
 use super::{
     ToolError,
     backup::Backup,
+    du::Du,
     lenient,
     migrate::{Migrate, MigrateError},
     output::{self, Format},
@@ -45,6 +46,7 @@ enum Utility {
     /// Inspects, exports, verifies and prunes a continuous backup
     #[command(subcommand)]
     Backup(Backup),
+    Du(Du),
     Hashkv(Hash),
     /// Defragments a stopped member's database to free disk space
     Defrag {
@@ -177,6 +179,7 @@ impl Etcdutl {
         match self.command {
             Utility::Snapshot(snapshot) => snapshot.run()?,
             Utility::Backup(backup) => backup.run()?,
+            Utility::Du(du) => du.run()?,
             Utility::Hashkv(hash) => hash.run()?,
             Utility::Defrag { data_dir } => {
                 let path = data_dir.join("member/snap/db");

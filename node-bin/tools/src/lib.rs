@@ -14,8 +14,10 @@
 mod backup;
 mod cleanup;
 mod client;
+mod columns;
 mod defragment;
 mod doctor;
+mod du;
 mod etcdctl;
 mod etcdutl;
 mod message;

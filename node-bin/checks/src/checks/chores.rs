@@ -86,8 +86,8 @@ pub(super) fn prefix(cluster: &Cluster, notes: &mut Notes) {
                     member.name
                 ))
                 .measured("node_bin_prefix_bytes", prefix.bytes, limit.min(prefix.bytes / limits::QUOTA) * limits::QUOTA)
-                .step("Find the writer with `doctor --writers`, and delete the keys that are no longer needed. \
-                 Compaction does not help.")
+                .step("Find the writer with `etcdctl top` and the largest keys with `etcdctl du PREFIX`, and delete \
+                 the keys that are no longer needed. Compaction does not help.")
                 .step("If the data is needed, raise `--quota-prefix` on all members.");
         }
         Some(())

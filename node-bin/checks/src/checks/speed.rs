@@ -123,7 +123,7 @@ pub(super) fn disk_store(cluster: &Cluster, notes: &mut Notes) {
                 .because(because)
                 .measured(metric, value, limit)
                 .step(BUSY_DISK)
-                .step("Run `doctor --writers` to see which keys are being written.");
+                .step("Run `etcdctl top` to see who is writing, or `doctor --writers` to see which keys.");
         }
         Some(())
     });
@@ -312,6 +312,7 @@ pub(super) fn apply(cluster: &Cluster, notes: &mut Notes) {
             .blame(Warning, member, "is slow to serve requests")
             .because(because)
             .measured(metric, value, limit)
+            .step("Run `etcdctl top` to see which clients are causing the load.")
             .step("To identify the slow requests, search its log for `apply request took too long`.");
         Some(())
     });

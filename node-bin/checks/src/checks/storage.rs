@@ -44,8 +44,8 @@ fn alarms(
 /// Adds the steps for shrinking the database. Returns whether all members defragment automatically.
 fn shrink(finding: &mut Finding, cluster: &Cluster, context: &Context) -> bool {
     finding.step(
-        "Delete keys that are no longer needed. Then compact the history up to the revision shown by `etcdctl \
-         endpoint status -w json`: `etcdctl compact --physical REVISION`.",
+        "Run `etcdctl du` to see what fills the database, and delete keys that are no longer needed. Then compact the \
+         history up to the revision shown by `etcdctl endpoint status -w json`: `etcdctl compact --physical REVISION`.",
     );
     let by_hand = cluster
         .started()

@@ -5,6 +5,7 @@
 
 mod find;
 mod metrics;
+mod roster;
 mod security;
 
 use std::time::{Duration, SystemTime};
@@ -21,6 +22,7 @@ use node_client::Error;
 use tokio::time::sleep;
 use transport_http::{net::PeerUrl, tls::TlsConnector};
 
+pub(crate) use self::roster::{Roster, RosterMember};
 use self::{
     find::{Route, Target},
     metrics::Scrape,
@@ -59,7 +61,7 @@ struct Observation<'a> {
 }
 
 /// Describes a failed request in a form that is safe to print to a terminal.
-pub(super) fn reason(error: &Error) -> String {
+pub(crate) fn reason(error: &Error) -> String {
     match error {
         Error::Timeout(None) => "no answer in time".into(),
         _ => printable(error.cause().to_string(), REASON_CHARS_MAX),

@@ -3,9 +3,12 @@
 
 use std::{cmp::Reverse, collections::HashMap, fmt::Write};
 
-use kvstore::pb::{
-    etcdserverpb::{StatusRequest, WatchCreateRequest},
-    mvccpb::KeyValue,
+use kvstore::{
+    grouping::group,
+    pb::{
+        etcdserverpb::{StatusRequest, WatchCreateRequest},
+        mvccpb::KeyValue,
+    },
 };
 use node_checks::text::{percent, printable, size};
 use node_client::{Client, Watch};
@@ -25,8 +28,6 @@ const REVISIONS: i64 = 2000;
 const NAMES_MAX: usize = 100_000;
 /// Maximum displayed length of a key, in characters. Longer keys are truncated.
 const KEY_CHARS_MAX: usize = 100;
-/// Maximum number of path segments in a prefix, as in `/registry/leases/kube-system/`.
-const PREFIX_PARTS: usize = 3;
 const ROWS: usize = 10;
 
 /// The number and total size of changes, by key or by prefix.
@@ -59,15 +60,6 @@ impl Tally {
     }
 }
 
-/// Returns the key's prefix up to a slash, or the whole key if it contains none.
-fn prefix(key: &[u8]) -> &[u8] {
-    let slashes = (1..key.len()).filter(|at| key[*at] == b'/');
-    slashes
-        .take(PREFIX_PARTS)
-        .last()
-        .map_or(key, |at| &key[..=at])
-}
-
 pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError> {
     let client = connection.client(SHORT, Input::Unused)?;
     let newest = client
@@ -79,7 +71,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     let (mut prefixes, mut keys, mut changes) = (Tally::default(), Tally::default(), 0);
     let (first, last) = read(&client, newest, |kv| {
         let bytes = kv.key.len() + kv.value.len();
-        prefixes.add(prefix(&kv.key), bytes);
+        prefixes.add(group(&kv.key), bytes);
         keys.add(&kv.key, bytes);
         changes += 1;
     })
@@ -152,24 +144,4 @@ async fn read(
         }
     }
     Ok((first, last))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prefix_has_at_most_three_parts() {
-        for (key, expected) in [
-            (
-                "/registry/leases/kube-system/a/b",
-                "/registry/leases/kube-system/",
-            ),
-            ("/service/leader", "/service/"),
-            ("/key", "/key"),
-            ("", ""),
-        ] {
-            assert_eq!(prefix(key.as_bytes()), expected.as_bytes());
-        }
-    }
 }

@@ -43,7 +43,7 @@ options! {
     Text:
     Consistency = "consistency", DataDir = "data-dir", DestCacert = "dest-cacert", DestCert = "dest-cert",
     DestKey = "dest-key", DestPassword = "dest-password", DestPrefix = "dest-prefix", DestUser = "dest-user",
-    DiscoverySrv = "discovery-srv", DiscoverySrvName = "discovery-srv-name", From = "from",
+    DiscoverySrv = "discovery-srv", DiscoverySrvName = "discovery-srv-name", From = "from", Last = "last",
     KubernetesNamespace = "kubernetes-namespace", KubernetesPrefix = "kubernetes-prefix", Lease = "lease",
     Load = "load", NewUserPassword = "new-user-password", Order = "order", PeerUrls = "peer-urls", Prefix = "prefix",
     SortBy = "sort-by", Timeout = "timeout", WriteOut = "write-out",

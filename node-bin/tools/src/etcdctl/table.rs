@@ -8,10 +8,10 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_pars
 use super::{
     Arguments, Failure,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
-    Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks, manual,
+    Outcome, Prepared, check, completion, du, endpoints, files, help, keys, leases, locks, manual,
     members, mirror,
     options::{List, Number, Switch, Text},
-    print, txn, undelete, usage_failure, users, version, watch,
+    print, top, txn, undelete, usage_failure, users, version, watch,
 };
 use crate::{
     client::Connection, defragment::warn_of_members, doctor::Doctor, etcdutl::Status,
@@ -414,6 +414,14 @@ pub(crate) const COMMANDS: &[Entry] = &[
         ]),
     entry("doctor", NONE, ALL, OfEtcdutl(Doctor::in_etcdctl, doctor),
         "Diagnoses problems in a cluster and suggests fixes, without changing anything", &[]),
+    entry("du", ("[PREFIX]", 0..=1), &[Simple, Json, Table], wait!(du::du), "Shows which prefixes and keys fill the database", &[
+        number(Number::Limit, "20", "Maximum number of prefixes to show"),
+    ]),
+    entry("top", NONE, &[Simple, Json, Table], WithMembers(top::top), "Shows which clients load the cluster", &[
+        text(Text::Last, "1m", "Period to report on, up to 15m"),
+        number(Number::Limit, "20", "Number of rows to show; anything with at least 2% of the load is always shown"),
+        switch(Switch::Once, "Print one report instead of refreshing it in a terminal"),
+    ]),
     entry("help", ("[COMMAND]", 0..=2), ALL, Alone(help), "Prints help for a command", &[]),
     entry("options", UNREAD, ALL, Alone(shared_options), "Prints the global options", &[]),
     entry("version", UNREAD, ALL, Alone(version), "Prints the version", &[]),

@@ -1,0 +1,46 @@
+//! Lets other commands find all members as `doctor` does, with the same care about where credentials are sent.
+
+use node_checks::text::{NAME_CHARS_MAX, printable};
+use node_client::Client;
+
+use super::Observer;
+use crate::{ToolError, client::Connection};
+
+/// The members that can be found through the endpoints.
+pub(crate) struct Roster {
+    pub members: Vec<RosterMember>,
+    /// The endpoints that belong to another cluster.
+    pub strangers: Vec<String>,
+}
+
+pub(crate) struct RosterMember {
+    /// The member's ID, or 0 if it is unknown.
+    pub id: u64,
+    /// A name that is safe to print.
+    pub name: String,
+    /// A client for each of its URLs, in order of preference, and whether that client sends the user's credentials.
+    pub clients: Vec<(Client, bool)>,
+}
+
+impl Roster {
+    pub(crate) async fn find(connection: &Connection) -> Result<Roster, ToolError> {
+        let observer = Observer::find_members(connection, Vec::new()).await?;
+        let members = observer.targets.into_iter().map(|target| {
+            let routes = target.given.into_iter().chain(target.own);
+            RosterMember {
+                id: target.listed.id,
+                name: match &*target.listed.name {
+                    "" => format!("{:x}", target.listed.id),
+                    name => printable(name, NAME_CHARS_MAX),
+                },
+                clients: routes
+                    .map(|route| (route.client, route.is_trusted))
+                    .collect(),
+            }
+        });
+        Ok(Roster {
+            members: members.collect(),
+            strangers: observer.strangers,
+        })
+    }
+}

@@ -1,0 +1,182 @@
+//! The report that `etcdctl du` and `etcdutl du` print, and the latter command.
+//!
+//! Invariant: the rows and `(other)` add up to the total.
+
+use std::{
+    ffi::OsString,
+    io::{self, Write},
+    os::unix::ffi::OsStrExt,
+    path::PathBuf,
+};
+
+use clap::{Args, value_parser};
+use kvstore::{
+    pb::nodebinpb::{NamedSizes, Sizes, SpaceResponse},
+    usage::{self, GROUPS_MAX, NAME_BYTES_MAX},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    ToolError,
+    columns::{escaped, output_width, paragraph, table},
+    output::bytes,
+    progress,
+};
+
+/// Length of the bar for the largest row. The shorter one is used if that keeps a name from wrapping.
+const BAR_WIDTHS: [f64; 2] = [10.0, 5.0];
+
+/// Shows which prefixes and keys fill a snapshot or a stopped member's database, without modifying it
+#[derive(Args)]
+pub(crate) struct Du {
+    /// Path to the snapshot file, database file or data directory
+    filename: PathBuf,
+    /// Show only the keys with this prefix, grouped one level below it
+    prefix: Option<OsString>,
+    /// Maximum number of prefixes to show
+    #[arg(long, default_value = "20", value_parser = value_parser!(u16).range(1..=GROUPS_MAX as i64))]
+    limit: u16,
+    /// Output format
+    #[arg(short, long, default_value = "simple", value_parser = ["simple", "table", "json"])]
+    write_out: String,
+}
+
+impl Du {
+    pub(crate) fn run(mut self) -> Result<(), ToolError> {
+        if self.filename.is_dir() {
+            self.filename.push("member/snap/db");
+        }
+        let prefix = self.prefix.as_deref().unwrap_or_default().as_bytes();
+        let spinner = progress::spinner("Reading the database");
+        let report = usage::of_file(&self.filename, prefix, self.limit.into())?;
+        drop(spinner);
+        let unseen = self
+            .filename
+            .ends_with("snap/db")
+            .then_some("writes that are only in the member's WAL, if it did not shut down cleanly");
+        let text = render(&report, prefix, unseen, self.write_out == "json");
+        match io::stdout().write_all(text.as_bytes()) {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(ToolError::Print(error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Formats the report on the keys under `prefix`. `unseen` describes data that the report may be missing.
+pub(crate) fn render(
+    report: &SpaceResponse,
+    prefix: &[u8],
+    unseen: Option<&str>,
+    is_json: bool,
+) -> String {
+    if is_json {
+        return format!("{}\n", as_json(report, prefix, unseen));
+    }
+    let width = output_width();
+    let mut text = paragraph(&headline(report, prefix), width);
+    if report.keys.is_empty() {
+        text += "No keys.\n";
+    } else {
+        let tables = BAR_WIDTHS.map(|bar_width| table(&group_rows(report, bar_width), 3, width));
+        text.extend(tables.into_iter().min_by_key(|table| table.lines().count()));
+        text += "Largest keys, including history:\n";
+        let keys = report.keys.iter().map(named).map(|(name, sizes)| {
+            let plural = if sizes.versions == 1 { " " } else { "s" };
+            let state = if sizes.keys == 0 { " (deleted)" } else { "" };
+            vec![
+                bytes(sizes.bytes()),
+                format!("{} version{plural}", sizes.versions),
+                name + state,
+            ]
+        });
+        text += &table(&keys.collect::<Vec<_>>(), 2, width);
+    }
+    text.extend(unseen.map(|unseen| paragraph(&format!("Not included: {unseen}."), width)));
+    text
+}
+
+fn headline(report: &SpaceResponse, prefix: &[u8]) -> String {
+    let total = report.total.unwrap_or_default();
+    let mut database = format!("Database {}", bytes(report.database_bytes));
+    if report.quota_bytes > 0 {
+        database += &format!(" of {}", bytes(report.quota_bytes));
+    }
+    let used = format!(
+        "{} live, {} history",
+        bytes(total.live_bytes),
+        bytes(total.history_bytes)
+    );
+    match report.database_bytes.checked_sub(total.bytes()) {
+        _ if !prefix.is_empty() => format!("{database}: {used} under {}", escaped(prefix)),
+        Some(rest) => format!("{database}: {used}, {} free or overhead", bytes(rest)),
+        None => format!("{database}: {used}, not all in the file yet"),
+    }
+}
+
+fn group_rows(report: &SpaceResponse, bar_width: f64) -> Vec<Vec<String>> {
+    let mut groups: Vec<_> = report.groups.iter().map(named).collect();
+    groups.extend(Some(("(other)".into(), other(report))).filter(|(_, sizes)| sizes.versions > 0));
+    let largest = groups
+        .iter()
+        .map(|(_, sizes)| sizes.bytes())
+        .fold(1, u64::max);
+    let mut rows = vec![
+        ["LIVE", "HISTORY", "KEYS", "", "PREFIX"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    rows.extend(groups.into_iter().map(|(name, sizes)| {
+        let bar = "█".repeat((sizes.bytes() as f64 / largest as f64 * bar_width).round() as usize);
+        vec![
+            bytes(sizes.live_bytes),
+            bytes(sizes.history_bytes),
+            sizes.keys.to_string(),
+            bar,
+            name,
+        ]
+    }));
+    rows
+}
+
+fn as_json(report: &SpaceResponse, prefix: &[u8], unseen: Option<&str>) -> Value {
+    let sizes = |sizes: Sizes| {
+        json!({
+            "live_bytes": sizes.live_bytes, "history_bytes": sizes.history_bytes,
+            "keys": sizes.keys, "versions": sizes.versions,
+        })
+    };
+    let rows = |rows: &[NamedSizes], field: &str| -> Value {
+        let rows = rows.iter().map(named).map(|(name, own)| {
+            let mut row = sizes(own);
+            row[field] = name.into();
+            row
+        });
+        rows.collect()
+    };
+    json!({
+        "revision": report.header.unwrap_or_default().revision,
+        "database_bytes": report.database_bytes,
+        "quota_bytes": (report.quota_bytes > 0).then_some(report.quota_bytes),
+        "prefix": escaped(prefix),
+        "total": sizes(report.total.unwrap_or_default()),
+        "prefixes": rows(&report.groups, "prefix"),
+        "other": sizes(other(report)),
+        "largest_keys": rows(&report.keys, "key"),
+        "not_included": unseen.as_slice(),
+    })
+}
+
+fn named(row: &NamedSizes) -> (String, Sizes) {
+    let mark = if row.name.len() < NAME_BYTES_MAX {
+        ""
+    } else {
+        "…"
+    };
+    (escaped(&row.name) + mark, row.sizes.unwrap_or_default())
+}
+
+/// Returns the sizes of the groups that have no row.
+fn other(report: &SpaceResponse) -> Sizes {
+    let listed = report.groups.iter().filter_map(|group| group.sizes);
+    listed.fold(report.total.unwrap_or_default(), |rest, sizes| rest - sizes)
+}
