@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    net::Ipv4Addr,
     pin::Pin,
     sync::{
         Arc,
@@ -13,7 +14,7 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, Join, ReadBuf, join},
-    net::{TcpStream, tcp},
+    net::{TcpSocket, tcp},
     time::{Instant, Sleep, sleep},
 };
 
@@ -32,11 +33,15 @@ pub(crate) struct Reader {
 }
 
 pub(crate) async fn connect(
+    source: Ipv4Addr,
     address: &str,
     is_slow: bool,
     received_bytes: Arc<AtomicU64>,
 ) -> Outcome<Socket> {
-    let stream = TcpStream::connect(address).await.map_err(error_text)?;
+    let socket = TcpSocket::new_v4().map_err(error_text)?;
+    socket.bind((source, 0).into()).map_err(error_text)?;
+    let address = address.parse().map_err(error_text)?;
+    let stream = socket.connect(address).await.map_err(error_text)?;
     stream.set_nodelay(true).map_err(error_text)?;
     let (stream, writer) = stream.into_split();
     let reader = Reader {

@@ -3,6 +3,7 @@
 //! They keep nothing of an answer. After an error they pause and try again, on a new connection if necessary.
 
 use std::{
+    net::Ipv4Addr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -43,6 +44,8 @@ const REQUESTS_BYTES_MAX: usize = 64 << 20;
 #[derive(Deserialize)]
 pub(crate) struct Load {
     url: String,
+    /// The local address of the connections, which tells these clients apart from others.
+    source: Ipv4Addr,
     work: Work,
     /// With the gateway, each client has a connection of its own.
     gateway: bool,
@@ -140,7 +143,13 @@ impl Crowd {
 
     async fn connect(&self) -> Outcome<Socket> {
         let received_bytes = Arc::clone(&self.received_bytes);
-        socket::connect(self.address(), self.load.slow, received_bytes).await
+        socket::connect(
+            self.load.source,
+            self.address(),
+            self.load.slow,
+            received_bytes,
+        )
+        .await
     }
 
     fn address(&self) -> &str {

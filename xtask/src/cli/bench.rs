@@ -84,11 +84,18 @@ pub enum Benchmark {
     /// Commands of etcdctl and etcdutl; takes only --json.
     #[command(after_help = cost("Linux and Go", "2 minutes"))]
     Tools,
+    /// The cost of `du` and of the counting for `top`; --against names a build without that counting.
+    #[command(after_help = cost("Linux and 2 GB of disk; valgrind for --against", "5 minutes"))]
+    Usage {
+        /// The number of keys for `du`, which is also measured with a tenth of them.
+        #[arg(long, value_name = "N", default_value_t = 10_000_000)]
+        keys: u64,
+    },
     /// Time and peak memory of each step in the life of one large member; takes no --case.
     #[command(after_help = cost("Linux, Go, and free disk space of three times the data", "10 minutes"))]
     Store(Store),
     /// Busy clients that ask a member for more than it can give.
-    #[command(after_help = cost("Linux and Go", "20 minutes; one with --short"))]
+    #[command(after_help = cost("Linux and Go", "25 minutes; two with --short"))]
     Storms(Storms),
 }
 

@@ -10,6 +10,7 @@ mod backup;
 mod calls;
 mod chart;
 mod clients;
+mod du;
 mod figure;
 mod generator;
 mod kubernetes;
@@ -27,6 +28,7 @@ mod rounds;
 mod store;
 mod storms;
 mod tools;
+mod top;
 mod training;
 mod transport;
 pub mod usage;
@@ -41,6 +43,7 @@ pub use training::train;
 use xtask::cli::{self, Benchmark};
 
 pub use self::{
+    du::json_of,
     links::wire::{Shape, Wires},
     storms::container::Container,
     usage::{cpu_seconds, own_bytes},
@@ -82,6 +85,8 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         Some(Benchmark::Store(options)) if case.is_none() => {
             store::bench(&options, &programs, &mut report)
         }
+        Some(Benchmark::Usage { keys }) => du::bench(keys, part, &programs, &mut report)
+            .and_then(|()| top::bench(part, &programs, &mut report)),
         None => measure(calls::CASES, false, &mut report),
         Some(Benchmark::Tls) => measure(calls::CASES, true, &mut report),
         Some(Benchmark::Generator) => measure(generator::CASES, false, &mut report),
@@ -126,6 +131,7 @@ fn name(benchmark: &Benchmark) -> &'static str {
         Benchmark::Watch => "watch",
         Benchmark::Lease => "lease",
         Benchmark::Tools => "tools",
+        Benchmark::Usage { .. } => "usage",
         Benchmark::Store(_) => "store",
         Benchmark::Storms(_) => "storms",
     }

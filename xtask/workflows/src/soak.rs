@@ -7,13 +7,14 @@
 //! |---|---|
 //! | `soak healing` | an old copy or a changed value must end the member or raise the alarm; it heals once its directory is emptied |
 //! | `soak space` | a quota of 256 MiB: history of 20 times that size, live data that fills it, and files that shrink beside puts; also beside two of Go, with kills; no `--unsafe-*` flag |
-//! | `soak kubernetes` | `etcdctl undelete` restores a deleted, a stuck and a compacted namespace under real controllers (`--short` runs only this); a real API server fills the quota of Go's members, and ours free it; a cluster grows from one member as kubeadm's does, and each member is wiped in turn |
+//! | `soak kubernetes` | `etcdctl undelete` restores a deleted, a stuck and a compacted namespace under real controllers and `du` finds a runaway custom resource, also in a snapshot of etcd (`--short` runs only these); a real API server fills the quota of Go's members, and ours free it; a cluster grows from one member as kubeadm's does, and each member is wiped in turn |
 //!
 //! `soak` and `soak healing` fail if an acknowledged put, an event or a renewed lease is lost, if a put is refused for
 //! 30 s, or if a member is not back within 30 s. The long run also fails if memory, open files or disk of an undamaged
 //! member peak 1.5 times as high in its second half as in its first. The first sixth does not count.
 
 mod damage;
+mod du;
 mod healing;
 mod kubernetes;
 mod load;

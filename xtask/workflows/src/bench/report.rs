@@ -139,6 +139,17 @@ impl Report {
         }
     }
 
+    /// Counts a check against a fixed limit.
+    pub fn require(&mut self, holds: bool, limit: &str) {
+        let conclusion = if holds {
+            Conclusion::Passed
+        } else {
+            Conclusion::Failed
+        };
+        println!("  {conclusion}  {limit}");
+        self.count(conclusion, limit.into());
+    }
+
     /// Concludes from all checks.
     pub fn conclude(self) -> Result<()> {
         for failure in self.failures {

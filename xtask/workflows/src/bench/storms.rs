@@ -37,10 +37,11 @@ use self::{
     container::Container,
     observers::Observers,
     report::{Rule, StormResult},
-    rows::{Place, Row},
+    rows::{BUSY_ADDRESS, Place, Row},
 };
 use super::{
     clients::Clients,
+    du::json_of,
     report::Report,
     rounds::{GO, Programs},
     usage::{forget_peaks, peak_mb},
@@ -58,6 +59,8 @@ const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 const KILLED_ABOVE_MB: f64 = 2000.0;
 /// Time between two looks at the members' memory.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// Slightly more than a time slot of `etcdctl top`.
+const TOP_SLOT: Duration = Duration::from_secs(11);
 /// The limit of `--container`.
 const CONTAINER_BYTES: u64 = 512 << 20;
 /// Default length of a storm, and that with `--short`.
@@ -122,7 +125,7 @@ pub fn bench(
         let name = row.name();
         println!("{name}:");
         let run = |label: &str, program: &Path| {
-            let result = run_storm(program, &row, options, &clients);
+            let result = run_storm(program, &server, &row, options, &clients);
             let result = result.with_context(|| format!("{name}, {label}"))?;
             println!("  {label:<5} {result}");
             anyhow::Ok(result)
@@ -158,9 +161,10 @@ fn raise_limit_of_files() {
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-/// Runs one storm on a new cluster.
+/// Runs one storm on a new cluster. `tool` provides `etcdctl top`.
 fn run_storm(
     program: &Path,
+    tool: &Path,
     row: &Row,
     options: &Options,
     clients: &Clients,
@@ -185,6 +189,11 @@ fn run_storm(
         block_on(load(first, 0..(keys / divisor) as u64, value_bytes))?;
         // A linearizable read at each member waits until it has all keys.
         cluster.wait_healthy()?;
+        // Loading the data must not count as part of the storm, and `top` looks back up to one slot further than asked.
+        let last = format!("{}s", options.length.as_secs());
+        if program == tool {
+            sleep(TOP_SLOT);
+        }
         let called = (cluster.leader()? + usize::from(row.place == Place::Follower)) % 3;
         let url = cluster.members[called].client_url.clone();
         let term_before = highest_term(cluster)?;
@@ -196,6 +205,22 @@ fn run_storm(
         let busy = lost.is_none().then(|| clients.figures()).transpose()?;
         drop(clients);
         let observed = observers.finish()?;
+        let wrong_top = match json_of(
+            tool,
+            &[
+                "etcdctl",
+                "top",
+                "--endpoints",
+                &url,
+                "--last",
+                &last,
+                "--command-timeout=30s",
+            ],
+        ) {
+            Ok(top) if top["rows"][0]["client"] == BUSY_ADDRESS => None,
+            Ok(top) => Some(top["rows"][0].to_string()),
+            Err(error) => Some(format!("{error:#}")),
+        };
         let mut elections = 0;
         if lost.is_none() {
             match highest_term(cluster) {
@@ -210,6 +235,7 @@ fn run_storm(
             lost,
             elections,
             observed,
+            wrong_top,
             busy: busy.unwrap_or_default(),
         })
     })

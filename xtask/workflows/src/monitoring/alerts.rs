@@ -33,7 +33,7 @@ type Case = (&'static str, fn(&mut Stage) -> Result<()>, &'static str);
 #[rustfmt::skip]
 const CASES: [(&str, Case); 15] = [
     ("light: paused follower", ("", paused_follower, "etcdMemberCommunicationSlow")),
-    ("light: restarts", ("", restarts, "EtcdReconnecting EtcdNoBackup")),
+    ("light: restarts", ("--metrics-prefix=key", restarts, "EtcdReconnecting EtcdNoBackup")),
     ("light: no majority", ("--metrics=extensive", no_majority,
         "etcdMembersDown etcdInsufficientMembers etcdNoLeader etcdHighNumberOfFailedGRPCRequests \
          etcdHighNumberOfFailedProposals etcdGRPCRequestsSlow")),

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 
 use super::{
     add_flags,
+    du::du,
     space::{COMPACTING, has_logged},
     undelete::undelete,
 };
@@ -32,6 +33,7 @@ pub(super) fn kubernetes(server: &Path, is_short: bool) -> Result<()> {
         return Ok(());
     };
     let dir = workspace::folder("kubernetes/run")?;
+    du(server, &program, &dir)?;
     undelete(server, &program, &dir)?;
     if is_short {
         return Ok(());

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | no member ends, and no election happens | yes | yes |
 //! | the busy clients get data, or the error for an answer that is too large | if they get any answer | yes |
+//! | `etcdctl top` names the busy clients first | if they are served | yes |
 //! | every peer port answers within 200 ms | within 1 s | |
 //! | `/livez` answers within 1 s | | |
 //! | the quiet client has no error, and 99 % of its calls take at most 500 ms | | |
@@ -54,6 +55,8 @@ pub struct StormResult {
     pub observed: Observed,
     /// The figures of the busy clients.
     pub busy: Value,
+    /// What `etcdctl top` said, unless it named the busy clients first. It is judged only for our server.
+    pub wrong_top: Option<String>,
 }
 
 impl StormResult {
@@ -86,6 +89,11 @@ impl StormResult {
         // An unoptimised server may need all of a short storm for its first answer.
         if !self.has_served() && (rule != Rule::Short || self.busy("failed") > 0.0) {
             misses.push("the busy clients were not served".into());
+        }
+        if let Some(top) = &self.wrong_top
+            && self.has_served()
+        {
+            misses.push(format!("top does not name the busy clients first: {top}"));
         }
         if self.elections > 0 {
             misses.push(format!("{} elections", self.elections));
@@ -208,7 +216,7 @@ mod tests {
     fn each_rule_counts_its_own_limits() {
         type Change = fn(&mut StormResult);
         // Whether it misses the rules `Survival`, `Short` and `Full`.
-        let cases: [(Change, [bool; 3]); 12] = [
+        let cases: [(Change, [bool; 3]); 13] = [
             (|_| {}, [false; 3]),
             (|row| row.busy = json!({}), [true, false, true]),
             (
@@ -216,6 +224,7 @@ mod tests {
                 [true; 3],
             ),
             (|row| row.lost = Some("ended".into()), [true; 3]),
+            (|row| row.wrong_top = Some("quiet".into()), [true; 3]),
             (|row| row.elections = 1, [true; 3]),
             (
                 |row| row.observed.peer_port.times = ms(1001),

@@ -7,6 +7,9 @@ use serde_json::{Value, json};
 /// Largest number of clients at the gateway, where each needs a connection.
 const GATEWAY_CLIENTS_MAX: usize = 2000;
 
+/// The address of the busy clients. All other clients have 127.0.0.1.
+pub const BUSY_ADDRESS: &str = "127.0.0.2";
+
 /// A crowd of busy clients.
 struct Storm {
     name: &'static str,
@@ -137,6 +140,7 @@ impl Row {
         json!({
             "load": "storm",
             "url": url,
+            "source": BUSY_ADDRESS,
             "work": match storm.work {
                 Work::List => json!("list"),
                 Work::Txn => json!("txn"),

@@ -39,7 +39,7 @@ const SHORT: Expected = Some(1e-9..=1.0);
 const SOME: Expected = Some(1e-9..=f64::MAX);
 
 /// By the begin of the title. All other panels count faults or writes, so they show nothing or 0.
-const PANELS: [(&str, Expected); 13] = [
+const PANELS: [(&str, Expected); 16] = [
     ("WAL fsync latency", None),
     ("Round-trip time relative", SOME),
     ("Round-trip time by sender", SHORT),
@@ -52,6 +52,9 @@ const PANELS: [(&str, Expected); 13] = [
     (ENCODED, None),
     ("Encode time", SHORT),
     ("Decode time", SHORT),
+    ("Live data by prefix", SOME),
+    ("Keys by prefix", Some(1.0..=1.0)),
+    ("Requests by prefix", SOME),
     ("Database fragmentation", Some(0.0..=1.0)),
 ];
 const ENCODED: &str = "Entries encoded";
@@ -86,7 +89,7 @@ pub fn prove(server: &Path) -> Result<()> {
             .as_str()
             .zip(panel["targets"][0]["expr"].as_str())
     });
-    Cluster::new(&[server; 3], &[])?.run(|cluster| {
+    Cluster::new(&[server; 3], &["--metrics-prefix=key"])?.run(|cluster| {
         move_leader(cluster, 0)?;
         let (prometheus, urls) = (installation.start(cluster)?, cluster.endpoints());
         block_on(Client::lazy(&urls[0])?.put("key", "value"))?;

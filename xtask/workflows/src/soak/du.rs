@@ -1,0 +1,157 @@
+//! A part of `soak kubernetes`: a custom resource fills the database of a real API server, and `du` must find it.
+//!
+//! The expected sizes come from range requests alone. They are compared with `etcdctl du` and `etcdutl du` for node-bin,
+//! and with `etcdutl du` for etcd.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use http::Method;
+use kvstore::pb::mvccpb::KeyValue;
+use prost::Message;
+use serde_json::{Value, json};
+use testkit::request;
+
+use crate::{
+    bench::json_of,
+    client::{Client, block_on},
+    cluster::Cluster,
+    go_etcd::{GoEtcd, MEASURED},
+    kubernetes::ApiServer,
+    process::eventually,
+    workspace,
+};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const REPORTS: &str = "/apis/example.com/v1/namespaces/default/reports";
+const RUNAWAY: &str = "/registry/example.com/reports/";
+
+/// The live and history bytes of each key.
+type Sizes = BTreeMap<Bytes, [usize; 2]>;
+
+pub(super) fn du(server: &Path, api_server: &Path, dir: &Path) -> Result<()> {
+    let etcd = workspace::or_skip(GoEtcd::obtain(MEASURED))?.map(|go| go.etcd);
+    for program in [server].into_iter().chain(etcd.as_deref()) {
+        Cluster::new(&[program], &[])?.run(|cluster| {
+            let member = &cluster.members[0];
+            let (url, file) = (&member.client_url, member.data_dir.with_extension("db"));
+            let flags = [
+                format!("--etcd-servers={url}"),
+                "--etcd-compaction-interval=0".into(),
+            ];
+            fill(&ApiServer::start(api_server, dir, &flags)?)?;
+            let (client, file) = (Client::lazy(url)?, &*file.to_string_lossy());
+            match json_of(
+                server,
+                &["etcdctl", "du", "--limit=1000", "--endpoints", url],
+            ) {
+                report if program == server => check(&report?, &client)?,
+                report => {
+                    let error = format!("{:#}", report.err().context("etcd has served du")?);
+                    ensure!(error.contains("etcdutl du snapshot.db"), error);
+                }
+            }
+            workspace::output_of(workspace::program(server).args([
+                "snapshot",
+                "save",
+                file,
+                "--endpoints",
+                url,
+            ]))?;
+            check(
+                &json_of(server, &["etcdutl", "du", "--limit=1000", file])?,
+                &client,
+            )
+        })?;
+        println!(
+            "du finds the runaway resource in {}, and agrees with its ranges",
+            program.display()
+        );
+    }
+    Ok(())
+}
+
+fn fill(api: &ApiServer) -> Result<()> {
+    let api = block_on(api.connect())?;
+    let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
+    let definition = json!({
+        "metadata": { "name": "reports.example.com" },
+        "spec": {
+            "group": "example.com", "scope": "Namespaced", "names": { "plural": "reports", "kind": "Report" },
+            "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
+        },
+    });
+    block_on(api.send(Method::POST, DEFINITIONS, &definition))?;
+    eventually(DEADLINE, || block_on(api.text(REPORTS)))?;
+    for number in 0..50 {
+        let name = format!("scan-{number}");
+        let path = format!("{REPORTS}/{name}");
+        let report = json!({
+            "apiVersion": "example.com/v1", "kind": "Report", "metadata": { "name": name }, "text": "x".repeat(10_000),
+        });
+        let mut stored = eventually(DEADLINE, || {
+            block_on(api.send(Method::POST, REPORTS, &report))
+        })?;
+        stored["done"] = true.into();
+        block_on(api.send(Method::PUT, &path, &stored))?;
+        if number % 10 == 0 {
+            block_on(api.delete(&path))?;
+        }
+    }
+    Ok(())
+}
+
+fn check(report: &Value, client: &Client) -> Result<()> {
+    let rows = report["prefixes"].as_array().context("du has no rows")?;
+    ensure!(
+        report["prefixes"][0]["prefix"] == RUNAWAY,
+        "the first row is wrong: {report}"
+    );
+    let sizes = read_sizes(
+        client,
+        report["revision"].as_i64().context("du has no revision")?,
+    )?;
+    for row in rows.iter().chain([&report["total"]]) {
+        let prefix = row["prefix"].as_str().unwrap_or_default().as_bytes();
+        for (at, field) in ["live_bytes", "history_bytes"].into_iter().enumerate() {
+            let below = sizes.iter().filter(|(key, _)| key.starts_with(prefix));
+            let expected: usize = below.map(|(_, sizes)| sizes[at]).sum();
+            ensure!(
+                row[field] == expected,
+                "{field} should be {expected} in {row}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Reads all keys at every revision up to `last`.
+fn read_sizes(client: &Client, last: i64) -> Result<Sizes> {
+    let mut sizes = Sizes::new();
+    for revision in 1..=last {
+        let records = block_on(client.call(request::range_at("\0", "\0", revision)))?.kvs;
+        for (key, [live, history]) in &mut sizes {
+            if *live > 0
+                && records
+                    .binary_search_by_key(&key, |record| &record.key)
+                    .is_err()
+            {
+                let tombstone = KeyValue {
+                    key: key.clone(),
+                    ..KeyValue::default()
+                };
+                *history += std::mem::take(live) + tombstone.encoded_len();
+            }
+        }
+        for record in records
+            .iter()
+            .filter(|record| record.mod_revision == revision)
+        {
+            let [live, history] = sizes.entry(record.key.clone()).or_default();
+            *history += std::mem::replace(live, record.encoded_len());
+        }
+    }
+    Ok(sizes)
+}
