@@ -8,9 +8,9 @@ pub const GROUP_BYTES_MAX: usize = 128;
 /// Returns the prefix that names a key's group.
 ///
 /// This is normally the first two directories, which for Kubernetes are its `--etcd-prefix` and the resource. If the
-/// second directory is an API group or `services`, the resource is in the third. If it contains a digit instead, it is
-/// probably an ID, which would put every object in a group of its own, so it is left out. A key that has no directory
-/// is grouped by its first word.
+/// second directory is an API group or `services`, the resource is in the third. If it looks like an ID instead,
+/// which would put every object in a group of its own, it is left out. A key that has no directory is grouped by its
+/// first word.
 #[inline]
 pub fn group(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(GROUP_BYTES_MAX)];
@@ -22,26 +22,45 @@ pub fn group(key: &[u8]) -> &[u8] {
     };
     let name = &key[first..second - 1];
     let is_plain = name.iter().all(|byte| *byte > b'9');
-    let is_domain = || name.contains(&b'.') && name.last().is_some_and(u8::is_ascii_alphabetic);
-    if name == b"services" || (!is_plain && is_domain()) {
+    if name == b"services" || (!is_plain && is_domain(name)) {
         &key[..directory_end(key, second).unwrap_or(second)]
-    } else if !is_plain && name.iter().any(u8::is_ascii_digit) {
+    } else if !is_plain && is_id(name) {
         &key[..first]
     } else {
         &key[..second]
     }
 }
 
+/// Whether a name has several labels, the last of which starts with a letter, unlike that of an IP address.
+fn is_domain(name: &[u8]) -> bool {
+    let dot = name.iter().rposition(|byte| *byte == b'.');
+    dot.and_then(|dot| name.get(dot + 1))
+        .is_some_and(u8::is_ascii_alphabetic)
+}
+
+/// Whether a name starts with a digit or has at least three, unlike `k8s` and `v1beta1`.
+fn is_id(name: &[u8]) -> bool {
+    let mut digits = name.iter().filter(|byte| byte.is_ascii_digit());
+    name.first().is_some_and(u8::is_ascii_digit) || digits.nth(2).is_some()
+}
+
 /// Returns a key's group in a report that is limited to the key's first `prefix_len` bytes. The group extends at least
-/// to the next directory or, if there is none, to the next word.
+/// to the [`first_level`].
 pub fn group_below(key: &[u8], prefix_len: usize) -> &[u8] {
     let usual = group(key);
     if prefix_len == 0 {
         return usual;
     }
-    let rest = &key[prefix_len..key.len().min(prefix_len + GROUP_BYTES_MAX)];
-    let level = directory_end(rest, 1).unwrap_or_else(|| word_end(rest));
-    &key[..usual.len().max(prefix_len + level)]
+    &key[..usual.len().max(first_level(key, prefix_len).len())]
+}
+
+/// Cuts a key or a group's name after the first directory that follows `prefix_len` bytes or, if there is none, after the
+/// first word. Reports combine the groups that are too small to list under this name.
+pub fn first_level(key: &[u8], prefix_len: usize) -> &[u8] {
+    let Some(rest) = key.get(prefix_len..key.len().min(prefix_len + GROUP_BYTES_MAX)) else {
+        return key;
+    };
+    &key[..prefix_len + directory_end(rest, 1).unwrap_or_else(|| word_end(rest))]
 }
 
 /// Returns the position after the first slash at or after `from`. This runs for every request, so it examines eight

@@ -2,16 +2,17 @@
 //!
 //! Invariants:
 //! - Every stored version is counted once, as either live or history, and in exactly one group.
-//! - The reported groups are exactly the largest ones. A running store finds them in bounded memory.
+//! - A row is either a group, or all of a first-level directory that has no other row. Its sizes are exact.
+//! - No directory has more unlisted data than the smallest row. A running store finds the rows in bounded memory.
 //! - An idle store and its snapshot have the same report.
 
-use std::path::Path;
+use std::{collections::BTreeMap, mem, path::Path};
 
 use bytes::Bytes;
 
 use crate::{
     error::ApplyError,
-    grouping::{GROUP_BYTES_MAX, group_below},
+    grouping::{GROUP_BYTES_MAX, first_level, group_below},
     mvcc::sizes::each_key,
     offline::{
         OfflineError,
@@ -42,20 +43,44 @@ pub fn of_store(
     prefix: &[u8],
     groups: usize,
 ) -> Result<SpaceResponse, ApplyError> {
+    of_store_by(reader, prefix, groups, Sizes::bytes)
+}
+
+/// Like [`of_store`], but ranks by `size` instead of by the sum of live data and history.
+pub fn of_store_by(
+    reader: &Reader,
+    prefix: &[u8],
+    groups: usize,
+    size: fn(&Sizes) -> u64,
+) -> Result<SpaceResponse, ApplyError> {
     let keyspace = reader.keyspace();
     let pinned = keyspace.view(0);
-    let (mut report, mut open) = (Report::new(groups), OpenGroups::default());
+    let (mut report, mut open) = (
+        Report::new(prefix.len(), groups, size),
+        OpenGroups::default(),
+    );
+    // The groups of one directory are closed consecutively.
+    let (mut directory, mut sum) = (Vec::new(), Sizes::default());
+    let mut close = |report: &mut Report, name: &[u8], sizes| {
+        let parent = report.add_group(name, sizes);
+        if parent != directory {
+            report.directories.offer(&directory, mem::take(&mut sum));
+            parent.clone_into(&mut directory);
+        }
+        sum += sizes;
+    };
     each_key(
         &keyspace.index,
         (prefix, pinned.current),
         &reader.cancellation,
         |key, sizes| {
             report.add_key(key, sizes);
-            open.close_except(key, &mut report.groups);
+            open.close_except(key, |name, sizes| close(&mut report, name, sizes));
             open.add(group_below(key, prefix.len()), sizes);
         },
     )?;
-    open.close_except(b"", &mut report.groups);
+    open.close_except(b"", |name, sizes| close(&mut report, name, sizes));
+    report.directories.offer(&directory, sum);
     Ok(report.finish(pinned.current, reader.size()))
 }
 
@@ -63,30 +88,83 @@ pub fn of_store(
 /// all matching keys in memory.
 pub fn of_file(path: &Path, prefix: &[u8], groups: usize) -> Result<SpaceResponse, OfflineError> {
     let file = measure(path, prefix)?;
-    let (mut report, mut sums) = (Report::new(groups), SizesByName::default());
+    let (mut report, mut sums) = (
+        Report::new(prefix.len(), groups, Sizes::bytes),
+        SizesByName::default(),
+    );
     for (key, sizes) in file.keys.iter() {
         report.add_key(key, sizes);
         *sums.entry(group_below(key, prefix.len())) += sizes;
     }
+    let mut directories = SizesByName::default();
     for (name, sizes) in sums.iter() {
-        report.groups.offer(name, sizes);
+        *directories.entry(report.add_group(name, sizes)) += sizes;
+    }
+    for (name, sizes) in directories.iter() {
+        report.directories.offer(name, sizes);
     }
     Ok(report.finish(file.revision, file.database_bytes))
 }
 
 struct Report {
+    prefix_len: usize,
     total: Sizes,
+    /// The totals at the first level.
+    directories: Largest,
+    /// The groups below the first level.
     groups: Largest,
     keys: Largest,
 }
 
 impl Report {
-    fn new(groups: usize) -> Report {
+    fn new(prefix_len: usize, rows: usize, size: fn(&Sizes) -> u64) -> Report {
+        let rows = rows.min(GROUPS_MAX);
         Report {
+            prefix_len,
             total: Sizes::default(),
-            groups: Largest::new(groups.min(GROUPS_MAX)),
-            keys: Largest::new(KEYS),
+            // Each listed group reduces only one directory, so the largest remainders are among these.
+            directories: Largest::new(2 * rows, size),
+            groups: Largest::new(rows, size),
+            keys: Largest::new(KEYS, size),
         }
+    }
+
+    /// Returns the directory to whose total the caller must add the group.
+    fn add_group<'a>(&mut self, name: &'a [u8], sizes: Sizes) -> &'a [u8] {
+        let directory = first_level(name, self.prefix_len);
+        if directory.len() < name.len() {
+            self.groups.offer(name, sizes);
+        }
+        directory
+    }
+
+    /// Splits the largest groups off their directories, for as long as that displaces no larger row.
+    fn rows(&self) -> Largest {
+        let Largest { limit, size, .. } = self.groups;
+        let mut rows = Largest::new(limit, size);
+        let mut rests: BTreeMap<Bytes, Sizes> = self.directories.items.iter().cloned().collect();
+        for (name, sizes) in &self.groups.items {
+            let directory = first_level(name, self.prefix_len);
+            let Some(&before) = rests.get(directory) else {
+                break;
+            };
+            let is_larger = |rest: &Sizes| size(rest) > size(sizes);
+            let larger = rests.values().filter(|rest| is_larger(rest)).count()
+                - usize::from(is_larger(&before) && !is_larger(&(before - *sizes)));
+            if rows.items.len() + larger >= limit {
+                break;
+            }
+            rests.insert(name.slice_ref(directory), before - *sizes);
+            rows.offer(name, *sizes);
+        }
+        let mut largest_rests = Largest::new(limit - rows.items.len(), size);
+        for (name, sizes) in rests {
+            largest_rests.offer(&name, sizes);
+        }
+        for (name, sizes) in largest_rests.items {
+            rows.offer(&name, sizes);
+        }
+        rows
     }
 
     fn add_key(&mut self, key: &[u8], sizes: Sizes) {
@@ -103,7 +181,7 @@ impl Report {
             database_bytes,
             quota_bytes: 0,
             total: Some(self.total),
-            groups: self.groups.into_sorted(),
+            groups: self.rows().into_sorted(),
             keys: self.keys.into_sorted(),
         }
     }
@@ -133,12 +211,12 @@ impl OpenGroups {
     }
 
     /// Closes the groups whose names are not prefixes of `key`.
-    fn close_except(&mut self, key: &[u8], closed: &mut Largest) {
+    fn close_except(&mut self, key: &[u8], mut closed: impl FnMut(&[u8], Sizes)) {
         while let Some((len, sizes)) = self
             .open
             .pop_if(|(len, _)| !key.starts_with(&self.name[..*len]))
         {
-            closed.offer(&self.name[..len], sizes);
+            closed(&self.name[..len], sizes);
         }
     }
 }
@@ -146,21 +224,27 @@ impl OpenGroups {
 /// Keeps the largest of the items that it is offered. Ties are ordered by name.
 struct Largest {
     limit: usize,
+    size: fn(&Sizes) -> u64,
     /// In descending order.
     items: Vec<(Bytes, Sizes)>,
 }
 
 impl Largest {
-    fn new(limit: usize) -> Largest {
+    fn new(limit: usize, size: fn(&Sizes) -> u64) -> Largest {
         Largest {
             limit,
+            size,
             items: Vec::new(),
         }
     }
 
     fn offer(&mut self, name: &[u8], sizes: Sizes) {
+        if sizes.versions == 0 {
+            return;
+        }
+        let size = self.size;
         let precedes =
-            |(other, kept): &(Bytes, Sizes)| (sizes.bytes(), &other[..]) <= (kept.bytes(), name);
+            |(other, kept): &(Bytes, Sizes)| (size(&sizes), &other[..]) <= (size(kept), name);
         if self.items.len() < self.limit || !self.items.last().is_none_or(precedes) {
             let rank = self.items.partition_point(precedes);
             let name = Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)]);

@@ -259,6 +259,17 @@ impl WatchStream {
         request: WatchCreateRequest,
         permitted: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
     ) {
+        self.try_create(request, permitted);
+    }
+
+    /// Like [`create`](Self::create), but returns `false` if the watcher is rejected or its revision is compacted.
+    #[doc(hidden)]
+    pub fn try_create(
+        &self,
+        request: WatchCreateRequest,
+        permitted: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
+    ) -> bool {
+        let mut is_created = false;
         let outcome = watched(&request, permitted);
         self.hub.with(|registry, keyspace, wakers| {
             let delivered = registry.head_on(keyspace).delivered;
@@ -284,9 +295,11 @@ impl WatchStream {
                         (start, revision),
                         Options::new(&request),
                     );
+                    is_created = true;
                 }
             }
         });
+        is_created
     }
 
     /// Cancels a watcher. An unknown ID is ignored and produces no response.

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap, fs, sync::Mutex};
 
 use kvstore::{
     ApplyError, Pace,
-    grouping::{GROUP_BYTES_MAX, group, group_below},
+    grouping::{GROUP_BYTES_MAX, first_level, group, group_below},
     pb::{
         mvccpb::KeyValue,
         nodebinpb::{NamedSizes, Sizes},
@@ -27,6 +27,10 @@ fn keys_are_grouped_by_resource_directory_or_word() {
         "</registry/argoproj.io/workflows/|ci/build-7",
         "</registry/apiextensions.k8s.io/customresourcedefinitions/|a.b.io",
         "</kubernetes.io/pods/|default/web",
+        "</registry/foo.s3/buckets/|x",
+        "</app/v1/|users/1",
+        "</app/k8s/|a",
+        "</jobs/|f3a2-7/status",
         "</jobs/|17",
         "</jobs/|3f2a-77/status",
         "</nodes/|10.0.0.1/load",
@@ -106,7 +110,7 @@ impl Measured {
         let reader = self.log.store.reader();
         let report = usage::of_store(&reader, prefix.as_bytes(), limit).unwrap();
         assert_eq!(report.total, Some(total));
-        assert_largest(&report.groups, groups, limit);
+        assert_rows(&report.groups, groups, prefix.len(), limit);
         assert_largest(&report.keys, keys, 5);
 
         let (file, mut image) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
@@ -121,6 +125,44 @@ impl Measured {
         assert_eq!(of_file, report);
         assert!(fs::read(&file).unwrap() == image);
     }
+}
+
+fn assert_rows(
+    found: &[NamedSizes],
+    groups: BTreeMap<&[u8], Sizes>,
+    prefix_len: usize,
+    limit: usize,
+) {
+    let mut rows = BTreeMap::new();
+    for (name, sizes) in &groups {
+        let is_listed = found.iter().any(|row| row.name == *name);
+        let row = if is_listed {
+            *name
+        } else {
+            first_level(name, prefix_len)
+        };
+        *rows.entry(row).or_default() += *sizes;
+    }
+    assert_eq!(found.len(), limit.min(groups.len()));
+    assert_largest(found, rows, limit);
+}
+
+#[test]
+fn small_groups_show_up_through_their_directory_and_live_data_can_be_ranked_alone() {
+    let mut store = Measured::new();
+    for n in 0..200 {
+        store.change(&format!("/nodes/h{n}.example.com/status"), Some(100));
+        store.change("/app/v1/hot", Some(1000));
+        store.change("/app/v2/warm", Some(1));
+    }
+    let reader = store.log.store.reader();
+    let rows = usage::of_store(&reader, b"", 2).unwrap().groups;
+    assert!(
+        rows[0].name == "/app/v1/" && rows[1].name == "/nodes/",
+        "{rows:?}"
+    );
+    let live = usage::of_store_by(&reader, b"", 1, |sizes| sizes.live_bytes).unwrap();
+    assert_eq!(live.groups, rows[1..]);
 }
 
 fn assert_largest(found: &[NamedSizes], mut all: BTreeMap<&[u8], Sizes>, limit: usize) {

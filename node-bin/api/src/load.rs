@@ -16,7 +16,7 @@ mod tests;
 
 use std::{collections::VecDeque, net::Ipv6Addr, sync::Arc, time::Duration};
 
-use kvstore::pb::nodebinpb::Counts;
+use kvstore::{grouping::first_level, pb::nodebinpb::Counts};
 use node_telemetry::per_thread::PerThread;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -108,6 +108,7 @@ impl LoadMeter {
             sources: ended.sources.seal(),
             clients: ended.clients.seal(),
             prefixes: ended.prefixes.seal(),
+            directories: ended.directories.seal(),
         }));
     }
 
@@ -126,13 +127,14 @@ impl LoadMeter {
             summary.sources.merge(&slot.sources);
             summary.clients.merge(&slot.clients);
             summary.prefixes.merge(&slot.prefixes);
+            summary.directories.merge(&slot.directories);
         }
         summary
     }
 }
 
-/// The load since `start`. Clients and prefixes have their own sketches, because a heavy one can consist entirely of
-/// light sources.
+/// The load since `start`. Clients, prefixes and first directories have their own sketches, because a heavy one can
+/// consist entirely of light sources.
 #[derive(Clone)]
 pub(crate) struct Summary {
     pub start: Instant,
@@ -140,6 +142,7 @@ pub(crate) struct Summary {
     pub sources: Sketch<Source>,
     pub clients: Sketch<Ipv6Addr>,
     pub prefixes: Sketch<Prefix>,
+    pub directories: Sketch<Prefix>,
 }
 
 impl Summary {
@@ -150,6 +153,7 @@ impl Summary {
             sources: Sketch::new(),
             clients: Sketch::new(),
             prefixes: Sketch::new(),
+            directories: Sketch::new(),
         }
     }
 
@@ -158,6 +162,8 @@ impl Summary {
         self.sources.add(source, counts);
         self.clients.add(&source.client, counts);
         self.prefixes.add(&source.prefix, counts);
+        let directory = Prefix::new(first_level(source.prefix.as_bytes(), 0));
+        self.directories.add(&directory, counts);
     }
 }
 
@@ -168,4 +174,5 @@ struct Slot {
     sources: Sealed<Source>,
     clients: Sealed<Ipv6Addr>,
     prefixes: Sealed<Prefix>,
+    directories: Sealed<Prefix>,
 }

@@ -1,10 +1,13 @@
 //! Exports the size and the request count of each prefix in `--metrics-prefix`.
 //!
-//! Invariant: all series are registered at startup, so no client can add one.
+//! Invariant: only the configuration determines the series, so no client can add one.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use kvstore::usage;
+use kvstore::{pb::nodebinpb::Sizes, usage};
 use node_config::Config;
 use node_telemetry::metrics::{SharedRecorder, declared::*};
 use tokio::time::{Instant, sleep};
@@ -24,9 +27,10 @@ struct Series {
     prefix: Arc<[u8]>,
     /// The index of the longest other prefix that this one starts with.
     parent: Option<usize>,
-    live_bytes: Gauge,
-    history_bytes: Gauge,
-    keys: Gauge,
+    recorder: SharedRecorder,
+    /// Live bytes, history bytes and keys. They are registered after the first scan, so that a restart does not look
+    /// like a drop to zero.
+    gauges: OnceLock<[Gauge; 3]>,
     requests: Counter,
 }
 
@@ -41,9 +45,8 @@ impl PrefixMetrics {
                 parent: prefixes[..at]
                     .iter()
                     .rposition(|other| prefix.starts_with(other)),
-                live_bytes: PREFIX_LIVE_BYTES.gauge(recorder, &labels),
-                history_bytes: PREFIX_HISTORY_BYTES.gauge(recorder, &labels),
-                keys: PREFIX_KEYS.gauge(recorder, &labels),
+                recorder: recorder.clone(),
+                gauges: OnceLock::new(),
                 requests: PREFIX_REQUESTS.counter(recorder, &labels),
             }
         });
@@ -78,13 +81,28 @@ impl PrefixMetrics {
                 });
                 // On failure, keep the previous values.
                 if let Ok((Some(sizes), took)) = measured.await {
-                    series.live_bytes.set(sizes.live_bytes as f64);
-                    series.history_bytes.set(sizes.history_bytes as f64);
-                    series.keys.set(sizes.keys as f64);
+                    series.publish(sizes);
                     spent += took;
                 }
             }
             sleep(PAUSE.max(PAUSE_FACTOR * spent)).await;
         }
+    }
+}
+
+impl Series {
+    fn publish(&self, sizes: Sizes) {
+        let [live_bytes, history_bytes, keys] = self.gauges.get_or_init(|| {
+            let prefix = String::from_utf8_lossy(&self.prefix);
+            let labels = [("prefix", &*prefix)];
+            [
+                PREFIX_LIVE_BYTES.gauge(&self.recorder, &labels),
+                PREFIX_HISTORY_BYTES.gauge(&self.recorder, &labels),
+                PREFIX_KEYS.gauge(&self.recorder, &labels),
+            ]
+        });
+        live_bytes.set(sizes.live_bytes as f64);
+        history_bytes.set(sizes.history_bytes as f64);
+        keys.set(sizes.keys as f64);
     }
 }

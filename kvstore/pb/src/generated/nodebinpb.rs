@@ -89,6 +89,9 @@ pub struct LoadResponse {
     /// The IDs of the cluster's members.
     #[prost(uint64, repeated, tag = "7")]
     pub members: ::prost::alloc::vec::Vec<u64>,
+    /// The same load by the first directory of the prefix.
+    #[prost(message, optional, tag = "8")]
+    pub directories: ::core::option::Option<HeavyHitters>,
 }
 /// The heaviest contributors to a member's load.
 #[derive(Clone, PartialEq, ::prost::Message)]

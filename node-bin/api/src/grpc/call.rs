@@ -102,7 +102,7 @@ impl<B: ServerBackend> Call<'_, B> {
         match handled.await {
             // As in etcd, the recorded duration excludes the time that the client takes to read the response.
             Ok((reply, length, summary)) => {
-                counted.succeeded(length);
+                counted.responded::<Q>(length);
                 record.succeeded(length, summary);
                 Ok(reply)
             }

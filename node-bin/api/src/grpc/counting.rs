@@ -5,13 +5,18 @@
 //! Invariant: counting changes no response, and keeps nothing of a request except its key group and a verified user
 //! name.
 
-use std::{any::Any, future::poll_fn, net::SocketAddr, pin::Pin};
+use std::{
+    any::{Any, TypeId},
+    future::poll_fn,
+    net::SocketAddr,
+    pin::Pin,
+};
 
 use kvstore::{
     grouping::group,
     pb::{
         etcdserverpb::{request_op::Request as Op, watch_request::RequestUnion, *},
-        nodebinpb::Counts,
+        nodebinpb::{Counts, LoadRequest},
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},
     },
@@ -27,7 +32,7 @@ use super::{
 };
 use crate::load::source::Source;
 
-/// The weight of a request or an open watcher, in addition to the bytes that it transfers.
+/// The weight of a request, in addition to the bytes that it transfers.
 pub(super) const REQUEST_WEIGHT: u64 = 1024;
 
 /// A request that is counted when this guard is dropped. It counts as failed unless it is marked as successful, which
@@ -96,6 +101,16 @@ impl<B> CountedRequest<'_, B> {
     pub(super) fn succeeded(&mut self, response_bytes: usize) {
         self.counts.failed = 0;
         self.counts += sent(response_bytes);
+    }
+
+    /// Records the success of a unary request. Those of `top` are left out, or it would rank first on a quiet cluster.
+    #[inline]
+    pub(super) fn responded<Q: Any>(&mut self, response_bytes: usize) {
+        if TypeId::of::<Q>() == TypeId::of::<LoadRequest>() {
+            self.counts = Counts::default();
+        } else {
+            self.succeeded(response_bytes);
+        }
     }
 
     /// Records a handler's error. A response that is too large to send is among the most expensive to prepare, so it

@@ -24,6 +24,8 @@ use crate::load::{SLOT, Sketch, source::Source};
 
 /// How long a load report waits for the earlier ones to finish.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(5);
+/// An open watcher weighs as much as one request in this period, so that its share does not depend on the window.
+const WATCHER_PERIOD_MS: u64 = 60_000;
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Reports which keys fill the database.
@@ -76,10 +78,11 @@ impl<B: ServerBackend> Services<B> {
     fn load_report(&self, window: Duration) -> LoadResponse {
         let now = Instant::now();
         let mut summary = self.load.summary(now, window);
+        let window_ms = now.duration_since(summary.start).as_millis() as u64;
         if let Some(watch) = self.metrics.method(WatchRequest::PATH) {
             let watcher = Counts {
                 watchers: 1,
-                weight: REQUEST_WEIGHT,
+                weight: (REQUEST_WEIGHT * window_ms / WATCHER_PERIOD_MS).max(1),
                 ..Counts::default()
             };
             self.backend.watch_hub().each_watcher(|client, user, key| {
@@ -92,7 +95,7 @@ impl<B: ServerBackend> Services<B> {
         let membership = self.backend.reader().membership();
         LoadResponse {
             header: None,
-            window_ms: now.duration_since(summary.start).as_millis() as u64,
+            window_ms,
             total: Some(summary.total),
             sources: Some(heavy_hitters(summary.sources, |source, row| {
                 row.client = source.client.to_canonical().to_string();
@@ -105,6 +108,9 @@ impl<B: ServerBackend> Services<B> {
             })),
             prefixes: Some(heavy_hitters(summary.prefixes, |prefix, row| {
                 row.prefix = Bytes::copy_from_slice(prefix.as_bytes());
+            })),
+            directories: Some(heavy_hitters(summary.directories, |directory, row| {
+                row.prefix = Bytes::copy_from_slice(directory.as_bytes());
             })),
             members: membership.members().map(|member| member.id.0).collect(),
         }

@@ -74,11 +74,12 @@ impl<B: ServerBackend> Call<'_, B> {
                 let _step = self.step(&request);
                 let name = self.caller.verified_user().unwrap_or_default();
                 stream.set_client(self.caller.remote().ip(), name);
-                return stream.create(request, |key, range_end| {
-                    self.may_watch(user, key, range_end).map_err(reason)?;
-                    counted.succeeded(0);
-                    Ok(())
+                let is_created = stream.try_create(request, |key, range_end| {
+                    self.may_watch(user, key, range_end).map_err(reason)
                 });
+                if !is_created {
+                    return;
+                }
             }
             Some(RequestUnion::CancelRequest(request)) => stream.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),

@@ -21,6 +21,8 @@ const SEALED_KEYS: usize = 64;
 #[derive(Clone)]
 pub(crate) struct Sketch<K> {
     counters: FxHashMap<K, Counter>,
+    /// Empty between evictions, which reuse it because they run under a shared lock.
+    buffer: Vec<(K, Counter)>,
     error: u64,
 }
 
@@ -42,6 +44,7 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
     pub(super) fn new() -> Sketch<K> {
         Sketch {
             counters: FxHashMap::default(),
+            buffer: Vec::new(),
             error: 0,
         }
     }
@@ -83,8 +86,9 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
             return;
         }
         if self.counters.len() == KEYS_MAX {
-            let survivors = self.take_heaviest(SURVIVORS);
-            self.counters.extend(survivors);
+            let mut survivors = self.take_heaviest(SURVIVORS);
+            self.counters.extend(survivors.drain(..));
+            self.buffer = survivors;
         }
         self.counters.insert(*key, more);
         debug_assert!(self.counters.capacity() <= KEYS_MAX);
@@ -92,7 +96,8 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
 
     /// Empties the sketch, and returns the `count` keys with the most credit.
     fn take_heaviest(&mut self, count: usize) -> Vec<(K, Counter)> {
-        let mut counters: Vec<_> = self.counters.drain().collect();
+        let mut counters = std::mem::take(&mut self.buffer);
+        counters.extend(self.counters.drain());
         if counters.len() > count {
             counters.select_nth_unstable_by_key(count, |(_, counter)| Reverse(counter.credit));
             let deducted = counters[count].1.credit;

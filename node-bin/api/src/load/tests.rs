@@ -12,7 +12,7 @@ use super::{
 
 fn source(client: u32, prefix: u32) -> Source {
     Source {
-        prefix: Prefix::new(format!("/registry/example.com/{prefix}/").as_bytes()),
+        prefix: Prefix::new(format!("/{prefix}/example.com/reports/").as_bytes()),
         ..Source::new(Ipv4Addr::from(client).into(), 0)
     }
 }
@@ -67,6 +67,7 @@ proptest! {
         assert_bounds(summary.sources, &requests, |source| *source);
         assert_bounds(summary.clients, &requests, |source| source.client);
         assert_bounds(summary.prefixes, &requests, |source| source.prefix);
+        assert_bounds(summary.directories, &requests, |source| Prefix::new(first_level(source.prefix.as_bytes(), 0)));
     }
 }
 
@@ -90,10 +91,14 @@ fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
         size_of_val(&*slot.sources.counters)
             + size_of_val(&*slot.clients.counters)
             + size_of_val(&*slot.prefixes.counters)
+            + size_of_val(&*slot.directories.counters)
     };
     let finished: usize = meter.slots.lock().finished.iter().map(slot_bytes).sum();
-    // The current slot and a report each have three sketches and a buffer for evictions.
-    let tables = (PENDING_MAX + 8 * KEYS_MAX) * 8 / 7 * size_of::<(Source, Counter)>();
+    // The current slot and a report each have four sketches, which consist of a table and a buffer.
+    let entries = size_of::<(Source, Counter)>()
+        + size_of::<(Ipv6Addr, Counter)>()
+        + 2 * size_of::<(Prefix, Counter)>();
+    let tables = (PENDING_MAX * size_of::<(Source, Counter)>() + 4 * KEYS_MAX * entries) * 8 / 7;
     assert!(finished + tables < 8_000_000, "{finished} + {tables}");
 }
 

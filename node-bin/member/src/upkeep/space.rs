@@ -349,14 +349,16 @@ impl SpaceTask {
     }
 
     async fn explain(&self, usage: SpaceUsage) -> Result<()> {
-        let (bytes, largest) = self
-            .member
-            .offload
-            .read(&self.member.reader, largest)
-            .await?;
+        let (offload, reader) = (&self.member.offload, &self.member.reader);
+        let ranked_by = |rank| offload.read(reader, move |reader| largest(reader, rank));
+        let (bytes, mut largest) = ranked_by(|sizes| sizes.live_bytes).await?;
+        let is_mostly_live = bytes >= usage.in_use / 2;
+        if !is_mostly_live {
+            (_, largest) = ranked_by(|sizes| sizes.history_bytes).await?;
+        }
         let (live, history) = (size(bytes), size(usage.in_use.saturating_sub(bytes)));
         let hint = "run `etcdctl du` for details";
-        if bytes >= usage.in_use / 2 {
+        if is_mostly_live {
             tracing::error!(live, largest, hint, "live data fills the quota");
         } else if usage.may_compact {
             tracing::warn!(

@@ -1114,6 +1114,7 @@ static NODEBINPB_LOAD_RESPONSE: Message = Message(&[
     field(5, "clients", Kind::Message(&NODEBINPB_HEAVY_HITTERS)),
     field(6, "prefixes", Kind::Message(&NODEBINPB_HEAVY_HITTERS)),
     field(7, "members", Kind::Uint64).repeated(),
+    field(8, "directories", Kind::Message(&NODEBINPB_HEAVY_HITTERS)),
 ]);
 
 static NODEBINPB_LOAD_ROW: Message = Message(&[

@@ -1,15 +1,18 @@
 //! Describes the prefixes that are filling the quota, for a log message.
 
-use kvstore::{ApplyError, Reader, usage};
+use kvstore::{ApplyError, Reader, pb::nodebinpb::Sizes, usage};
 
 /// Per-row overhead in a database page: the revision key and the leaf element header.
 const ROW_BYTES: u64 = 17 + 16;
 /// Number of prefixes named in the log message.
 const NAMED: usize = 3;
 
-/// Returns the total size of all live keys, and a description of the largest prefixes.
-pub(super) fn largest(reader: &Reader) -> Result<(u64, String), ApplyError> {
-    let report = usage::of_store(reader, b"", NAMED)?;
+/// Returns the total size of all live keys, and a description of the prefixes that are largest by `rank`.
+pub(super) fn largest(
+    reader: &Reader,
+    rank: fn(&Sizes) -> u64,
+) -> Result<(u64, String), ApplyError> {
+    let report = usage::of_store_by(reader, b"", NAMED, rank)?;
     let named = report.groups.iter().map(|group| {
         let (prefix, sizes) = (group.name.escape_ascii(), group.sizes.unwrap_or_default());
         let (live, history) = (size(sizes.live_bytes), size(sizes.history_bytes));
