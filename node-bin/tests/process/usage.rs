@@ -59,7 +59,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     let [data, file] =
         ["data", "snapshot.db"].map(|name| format!("{}/{name}", dir.path().display()));
     let mut member = MemberProcess::alone(data.as_ref(), &[]);
-    assert!(member.etcdctl("du").ends_with("No keys.\n"));
+    assert!(member.etcdctl("du").contains("No keys.\n"));
     for key in [
         "/r/a.io/jobs/ci/1",
         "/r/a.io/jobs/ci/2",
@@ -93,15 +93,24 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     );
     let text = member.etcdctl("du");
     assert!(
-        text.contains("\\u{1b}[2J") && text.contains("/r/pods/ci/1 (deleted)"),
+        text.contains("\\x1b[2J") && text.contains("/r/pods/ci/1 (deleted)"),
         "{text}"
     );
     assert!(!text.contains("secret") && !text.contains('\x1b'), "{text}");
 
     member.etcdctl(&format!("snapshot save {file}"));
-    assert!(error_of(&["etcdutl", "du", &data]).contains("member/snap/db"));
+    assert!(error_of(&["etcdutl", "du", &data]).contains("use `etcdctl du`"));
+    let mistaken = etcdctl(member.ports, &format!("du {file}"))
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&mistaken.stderr).contains("etcdutl du"));
+    let compressed = format!("{file}.gz");
+    std::fs::write(&compressed, [0x1f, 0x8b, 8, 0]).unwrap();
+    assert!(error_of(&["etcdutl", "du", &compressed]).contains("decompress"));
+    let pasted = json_of(&member, r"du --hex --prefix \x1b[*");
+    assert_eq!(pasted["largest_keys"][0]["key"], r"\x1b\x5b\x32\x4a");
     member.terminate();
-    for path in [&file, &data] {
+    for path in [&file, &data, &format!("{data}/member/snap")] {
         let offline: Value = serde_json::from_str(&output_of(&[
             "etcdutl",
             "du",
@@ -175,6 +184,53 @@ fn requests_of_every_kind_are_counted() {
 }
 
 #[test]
+fn rejected_watchers_count_as_failed_and_top_does_not_count_itself() {
+    let member = MemberProcess::fresh(&[]);
+    member.put("/a/1", "").unwrap();
+    member.etcdctl("compact 2");
+    let fields = [
+        r#""watch_id":7"#,
+        r#""watch_id":7"#,
+        r#""start_revision":1"#,
+        r#""range_end":"Lw==""#,
+    ];
+    let body = fields.map(|field| format!(r#"{{"create_request":{{"key":"L2EvMQ==",{field}}}}}"#));
+    let _stream = send(
+        member.ports.client,
+        "POST",
+        "/v3/watch",
+        &[],
+        &body.concat(),
+    );
+    eventually("all requests are counted", || {
+        counts(&member, "Watch", "/a/").requests == 4
+    });
+    assert_eq!(counts(&member, "Watch", "/a/").failed, 3);
+    assert_eq!(counts(&member, "Load", "").requests, 0);
+    assert!(member.etcdctl(TOP).contains("1 watcher\n"));
+    let weight = counts(&member, "Watch", "/a/").weight;
+    eventually("the watcher's weight grows with the window", || {
+        counts(&member, "Watch", "/a/").weight > weight
+    });
+}
+
+#[test]
+fn load_on_many_small_groups_shows_up_through_their_directory() {
+    let member = MemberProcess::fresh(&[]);
+    for n in 0..600 {
+        member
+            .call(request::get(format!("/nodes/h{n}.example.com/status")))
+            .unwrap();
+    }
+    let top = json_of(&member, TOP);
+    let first = &top["rows"][0];
+    assert!(
+        first["client"] == "127.0.0.1" && first["prefix"] == "/nodes/",
+        "{top}"
+    );
+}
+
+#[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs many loopback addresses")]
 fn a_crowd_of_small_clients_shows_up_through_its_prefix() {
     let member = MemberProcess::fresh(&[]);
@@ -222,9 +278,15 @@ fn top_combines_members_and_both_commands_work_without_space_or_a_leader() {
     eventually("the alarm", || members[0].call(alarm).is_ok());
     let text = members[0].etcdctl(TOP);
     assert!(
-        ["3 members", "/n0/", "/n1/", "/n2/"]
-            .iter()
-            .all(|part| text.contains(part)),
+        [
+            "3 members",
+            "/n0/",
+            "/n1/",
+            "/n2/",
+            "before the members started"
+        ]
+        .iter()
+        .all(|part| text.contains(part)),
         "{text}"
     );
 
@@ -240,7 +302,9 @@ fn top_combines_members_and_both_commands_work_without_space_or_a_leader() {
     );
     let text = member.etcdctl("du");
     assert!(
-        text.contains("/n2/") && text.contains("it has no leader"),
+        text.contains("/n2/")
+            && text.contains("it has no leader")
+            && text.contains("member n0. A NOSPACE alarm"),
         "{text}"
     );
 }
@@ -274,7 +338,7 @@ fn only_root_sees_the_reports_and_they_name_only_verified_users() {
     let text = member.etcdctl(&format!("{TOP} --limit=100 --user=root:secret"));
     assert!(
         text.lines()
-            .any(|line| line.contains("a\\u{1b}pp") && line.ends_with("/app/")),
+            .any(|line| line.contains("a\\x1bpp") && line.ends_with("/app/")),
         "{text}"
     );
     assert!(
@@ -301,6 +365,7 @@ fn invalid_options_are_explained() {
     for (line, reason) in [
         ("top --last=16m", "between 1s and 15m"),
         ("top --last=5", "such as 5m"),
+        ("du a b", "at most one argument"),
         ("du --limit=0", "between 1 and 1000"),
         (&format!("du {}", "x".repeat(2000)), "1024 bytes"),
     ] {

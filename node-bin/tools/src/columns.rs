@@ -3,7 +3,6 @@
 //! Invariant: no line is wider than the terminal. Nothing is shortened if the output is not a terminal.
 
 use console::Term;
-use node_checks::text::printable;
 
 const GAP: usize = 2;
 /// Indentation of the continuation lines of a row.
@@ -17,11 +16,6 @@ pub(crate) fn output_width() -> usize {
     size.map_or(usize::MAX, |(_, columns)| {
         usize::from(columns).max(WIDTH_MIN)
     })
-}
-
-/// Escapes a key or a name without shortening it.
-pub(crate) fn escaped(name: impl AsRef<[u8]>) -> String {
-    printable(name, usize::MAX)
 }
 
 /// Formats rows whose first `numeric` columns are right-aligned. A cell that does not fit moves to a continuation line,
@@ -107,6 +101,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
+    use crate::names::escaped;
 
     #[test]
     fn a_long_name_moves_to_its_own_line_before_it_is_shortened() {

@@ -4,13 +4,17 @@
 
 use std::{
     ffi::OsString,
-    io::{self, Write},
+    fs::File,
+    io::{self, Read, Write},
     os::unix::ffi::OsStrExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use clap::{Args, value_parser};
+use console::Term;
 use kvstore::{
+    backend::BackendError,
+    offline::OfflineError,
     pb::nodebinpb::{NamedSizes, Sizes, SpaceResponse},
     usage::{self, GROUPS_MAX, NAME_BYTES_MAX},
 };
@@ -18,7 +22,8 @@ use serde_json::{Value, json};
 
 use crate::{
     ToolError,
-    columns::{escaped, output_width, paragraph, table},
+    columns::{output_width, paragraph, table},
+    names::{KeyFormat, parse_prefix},
     output::bytes,
     progress,
 };
@@ -34,8 +39,14 @@ pub(crate) struct Du {
     /// Show only the keys with this prefix, grouped one level below it
     prefix: Option<OsString>,
     /// Maximum number of prefixes to show
-    #[arg(long, default_value = "20", value_parser = value_parser!(u16).range(1..=GROUPS_MAX as i64))]
+    #[arg(long, default_value = "10", value_parser = value_parser!(u16).range(1..=GROUPS_MAX as i64))]
     limit: u16,
+    /// Has no effect, because the argument is always a prefix
+    #[arg(long = "prefix")]
+    _is_prefix: bool,
+    /// Print keys in hexadecimal
+    #[arg(long)]
+    hex: bool,
     /// Output format
     #[arg(short, long, default_value = "simple", value_parser = ["simple", "table", "json"])]
     write_out: String,
@@ -44,17 +55,31 @@ pub(crate) struct Du {
 impl Du {
     pub(crate) fn run(mut self) -> Result<(), ToolError> {
         if self.filename.is_dir() {
-            self.filename.push("member/snap/db");
+            let paths = ["member/snap/db", "snap/db", "db"].map(|path| self.filename.join(path));
+            self.filename = paths
+                .iter()
+                .find(|path| path.is_file())
+                .unwrap_or(&paths[0])
+                .clone();
         }
-        let prefix = self.prefix.as_deref().unwrap_or_default().as_bytes();
+        let prefix = parse_prefix(self.prefix.as_deref().unwrap_or_default().as_bytes());
         let spinner = progress::spinner("Reading the database");
-        let report = usage::of_file(&self.filename, prefix, self.limit.into())?;
+        let report = usage::of_file(&self.filename, &prefix, self.limit.into())
+            .map_err(|error| with_advice(error, &self.filename))?;
         drop(spinner);
-        let unseen = self
-            .filename
-            .ends_with("snap/db")
-            .then_some("writes that are only in the member's WAL, if it did not shut down cleanly");
-        let text = render(&report, prefix, unseen, self.write_out == "json");
+        let has_wal = self.filename.ends_with("snap/db")
+            || self
+                .filename
+                .canonicalize()
+                .is_ok_and(|path| path.ends_with("snap/db"));
+        let origin = Origin {
+            unseen: has_wal.then_some(
+                "writes that are only in the member's WAL, if it did not shut down cleanly",
+            ),
+            ..Origin::default()
+        };
+        let format = KeyFormat { is_hex: self.hex };
+        let text = render(&report, &prefix, &origin, format, self.write_out == "json");
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(ToolError::Print(error)),
             _ => Ok(()),
@@ -62,40 +87,121 @@ impl Du {
     }
 }
 
-/// Formats the report on the keys under `prefix`. `unseen` describes data that the report may be missing.
+fn with_advice(error: OfflineError, path: &Path) -> ToolError {
+    if let OfflineError::Backend {
+        source: BackendError::Locked,
+        ..
+    } = error
+    {
+        return ToolError::UnsuitableFile(format!(
+            "{error}; use `etcdctl du` for a running member"
+        ));
+    }
+    match compression(path) {
+        Some(tool) => ToolError::UnsuitableFile(format!(
+            "{} is compressed with {tool}; decompress it first",
+            path.display()
+        )),
+        None => error.into(),
+    }
+}
+
+/// Recognizes the formats in which backups are commonly stored.
+fn compression(path: &Path) -> Option<&'static str> {
+    let mut magic = [0; 4];
+    // Reopening a named pipe would block.
+    let mut file = path.is_file().then(|| File::open(path))?.ok()?;
+    file.read_exact(&mut magic).ok()?;
+    match &magic {
+        [0x1f, 0x8b, ..] => Some("gzip"),
+        [0x28, 0xb5, 0x2f, 0xfd] => Some("zstd"),
+        [0xfd, b'7', b'z', b'X'] => Some("xz"),
+        [b'P', b'K', 3, 4] => Some("zip"),
+        _ => None,
+    }
+}
+
+/// What is known about the member or file that a report describes.
+#[derive(Default)]
+pub(crate) struct Origin {
+    /// The member's name, or its ID if the name is unknown. A file has none.
+    pub member: Option<String>,
+    /// Whether a `NOSPACE` alarm is active, if that is known.
+    pub is_full: Option<bool>,
+    /// Describes data that the report may be missing.
+    pub unseen: Option<&'static str>,
+}
+
+/// Formats the report on the keys under `prefix`.
 pub(crate) fn render(
     report: &SpaceResponse,
     prefix: &[u8],
-    unseen: Option<&str>,
+    origin: &Origin,
+    format: KeyFormat,
     is_json: bool,
 ) -> String {
     if is_json {
-        return format!("{}\n", as_json(report, prefix, unseen));
+        return format!("{}\n", as_json(report, prefix, origin, format));
     }
+    // List fewer of the largest keys if that keeps the first rows from scrolling off the screen.
+    let height = Term::stdout()
+        .size_checked()
+        .map_or(usize::MAX, |(lines, _)| lines.into());
+    let with_keys = |keys_max| as_text(report, prefix, origin, format, keys_max);
+    let mut texts = (1..=report.keys.len()).rev().map(with_keys);
+    texts
+        .find(|text| text.lines().count() < height)
+        .unwrap_or_else(|| with_keys(usize::MAX))
+}
+
+fn as_text(
+    report: &SpaceResponse,
+    prefix: &[u8],
+    origin: &Origin,
+    format: KeyFormat,
+    keys_max: usize,
+) -> String {
     let width = output_width();
-    let mut text = paragraph(&headline(report, prefix), width);
+    let mut text = paragraph(&headline(report, prefix, format), width);
     if report.keys.is_empty() {
         text += "No keys.\n";
     } else {
-        let tables = BAR_WIDTHS.map(|bar_width| table(&group_rows(report, bar_width), 3, width));
+        let tables =
+            BAR_WIDTHS.map(|bar_width| table(&group_rows(report, bar_width, format), 3, width));
         text.extend(tables.into_iter().min_by_key(|table| table.lines().count()));
         text += "Largest keys, including history:\n";
-        let keys = report.keys.iter().map(named).map(|(name, sizes)| {
-            let plural = if sizes.versions == 1 { " " } else { "s" };
-            let state = if sizes.keys == 0 { " (deleted)" } else { "" };
-            vec![
-                bytes(sizes.bytes()),
-                format!("{} version{plural}", sizes.versions),
-                name + state,
-            ]
-        });
-        text += &table(&keys.collect::<Vec<_>>(), 2, width);
+        let keys = report
+            .keys
+            .iter()
+            .map(|row| named(row, format))
+            .map(|(name, sizes)| {
+                let plural = if sizes.versions == 1 { " " } else { "s" };
+                let state = if sizes.keys == 0 { " (deleted)" } else { "" };
+                vec![
+                    bytes(sizes.bytes()),
+                    format!("{} version{plural}", sizes.versions),
+                    name + state,
+                ]
+            });
+        text += &table(&keys.take(keys_max).collect::<Vec<_>>(), 2, width);
     }
-    text.extend(unseen.map(|unseen| paragraph(&format!("Not included: {unseen}."), width)));
+    if let Some(member) = &origin.member {
+        let alarm = if origin.is_full == Some(true) {
+            " A NOSPACE alarm is active, so puts are rejected."
+        } else {
+            ""
+        };
+        text += &paragraph(&format!("Reported by member {member}.{alarm}"), width);
+    }
+    text.extend(
+        origin
+            .unseen
+            .map(|unseen| paragraph(&format!("Not included: {unseen}."), width)),
+    );
     text
 }
 
-fn headline(report: &SpaceResponse, prefix: &[u8]) -> String {
+fn headline(report: &SpaceResponse, prefix: &[u8], format: KeyFormat) -> String {
     let total = report.total.unwrap_or_default();
     let mut database = format!("Database {}", bytes(report.database_bytes));
     if report.quota_bytes > 0 {
@@ -107,14 +213,26 @@ fn headline(report: &SpaceResponse, prefix: &[u8]) -> String {
         bytes(total.history_bytes)
     );
     match report.database_bytes.checked_sub(total.bytes()) {
-        _ if !prefix.is_empty() => format!("{database}: {used} under {}", escaped(prefix)),
+        _ if !prefix.is_empty() => format!("{database}: {used} under {}", format.key(prefix)),
         Some(rest) => format!("{database}: {used}, {} free or overhead", bytes(rest)),
         None => format!("{database}: {used}, not all in the file yet"),
     }
 }
 
-fn group_rows(report: &SpaceResponse, bar_width: f64) -> Vec<Vec<String>> {
-    let mut groups: Vec<_> = report.groups.iter().map(named).collect();
+fn group_rows(report: &SpaceResponse, bar_width: f64, format: KeyFormat) -> Vec<Vec<String>> {
+    let groups = report.groups.iter().map(|group| {
+        let mut others = report
+            .groups
+            .iter()
+            .filter(|other| other.name != group.name);
+        let is_rest = others.any(|other| other.name.starts_with(&group.name));
+        let mark = if is_rest { " (rest)" } else { "" };
+        (
+            format.prefix(&group.name) + mark,
+            group.sizes.unwrap_or_default(),
+        )
+    });
+    let mut groups: Vec<_> = groups.collect();
     groups.extend(Some(("(other)".into(), other(report))).filter(|(_, sizes)| sizes.versions > 0));
     let largest = groups
         .iter()
@@ -138,7 +256,7 @@ fn group_rows(report: &SpaceResponse, bar_width: f64) -> Vec<Vec<String>> {
     rows
 }
 
-fn as_json(report: &SpaceResponse, prefix: &[u8], unseen: Option<&str>) -> Value {
+fn as_json(report: &SpaceResponse, prefix: &[u8], origin: &Origin, format: KeyFormat) -> Value {
     let sizes = |sizes: Sizes| {
         json!({
             "live_bytes": sizes.live_bytes, "history_bytes": sizes.history_bytes,
@@ -146,33 +264,38 @@ fn as_json(report: &SpaceResponse, prefix: &[u8], unseen: Option<&str>) -> Value
         })
     };
     let rows = |rows: &[NamedSizes], field: &str| -> Value {
-        let rows = rows.iter().map(named).map(|(name, own)| {
-            let mut row = sizes(own);
-            row[field] = name.into();
-            row
-        });
+        let rows = rows
+            .iter()
+            .map(|row| named(row, format))
+            .map(|(name, own)| {
+                let mut row = sizes(own);
+                row[field] = name.into();
+                row
+            });
         rows.collect()
     };
     json!({
+        "member": origin.member,
+        "nospace": origin.is_full,
         "revision": report.header.unwrap_or_default().revision,
         "database_bytes": report.database_bytes,
         "quota_bytes": (report.quota_bytes > 0).then_some(report.quota_bytes),
-        "prefix": escaped(prefix),
+        "prefix": format.key(prefix),
         "total": sizes(report.total.unwrap_or_default()),
         "prefixes": rows(&report.groups, "prefix"),
         "other": sizes(other(report)),
         "largest_keys": rows(&report.keys, "key"),
-        "not_included": unseen.as_slice(),
+        "not_included": origin.unseen.as_slice(),
     })
 }
 
-fn named(row: &NamedSizes) -> (String, Sizes) {
+fn named(row: &NamedSizes, format: KeyFormat) -> (String, Sizes) {
     let mark = if row.name.len() < NAME_BYTES_MAX {
         ""
     } else {
         "…"
     };
-    (escaped(&row.name) + mark, row.sizes.unwrap_or_default())
+    (format.key(&row.name) + mark, row.sizes.unwrap_or_default())
 }
 
 /// Returns the sizes of the groups that have no row.

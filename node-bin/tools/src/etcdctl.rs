@@ -95,6 +95,12 @@ impl Arguments {
         let words: Vec<Bytes> = words.map(|word| word.clone().into_vec().into()).collect();
         if !entry.arity.contains(&words.len()) {
             let usage = entry.arguments;
+            if entry.arity == (0..=1) {
+                return Err(Failure::arguments(format!(
+                    "{} takes at most one argument: {usage}",
+                    entry.name
+                )));
+            }
             let needs = if usage.is_empty() {
                 "no arguments"
             } else {

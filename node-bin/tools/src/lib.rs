@@ -22,6 +22,7 @@ mod etcdctl;
 mod etcdutl;
 mod message;
 mod migrate;
+mod names;
 mod output;
 mod password;
 mod progress;
@@ -69,6 +70,9 @@ enum ToolError {
     /// A database file is invalid or in use.
     #[error(transparent)]
     File(#[from] OfflineError),
+    /// Like `File`, with advice on what to do instead.
+    #[error("{0}")]
+    UnsuitableFile(String),
     /// A data directory cannot be restored.
     #[error(transparent)]
     Restore(#[from] RestoreError),

@@ -415,11 +415,12 @@ pub(crate) const COMMANDS: &[Entry] = &[
     entry("doctor", NONE, ALL, OfEtcdutl(Doctor::in_etcdctl, doctor),
         "Diagnoses problems in a cluster and suggests fixes, without changing anything", &[]),
     entry("du", ("[PREFIX]", 0..=1), &[Simple, Json, Table], wait!(du::du), "Shows which prefixes and keys fill the database", &[
-        number(Number::Limit, "20", "Maximum number of prefixes to show"),
+        number(Number::Limit, "10", "Maximum number of prefixes to show"),
+        switch(Switch::Prefix, "Has no effect, because the argument is always a prefix"),
     ]),
     entry("top", NONE, &[Simple, Json, Table], WithMembers(top::top), "Shows which clients load the cluster", &[
         text(Text::Last, "1m", "Period to report on, up to 15m"),
-        number(Number::Limit, "20", "Number of rows to show; anything with at least 2% of the load is always shown"),
+        number(Number::Limit, "20", "Number of rows to show; anything with at least 2% of the load is always named"),
         switch(Switch::Once, "Print one report instead of refreshing it in a terminal"),
     ]),
     entry("help", ("[COMMAND]", 0..=2), ALL, Alone(help), "Prints help for a command", &[]),

@@ -10,6 +10,7 @@ use std::{collections::BTreeSet, env, time::Duration};
 use console::Term;
 use futures_util::future::join_all;
 use kvstore::pb::nodebinpb::{LoadRequest, LoadResponse};
+use node_client::Error;
 use node_go::duration;
 use tokio::time::sleep;
 
@@ -23,6 +24,7 @@ use crate::{
     client::{SHORT, is_denied, is_unimplemented},
     columns::output_width,
     doctor::{Roster, RosterMember, reason},
+    names::KeyFormat,
     runtime,
 };
 
@@ -46,10 +48,13 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
         window_ms: window.as_millis() as u64,
     };
     let timeout = prepared.connection.limit().unwrap_or(SHORT);
+    let format = KeyFormat {
+        is_hex: prepared.given.is(Switch::Hex),
+    };
     runtime()?.block_on(async {
         prepared.discover().await?;
         let roster = Roster::find(&prepared.connection).await?;
-        let mut report = collect(&roster, request, timeout).await;
+        let mut report = collect(&roster, request, timeout, format).await;
         if report.loads.is_empty() {
             let unseen = report.unseen.join("\n  ");
             return Err(Failure::new(
@@ -76,22 +81,34 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
                 screen.replace('\n', "\n\x1b[K")
             ))?;
             sleep(REFRESH).await;
-            report = collect(&roster, request, timeout).await;
+            report = collect(&roster, request, timeout, format).await;
         }
     })
 }
 
-async fn collect(roster: &Roster, request: LoadRequest, timeout: Duration) -> Report {
+async fn collect(
+    roster: &Roster,
+    request: LoadRequest,
+    timeout: Duration,
+    format: KeyFormat,
+) -> Report {
     let asked = roster
         .members
         .iter()
-        .map(|member| ask(member, request, timeout));
+        .map(|member| ask(member, roster.logs_in, request, timeout));
     let responses = join_all(asked).await;
     let longest = responses.iter().flatten().map(|load| load.window_ms).max();
     let mut report = Report {
         window_ms: longest.unwrap_or(u64::MAX).clamp(1, request.window_ms),
+        format,
         ..Report::default()
     };
+    if report.window_ms < request.window_ms {
+        let age = report::period(report.window_ms);
+        report
+            .unseen
+            .push(format!("load from before the members started, {age} ago"));
+    }
     let mut known = BTreeSet::new();
     for (RosterMember { name, .. }, response) in roster.members.iter().zip(responses) {
         match response {
@@ -131,6 +148,7 @@ async fn collect(roster: &Roster, request: LoadRequest, timeout: Duration) -> Re
 /// Tries each of a member's URLs. The error explains why the first one failed, as a predicate about the member.
 async fn ask(
     member: &RosterMember,
+    logs_in: bool,
     request: LoadRequest,
     timeout: Duration,
 ) -> Result<LoadResponse, String> {
@@ -151,6 +169,9 @@ async fn ask(
             }
             Err(error) if is_denied(&error) => {
                 "advertises no URL that is safe for your credentials; add it to --endpoints".into()
+            }
+            Err(Error::Timeout(None)) if logs_in && *has_credentials => {
+                "timed out; a login with a password needs a leader".into()
             }
             Err(error) => format!("did not report: {}", reason(&error)),
         });

@@ -182,6 +182,10 @@ impl<'a> Observer<'a> {
                 ". Renew that certificate: the member's `--cert-file`, or `--cert` if the error is remote. With kubeadm, \
                      `kubeadm certs check-expiration` lists them"
             }
+            false if reasons.contains("unknown authority") => {
+                ". Pass the cluster's CA certificate in `--cacert`"
+            }
+            false if reasons.contains("tls:") => "",
             false if reasons.contains("no answer") || reasons.contains("deadline") => {
                 ". After starting, an etcd member serves no clients until it reaches a quorum. Check its log: a peer \
                  certificate may have expired"

@@ -11,6 +11,8 @@ pub(crate) struct Roster {
     pub members: Vec<RosterMember>,
     /// The endpoints that belong to another cluster.
     pub strangers: Vec<String>,
+    /// Whether the credentials are a user name and a password.
+    pub logs_in: bool,
 }
 
 pub(crate) struct RosterMember {
@@ -41,6 +43,7 @@ impl Roster {
         Ok(Roster {
             members: members.collect(),
             strangers: observer.strangers,
+            logs_in: connection.has_user(),
         })
     }
 }

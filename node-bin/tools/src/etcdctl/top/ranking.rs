@@ -2,12 +2,15 @@
 //!
 //! Invariants:
 //! - The rows and `other` add up to the total.
-//! - Every client and every prefix with at least 2 % of the total weight is named, whatever the row limit.
+//! - Every client, prefix and first directory with at least 2 % of the total weight is named, whatever the row limit.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use bytes::Bytes;
-use kvstore::pb::nodebinpb::{Counts, HeavyHitters, LoadResponse, LoadRow};
+use kvstore::{
+    grouping::first_level,
+    pb::nodebinpb::{Counts, HeavyHitters, LoadResponse, LoadRow},
+};
 
 /// The counts in a [`Ranking`] are fixed-point rates per second with this denominator, except for `watchers`.
 pub(super) const RATE_UNIT: u64 = 1_000_000;
@@ -21,15 +24,28 @@ pub(super) struct Label {
     pub prefix: Option<Bytes>,
 }
 
+impl Label {
+    /// Whether the load of `other` belongs to this client, prefix or directory.
+    fn covers(&self, other: &Label) -> bool {
+        match (&self.prefix, &other.prefix) {
+            (None, _) => self.client == other.client,
+            (Some(own), Some(prefix)) => own == prefix || **own == *first_level(prefix, 0),
+            (Some(_), None) => false,
+        }
+    }
+}
+
 pub(super) type Row = (Label, Counts);
 
+/// A combined row names a client, user, method or prefix that accounts for all but this fraction of its weight.
+const STRAY_DIVISOR: u64 = 20;
+
 pub(super) struct Ranking {
-    /// The heaviest sources, and the remaining load of heavy prefixes. Heaviest first.
+    /// The heaviest sources, and the remaining load of heavy clients, prefixes and directories. Heaviest first.
     pub rows: Vec<Row>,
-    pub other: Counts,
     pub total: Counts,
-    /// The totals of the heavy clients that `rows` does not account for. They overlap with `rows` and `other`.
-    pub clients: Vec<Row>,
+    /// The totals of the clients, prefixes and directories that may have 2 % of the weight.
+    heavy: Vec<Row>,
     /// The maximum weight that a source's row is missing.
     pub error: u64,
 }
@@ -37,7 +53,11 @@ pub(super) struct Ranking {
 impl Ranking {
     pub(super) fn new(loads: &[LoadResponse], window_ms: u64, limit: usize) -> Ranking {
         let mut total = Counts::default();
-        let [mut sources, mut prefixes, mut clients] = <[Merged; 3]>::default();
+        let [mut sources, mut clients, mut prefixes, mut directories] = <[Merged; 4]>::default();
+        let by_prefix = |row: LoadRow| Label {
+            prefix: Some(row.prefix),
+            ..Label::default()
+        };
         for load in loads {
             // A member rounds the window up to whole slots. One that started recently had no load before that.
             let period_ms = load.window_ms.max(window_ms);
@@ -48,29 +68,135 @@ impl Ranking {
                 method: Some(row.method),
                 prefix: Some(row.prefix),
             });
-            prefixes.add(&load.prefixes, period_ms, |row| Label {
-                prefix: Some(row.prefix),
-                ..Label::default()
-            });
             clients.add(&load.clients, period_ms, |row| Label {
                 client: Some(row.client),
                 ..Label::default()
             });
+            prefixes.add(&load.prefixes, period_ms, by_prefix);
+            directories.add(&load.directories, period_ms, by_prefix);
         }
-        let heavy = total.weight / 50;
-        let mut rows = sorted(sources.rates);
-        rows.truncate(limit.max(rows.partition_point(|(_, counts)| counts.weight >= heavy)));
-        let clients = clients.unexplained(&rows, heavy, |a, b| a.client == b.client);
-        let prefixes = prefixes.unexplained(&rows, heavy, |a, b| a.prefix == b.prefix);
-        rows.extend(prefixes.into_iter().map(|((label, _), rest)| (label, rest)));
+        // A directory's total includes the group of the same name.
+        prefixes
+            .rates
+            .retain(|label, _| !directories.rates.contains_key(label));
+        let threshold = total.weight / 50;
+        let heavy = [clients, prefixes, directories]
+            .map(|sketch| sketch.at_least(threshold))
+            .concat();
         Ranking {
-            other: rows.iter().fold(total, |rest, (_, counts)| rest - *counts),
-            rows: sorted(rows),
+            rows: choose_rows(sorted(sources.rates), &heavy, total, threshold, limit),
             total,
-            clients: sorted(clients.into_iter().map(|(row, _)| row)),
+            heavy,
             error: sources.error,
         }
     }
+
+    /// The load that has no row.
+    pub(super) fn other(&self) -> Counts {
+        self.total - sum(&self.rows)
+    }
+
+    /// The heavy clients and prefixes that no row names, because their load is part of other rows.
+    pub(super) fn unnamed(&self) -> Vec<Row> {
+        let is_unnamed = |(label, _): &&Row| !self.rows.iter().any(|row| label.covers(&row.0));
+        sorted(self.heavy.iter().filter(is_unnamed).cloned())
+    }
+}
+
+/// Lists the heaviest sources, and then lets each `heavy` entry in turn claim its part of the remaining load.
+///
+/// That load consists of unlisted sources, whose owners are known, and of sources that the sketches evicted. For those,
+/// only each entry's amount is known, but not how a client's amount overlaps with a prefix's.
+fn choose_rows(
+    mut listed: Vec<Row>,
+    heavy: &[Row],
+    total: Counts,
+    threshold: u64,
+    limit: usize,
+) -> Vec<Row> {
+    let all_evicted = total - sum(&listed);
+    let evicted: Vec<Row> = heavy
+        .iter()
+        .map(|(label, counts)| (label.clone(), *counts - covered(label, &listed)))
+        .collect();
+    let large = listed.partition_point(|(_, counts)| counts.weight >= threshold);
+    let mut unlisted = listed.split_off(limit.clamp(large, listed.len()));
+    let mut small = listed.split_off(large);
+    let mut claims: Vec<Row> = Vec::new();
+    for (label, own) in &evicted {
+        let (wanted, left) = (*own - covered(label, &claims), all_evicted - sum(&claims));
+        // Subtraction saturates, so this is the minimum of each field.
+        let claimed = wanted - (wanted - left);
+        let rest = claimed.weight + covered(label, &unlisted).weight;
+        if rest <= threshold / 2 {
+            continue;
+        }
+        let mut parts: Vec<Row> = unlisted
+            .extract_if(.., |row| label.covers(&row.0))
+            .collect();
+        // Small rows that show only a minority of this load would just lower its rank.
+        if rest >= covered(label, &small).weight {
+            parts.extend(small.extract_if(.., |row| label.covers(&row.0)));
+        }
+        let mut counts = sum(&parts);
+        counts += claimed;
+
+        let most = counts.weight - counts.weight / STRAY_DIVISOR;
+        let mut label = label.clone();
+        for (other, others) in &evicted {
+            let overlap_min = (claimed - (all_evicted - *others)).weight;
+            if overlap_min + covered(other, &parts).weight >= most {
+                label.client = label.client.or_else(|| other.client.clone());
+                label.prefix = label.prefix.or_else(|| other.prefix.clone());
+            }
+        }
+        label.client = label
+            .client
+            .or_else(|| dominant(&parts, most, |part| &part.client));
+        label.prefix = label
+            .prefix
+            .or_else(|| dominant(&parts, most, |part| &part.prefix));
+        label.user = dominant(&parts, most, |part| &part.user);
+        label.method = dominant(&parts, most, |part| &part.method);
+        claims.push((label.clone(), claimed));
+        listed.push((label, counts));
+    }
+    listed.extend(
+        small
+            .into_iter()
+            .chain(unlisted)
+            .take(limit.saturating_sub(large)),
+    );
+    let mut rows = BTreeMap::<Label, Counts>::new();
+    for (label, counts) in listed {
+        *rows.entry(label).or_default() += counts;
+    }
+    sorted(rows)
+}
+
+/// Returns the value of a column whose rows together have at least `weight`.
+fn dominant<T: Clone + Ord>(
+    rows: &[Row],
+    weight: u64,
+    column: fn(&Label) -> &Option<T>,
+) -> Option<T> {
+    let mut sums = BTreeMap::<_, u64>::new();
+    for (label, counts) in rows {
+        *sums.entry(column(label)).or_default() += counts.weight;
+    }
+    sums.into_iter().find(|(_, sum)| *sum >= weight)?.0.clone()
+}
+
+fn covered(label: &Label, rows: &[Row]) -> Counts {
+    sum(rows.iter().filter(|row| label.covers(&row.0)))
+}
+
+fn sum<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Counts {
+    let mut sum = Counts::default();
+    for (_, counts) in rows {
+        sum += *counts;
+    }
+    sum
 }
 
 /// One sketch, summed over all members.
@@ -90,22 +216,11 @@ impl Merged {
         }
     }
 
-    /// Returns the entries that may weigh `heavy` or more, unless the `listed` rows that match them leave only a small
-    /// remainder. Each entry comes with its remainder.
-    fn unexplained(
-        self,
-        listed: &[Row],
-        heavy: u64,
-        matches: fn(&Label, &Label) -> bool,
-    ) -> Vec<(Row, Counts)> {
-        let entries = self.rates.into_iter().filter_map(|(label, counts)| {
-            let own = listed.iter().filter(|(other, _)| matches(&label, other));
-            let rest = own.fold(counts, |rest, (_, counts)| rest - *counts);
-            let is_heavy = counts.weight.saturating_add(self.error) >= heavy;
-            (is_heavy && (rest == counts || rest.weight >= heavy / 2))
-                .then_some(((label, counts), rest))
-        });
-        entries.collect()
+    /// Returns the entries that may have this weight or more, heaviest first.
+    fn at_least(mut self, weight: u64) -> Vec<Row> {
+        self.rates
+            .retain(|_, counts| counts.weight.saturating_add(self.error) >= weight);
+        sorted(self.rates)
     }
 }
 
@@ -193,9 +308,10 @@ mod tests {
             let loads: Vec<_> = members.iter().map(|requests| response(requests, divisor)).collect();
             let ranking = Ranking::new(&loads, 7000, limit);
             let listed: u64 = ranking.rows.iter().map(|(_, counts)| counts.weight).sum();
-            prop_assert_eq!(listed + ranking.other.weight, ranking.total.weight);
+            prop_assert_eq!(listed + ranking.other().weight, ranking.total.weight);
 
-            let labels = || ranking.rows.iter().chain(&ranking.clients).map(|(label, _)| label);
+            let unnamed = ranking.unnamed();
+            let labels = || ranking.rows.iter().chain(&unnamed).map(|(label, _)| label);
             let heavy = |key_of| {
                 let sums = sums(&members.concat(), key_of).into_iter();
                 sums.filter(|(_, weight)| rate(*weight, 7000) * 50 >= ranking.total.weight)
@@ -206,6 +322,30 @@ mod tests {
             for ((_, prefix), _) in heavy(|(_, prefix)| (0, prefix)) {
                 prop_assert!(labels().any(|label| label.prefix.as_deref() == Some(&[prefix])));
             }
+        }
+    }
+
+    #[test]
+    fn a_client_with_many_prefixes_and_a_prefix_with_many_clients_are_both_ranked() {
+        let mut requests = vec![((1, 1), 500)];
+        requests.extend((10..210).flat_map(|n| [((9, n), 10), ((n, 9), 5)]));
+        for divisor in [200, u64::MAX] {
+            let rows = Ranking::new(&[response(&requests, divisor)], 1000, 20).rows;
+            let found: Vec<_> = rows
+                .iter()
+                .map(|(label, _)| {
+                    (
+                        label.client.as_deref(),
+                        label.prefix.as_ref().map(|prefix| prefix[0]),
+                    )
+                })
+                .collect();
+            assert_eq!(
+                found,
+                [(Some("9"), None), (None, Some(9)), (Some("1"), Some(1))]
+            );
+            // The method is known only if the sources were not evicted.
+            assert_eq!(rows[0].0.method.is_some(), divisor == u64::MAX);
         }
     }
 

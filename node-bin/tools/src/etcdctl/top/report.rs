@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::ranking::{Label, RATE_UNIT, Ranking, Row};
 use crate::{
-    columns::{escaped, paragraph, shortened, table},
+    columns::{paragraph, shortened, table},
+    names::{KeyFormat, escaped},
     output::bytes,
 };
 
@@ -22,10 +23,13 @@ const USER: usize = 6;
 const USER_WIDTH_DIVISOR: usize = 6;
 /// A smaller error, as a share of the total load, is not mentioned in the text.
 const ERROR_SHARE_MIN: f64 = 0.001;
+/// Maximum number of heavy clients and prefixes that the live view names below the table.
+const SCREEN_NAMES_MAX: usize = 3;
 
 /// The members' responses.
 #[derive(Default)]
 pub(super) struct Report {
+    pub format: KeyFormat,
     pub window_ms: u64,
     pub loads: Vec<LoadResponse>,
     /// The names of the members that responded.
@@ -36,31 +40,44 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn text(&self, limit: usize, width: usize) -> String {
-        self.table_and_notes(limit, width).concat()
+        self.render(
+            &Ranking::new(&self.loads, self.window_ms, limit),
+            width,
+            usize::MAX,
+        )
     }
 
-    /// Like [`text`](Self::text), but drops the lightest rows until the text and the cursor fit into `height` lines.
+    /// Like [`text`](Self::text), but moves the lightest rows to `(other)` until the text and the cursor fit into `height`
+    /// lines.
     pub(super) fn screen(&self, limit: usize, width: usize, height: usize) -> String {
-        let mut texts = (1..=limit.min(height))
-            .rev()
-            .map(|limit| self.text(limit, width));
-        texts
-            .find(|text| text.lines().count() < height)
-            .unwrap_or_else(|| {
-                let [table, notes] = self.table_and_notes(1, width);
-                let notes =
-                    paragraph("More rows do not fit; use --once to see them.", width) + &notes;
-                let room = height.saturating_sub(notes.lines().count() + 1);
-                table
-                    .split_inclusive('\n')
-                    .take(room)
-                    .chain([&*notes])
-                    .collect()
-            })
+        let mut ranking = Ranking::new(&self.loads, self.window_ms, limit.min(height));
+        loop {
+            let text = self.render(&ranking, width, SCREEN_NAMES_MAX);
+            if text.lines().count() < height || ranking.rows.len() <= 1 {
+                return text;
+            }
+            ranking.rows.pop();
+        }
     }
 
-    fn table_and_notes(&self, limit: usize, width: usize) -> [String; 2] {
-        let ranking = Ranking::new(&self.loads, self.window_ms, limit);
+    /// Returns the text in the client, user, method and prefix columns.
+    fn cells(&self, label: &Label) -> [String; 4] {
+        let mut names = names(label, self.format);
+        names[3] = label.prefix.as_deref().map(|prefix| match prefix {
+            [] if label.method.is_none() => "(no key)".into(),
+            [] => String::new(),
+            // A range over the whole keyspace starts at this key, but some binary keys are in the same group.
+            [0] => r"(all keys, or \x00*)".into(),
+            _ => self.format.prefix(prefix),
+        });
+        names.map(|name| match name {
+            None => "*".into(),
+            Some(name) if name.is_empty() => "-".into(),
+            Some(name) => name,
+        })
+    }
+
+    fn render(&self, ranking: &Ranking, width: usize, names_max: usize) -> String {
         let (count, period) = (self.members.len(), period(self.window_ms));
         let plural = if count == 1 { "" } else { "s" };
         let headline = format!(
@@ -71,17 +88,13 @@ impl Report {
         let mut rows = vec![HEADINGS.map(String::from).to_vec()];
         for (label, counts) in &ranking.rows {
             let mut row = numbers(*counts).to_vec();
-            row.extend(names(label).map(|name| match name {
-                None => "*".into(),
-                Some(name) if name.is_empty() => "-".into(),
-                Some(name) => name,
-            }));
+            row.extend(self.cells(label));
             row[USER] = shortened(&row[USER], width / USER_WIDTH_DIVISOR);
             rows.push(row);
         }
-        if ranking.other.weight > 0 {
+        if ranking.other().weight > 0 {
             let names = ["(other)", "", "", ""].map(String::from);
-            rows.push(numbers(ranking.other).into_iter().chain(names).collect());
+            rows.push(numbers(ranking.other()).into_iter().chain(names).collect());
         }
         for column in [USER, WATCHERS] {
             if width < usize::MAX
@@ -99,27 +112,49 @@ impl Report {
             .take_while(|heading| *heading != "CLIENT")
             .count();
         let mut text = paragraph(&headline, width) + &table(&rows, numeric, width);
-        for (label, counts) in &ranking.clients {
-            let client = escaped(label.client.as_deref().unwrap_or_default());
-            text += &paragraph(&format!("Total for {client}: {}", in_words(*counts)), width);
+        for note in self.notes(ranking, names_max) {
+            text += &paragraph(&note, width);
         }
+        text
+    }
 
-        let mut notes: Vec<_> = self
-            .unseen
-            .iter()
-            .map(|unseen| format!("Not included: {unseen}."))
-            .collect();
+    fn notes(&self, ranking: &Ranking, names_max: usize) -> Vec<String> {
+        let (mut notes, unnamed) = (Vec::new(), ranking.unnamed());
+        if !unnamed.is_empty() {
+            let names = unnamed.iter().take(names_max).map(|(label, counts)| {
+                let [client, _, _, prefix] = self.cells(label);
+                let name = if label.client.is_some() {
+                    client
+                } else {
+                    prefix
+                };
+                format!(
+                    "{name} {:.0}%",
+                    share(counts.weight, ranking.total.weight) * 100.0
+                )
+            });
+            let mut names: Vec<_> = names.collect();
+            if unnamed.len() > names_max {
+                names.push(format!(
+                    "and {} more (see --once)",
+                    unnamed.len() - names_max
+                ));
+            }
+            notes.push(format!("Included above: {}.", names.join(", ")));
+        }
+        notes.extend(
+            self.unseen
+                .iter()
+                .map(|unseen| format!("Not included: {unseen}.")),
+        );
         let error = share(ranking.error, ranking.total.weight);
         if error >= ERROR_SHARE_MIN {
             let percent = (error * 1000.0).ceil() / 10.0;
             notes.push(format!(
-                "Rows are estimates; each may be missing up to {percent}% of the total load."
+                "Rows may be low by {percent}% of the total load; combined rows may be high or low."
             ));
         }
-        [
-            text,
-            notes.iter().map(|note| paragraph(note, width)).collect(),
-        ]
+        notes
     }
 
     pub(super) fn json(&self, limit: usize) -> Value {
@@ -138,7 +173,7 @@ impl Report {
             let mut row = rates(*counts);
             for (field, name) in ["client", "user", "method", "prefix"]
                 .into_iter()
-                .zip(names(label))
+                .zip(names(label, self.format))
             {
                 row[field] = name.into();
             }
@@ -149,8 +184,8 @@ impl Report {
             "members": self.members,
             "total": rates(ranking.total),
             "rows": ranking.rows.iter().map(row).collect::<Value>(),
-            "other": rates(ranking.other),
-            "client_totals": ranking.clients.iter().map(row).collect::<Value>(),
+            "other": rates(ranking.other()),
+            "included_above": ranking.unnamed().iter().map(row).collect::<Value>(),
             "error_share": share(ranking.error, ranking.total.weight),
             "not_included": self.unseen,
         })
@@ -162,12 +197,12 @@ pub(super) fn period(ms: u64) -> String {
     duration::format(Duration::from_secs(ms.div_ceil(1000))).replace("m0s", "m")
 }
 
-fn names(label: &Label) -> [Option<String>; 4] {
+fn names(label: &Label, format: KeyFormat) -> [Option<String>; 4] {
     [
         label.client.as_ref().map(escaped),
         label.user.as_ref().map(escaped),
         label.method.as_ref().map(escaped),
-        label.prefix.as_ref().map(escaped),
+        label.prefix.as_ref().map(|prefix| format.key(prefix)),
     ]
 }
 
@@ -194,7 +229,12 @@ fn numbers(counts: Counts) -> [String; 5] {
 
 fn in_words(counts: Counts) -> String {
     let [requests, received, sent, failed, _] = numbers(counts);
-    format!("{requests} req/s, {received}/s in, {sent}/s out, {failed} failed")
+    let watchers = match counts.watchers {
+        0 => String::new(),
+        1 => ", 1 watcher".into(),
+        count => format!(", {count} watchers"),
+    };
+    format!("{requests} req/s, {received}/s in, {sent}/s out, {failed} failed{watchers}")
 }
 
 fn per_second(rate: u64) -> f64 {
@@ -221,10 +261,12 @@ mod tests {
         };
         let rows = (1..=30).map(|n| LoadRow {
             client: format!("10.0.0.{n}"),
+            prefix: "/long".repeat(12).into(),
             counts: weighing(n),
             ..LoadRow::default()
         });
         let report = Report {
+            format: KeyFormat::default(),
             window_ms: 1000,
             loads: vec![LoadResponse {
                 total: weighing(465),
@@ -237,11 +279,15 @@ mod tests {
             members: vec!["n1".into()],
             unseen: vec!["clients of n2".into()],
         };
-        for (height, hint) in [(10, "--once"), (30, "(other)")] {
+        for height in [10, 11, 24] {
             let screen = report.screen(30, 80, height);
-            assert_eq!(screen.lines().count(), height - 1);
+            assert!((height - 2..height).contains(&screen.lines().count()));
+            assert_eq!(
+                screen.matches("10.0.0.").count(),
+                screen.matches("/long*").count()
+            );
             assert!(
-                screen.contains("10.0.0.30") && screen.contains(hint),
+                screen.contains("10.0.0.30") && screen.contains("(other)"),
                 "{screen}"
             );
             assert!(
