@@ -25,6 +25,11 @@
 {{ include "node-bin.scheme" $root.Values.tls.peer }}://{{ last . }}.{{ include "node-bin.podDomain" $root }}:2380
 {{- end }}
 
+{{/* The Secret that cert-manager fills for a port. "client" would suggest that it is for applications. Takes (list $ PORT). */}}
+{{- define "node-bin.issuedSecret" -}}
+{{ include "node-bin.name" (first .) }}-{{ last . | replace "client" "server" }}-tls
+{{- end }}
+
 {{- define "node-bin.image" -}}
 {{- with .Values.image -}}
 {{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}

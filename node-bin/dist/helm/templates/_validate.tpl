@@ -25,9 +25,14 @@
 {{- range include "node-bin.flags" . | fromYamlArray -}}
   {{- $reserved = append $reserved (splitList "=" . | first) -}}
 {{- end -}}
+{{- range .Values.extraEnv -}}
+  {{- if and (hasPrefix "ETCD_" .name) (has (trimPrefix "ETCD_" .name | lower | replace "_" "-" | print "--") $reserved) -}}
+    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraEnv, and see values.yaml for the supported settings. After a quorum loss, see Troubleshoot in the chart's guide" .name) -}}
+  {{- end -}}
+{{- end -}}
 {{- range .Values.extraArgs -}}
   {{- if has (splitList "=" . | first) $reserved -}}
-    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraArgs, and see values.yaml for the supported settings" .) -}}
+    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraArgs, and see values.yaml for the supported settings. After a quorum loss, see Troubleshoot in the chart's guide" .) -}}
   {{- end -}}
 {{- end -}}
 

@@ -7,7 +7,7 @@ kind: Certificate
 metadata:
   {{- include "node-bin.metadata" (dict "root" $ "suffix" $port) | nindent 2 }}
 spec:
-  secretName: {{ $name }}-{{ $port }}-tls
+  secretName: {{ include "node-bin.issuedSecret" (list $ $port) }}
   issuerRef:
     {{- toYaml $tls.certManager.issuerRef | nindent 4 }}
   # No common name, because the server would treat it as a user name.

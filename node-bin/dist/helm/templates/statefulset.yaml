@@ -5,7 +5,7 @@
 {{- $tlsSecrets := dict -}}
 {{- range $port, $tls := .Values.tls -}}
   {{- if eq (include "node-bin.scheme" $tls) "https" -}}
-    {{- $_ := set $tlsSecrets $port ($tls.existingSecret | default (printf "%s-%s-tls" $name $port)) -}}
+    {{- $_ := set $tlsSecrets $port ($tls.existingSecret | default (include "node-bin.issuedSecret" (list $ $port))) -}}
   {{- end -}}
 {{- end -}}
 apiVersion: apps/v1

@@ -32,7 +32,7 @@ const VALID: [(&str, &str); 4] = [
     ),
 ];
 /// Invalid values, and what the error must mention.
-const INVALID: [(&str, &str); 11] = [
+const INVALID: [(&str, &str); 12] = [
     ("replicas: 0", "replicas"),
     ("replicaCount: 3", "replicaCount"),
     ("allowBootstrap: 'false'", "allowBootstrap"),
@@ -49,6 +49,7 @@ const INVALID: [(&str, &str); 11] = [
     ("backup: {url: 's3://bucket'}", "backup.recipients"),
     ("backup: {recipients: [none]}", "backup.url"),
     ("extraArgs: [--data-dir=/tmp]", "extraArgs"),
+    ("extraEnv: [{name: ETCD_FORCE_NEW_CLUSTER}]", "extraEnv"),
     ("extraArgs: [--force-new-cluster]", "extraArgs"),
 ];
 /// Template text that would bring in a script, or make `helm template` differ from `helm install`.
