@@ -98,6 +98,7 @@ pub async fn live(
     let healer = Healer::new(&config, || network().connector)?.map(Arc::new);
     if healer.is_none() {
         healing::check_none_unfinished(&config)?;
+        healing::check_forced_start(&config, || network().connector).await?;
     }
     let members_file = (healer.as_ref())
         .and_then(|healer| MembersFile::new(healer, node_tools::restore_for_server));

@@ -279,7 +279,7 @@ fn what_cannot_be_read_is_not_fine() {
     let judged: Vec<_> = check_ids().filter(is_judged).collect();
     assert_eq!(
         judged.join(" "),
-        "split healing unstarted certificate clock open learner even"
+        "split healing members-file unstarted certificate clock open learner even"
     );
 }
 

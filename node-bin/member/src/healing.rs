@@ -46,7 +46,7 @@ use self::{
 };
 pub use self::{
     error::HealError,
-    members_file::{MembersFile, RestoreSnapshot},
+    members_file::{MembersFile, RestoreSnapshot, check_forced_start},
     watch::{awaits_admission, awaits_promotion, outvoted},
 };
 use crate::peer_port::PeerSecurity;
@@ -130,11 +130,6 @@ impl Healer {
         config: &Config,
         network: impl FnOnce() -> Arc<dyn Connector>,
     ) -> Result<Option<Healer>, HealError> {
-        if config.force_new_cluster && config.has_members_file() {
-            tracing::warn!(
-                "members file: the list is ignored until this member is restarted without --force-new-cluster"
-            );
-        }
         let Some(settings) = config.healing.clone().filter(|_| !config.force_new_cluster) else {
             return Ok(None);
         };

@@ -238,20 +238,31 @@ fn a_member_that_finds_another_cluster_stays_unready_and_names_both() {
     stranger.terminate();
     n0.until(SERVING);
 
-    // Once its cluster outnumbers the other, a member restarts normally.
+    // A stray member that is itself held back does not keep the larger cluster from restarting.
     machines.list(&[0, 1, 2]);
-    let _n2 = machines.start([2]);
-    waits_for(&machines.spawn(1), "two clusters");
-    let _stranger = MemberProcess::serving(machines.without_file(1), machines.ports[1]);
+    let [mut n2] = machines.start([2]);
+    let stray = machines.spawn(1);
+    waits_for(&stray, "two clusters");
     n0.terminate();
-    machines.start([0]);
+    [n0] = machines.start([0]);
+
+    // One that is already serving does.
+    n0.terminate();
+    n2.terminate();
+    stray.wait_healthy();
+    for member in &[0, 2].map(|at| machines.spawn(at)) {
+        waits_for(member, &both);
+    }
 }
 
 #[test]
 fn a_member_that_was_dropped_by_force_keeps_its_data_until_an_operator_decides() {
     let mut machines = Machines::listing(&[0, 1]);
-    drop(machines.start([0, 1]));
+    let [n0, n1] = machines.start([0, 1]);
+    drop(n0);
     machines.flags.push("--force-new-cluster".into());
+    assert!(format!("{:?}", machines.spawn(0).end()).contains("would split the cluster"));
+    drop(n1);
     machines.start([0])[0].terminate();
     machines.flags.pop();
     let [n0] = machines.start([0]);

@@ -55,7 +55,9 @@ fn explain(reason: &str, name: &str) -> (String, &'static str) {
             "Keep at least one current member in the list until the new members vote.",
         ),
         "url_changed" => (
-            format!("The list and the cluster disagree about the peer URL of {name}."),
+            format!(
+                "The name and peer URL of {name} in the list do not belong together in the cluster."
+            ),
             "Compare the list with `etcdctl member list`. Correct the list, or run `etcdctl member update`.",
         ),
         "unsupported" => (

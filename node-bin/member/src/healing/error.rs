@@ -107,4 +107,11 @@ pub enum HealError {
     )]
     #[doc(hidden)]
     Dropped(MemberId),
+    /// `--force-new-cluster` was set while another listed member was running.
+    #[error(
+        "--force-new-cluster would split the cluster, because the listed member at {0} is running. Stop all other \
+         members first, and set the flag on only one"
+    )]
+    #[doc(hidden)]
+    OthersRunning(String),
 }

@@ -40,8 +40,8 @@ use node_go::http::{JSON, build_response};
 use node_host::listen::PeerListener;
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
 use tokio::time::sleep;
-use transport_core::MemberId;
 
+pub use self::admission::check_forced_start;
 use self::{
     list::ListFile,
     reconcile::Reconciler,
@@ -196,9 +196,7 @@ impl MembersFile {
     /// again. A rejected Raft request alone proves nothing, because a proxy can also respond with status 403.
     pub async fn confirm_removal(&self, member: &RunningMember) -> Result<(), HealError> {
         let (survey, cluster) = (self.survey(member).await, member.ids.cluster_id);
-        if let Some(forced) = survey.running_in(cluster).find(|it| it.has_dropped_asker) {
-            return Err(HealError::Dropped(MemberId(forced.id)));
-        }
+        survey.check_not_dropped(cluster)?;
         let is_confirmed =
             member.reader.is_removed(member.id()) || survey.confirms_removal(cluster);
         self.is_removed.store(is_confirmed, Relaxed);

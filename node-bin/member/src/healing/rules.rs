@@ -6,7 +6,7 @@ use transport_core::{ClusterId, MemberId};
 use super::{HealError, plan::Plan};
 
 /// Advice for the operator in case the other members do not come back.
-pub(super) const WITHOUT_OTHERS: &str = "stop this service. Start the member with the newest data once with \
+const WITHOUT_OTHERS: &str = "stop this service. Start the member with the newest data once with \
     --force-new-cluster; if there is none, restore a backup, or make one with `etcdutl repair`";
 
 /// Why a request to another member failed. Authentication failures sort last.

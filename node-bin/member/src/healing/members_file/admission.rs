@@ -1,20 +1,57 @@
-//! The checks that a member passes after each start, before it publishes its client URLs and becomes ready.
+//! The checks that a starting member passes before it publishes its client URLs and becomes ready.
 
-use node_config::healing::{MembersFileConfig, ReadinessGate};
+use std::sync::Arc;
+
+use node_config::{
+    Config,
+    healing::{MembersFileConfig, ReadinessGate},
+};
 use tokio::time::sleep;
+use transport_core::MemberId;
+use transport_http::{client::Client, net::Connector};
 
 use super::{
     list::{ListFile, MemberList},
-    report::Survey,
+    report::{Response, Survey},
     root_user,
 };
 use crate::{
-    healing::{RETRY, rules::has_started},
+    healing::{HealError, RETRY, rules::has_started},
+    peer_port::PeerSecurity,
+    peers::peer_client::PeerClient,
     server::RunningMember,
 };
 
 pub(super) fn has_published(member: &RunningMember) -> bool {
     (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
+}
+
+/// Rejects `--force-new-cluster` while another listed member is running. Members tend to share their configuration, and
+/// with that flag each of them would become a cluster of its own.
+#[doc(hidden)]
+pub async fn check_forced_start(
+    config: &Config,
+    network: impl FnOnce() -> Arc<dyn Connector>,
+) -> Result<(), HealError> {
+    let settings = (config.healing.as_ref()).and_then(|healing| healing.members_file.as_ref());
+    let Some(settings) = settings.filter(|_| config.force_new_cluster) else {
+        return Ok(());
+    };
+    tracing::warn!(
+        "members file: the list is ignored until this member is restarted without --force-new-cluster"
+    );
+    let list = ListFile::new(settings.path.clone(), 1).read().await;
+    let listed = list.iter().flat_map(|list| &list.0);
+    let others = listed.filter(|listed| listed.name != config.name);
+    let urls = others.flat_map(|listed| listed.urls.clone()).collect();
+    let (mut survey, within) = (Survey::default(), config.peer_dial_timeout());
+    let security = PeerSecurity::load(config, &Default::default(), network())?;
+    let peers = PeerClient::new(Client::over(security.connector(), within), None);
+    survey.ask(&peers, urls, MemberId::default(), within).await;
+    match survey.0.into_iter().find(|(_, it)| it.cluster().is_some()) {
+        Some((url, _)) => Err(HealError::OthersRunning(url)),
+        None => Ok(()),
+    }
 }
 
 /// Waits until the member may serve clients, and then opens its readiness gate.
@@ -42,10 +79,11 @@ async fn check(
     // A broken file or a silent peer must not keep an intact member out of service.
     if let Ok(list) = file.loaded().await {
         let survey = Survey::by_member(member, Some(&list)).await;
-        if let Some(conflict) = survey.other_cluster(&list, member.ids.cluster_id)
-            && !is_established(member, &list, &survey)
-        {
-            return Err(conflict);
+        if let Some(conflict) = survey.other_cluster(&list, member.ids.cluster_id) {
+            if !takes_precedence(member, &list, &survey) {
+                return Err(conflict);
+            }
+            tracing::warn!("members file: {conflict}");
         }
     }
     match &settings.root_password_file {
@@ -54,15 +92,14 @@ async fn check(
     }
 }
 
-/// Whether the member has served before, and its cluster has more of the listed members than all others together. One
-/// stray volume then cannot keep a working cluster from restarting, while the member on that volume stays unready.
-fn is_established(member: &RunningMember, list: &MemberList, survey: &Survey) -> bool {
-    let (foreign, rest): (Vec<_>, Vec<_>) = list.0.iter().partition(|listed| {
-        (survey.at(&listed.urls).cluster()).is_some_and(|id| id != member.ids.cluster_id)
-    });
-    let members = member.reader.members();
-    let own = rest
-        .iter()
-        .filter(|listed| members.iter().any(|it| listed.matches(it)));
-    has_published(member) && own.count() > foreign.len()
+/// Whether a member that has served before may start although another cluster is listed, so that one stray volume
+/// cannot keep a working cluster from restarting. The other cluster's members must be held back by this same check, and
+/// must be fewer, so that they cannot reach the same conclusion.
+fn takes_precedence(member: &RunningMember, list: &MemberList, survey: &Survey) -> bool {
+    let responses = list.0.iter().map(|listed| survey.at(&listed.urls));
+    let (peers, foreign): (Vec<_>, Vec<_>) = responses
+        .filter(|response| response.cluster().is_some())
+        .partition(|response| response.cluster() == Some(member.ids.cluster_id));
+    let is_held_back = |response: &&Response| response.running().is_some_and(|it| !it.is_admitted);
+    has_published(member) && foreign.iter().all(is_held_back) && 1 + peers.len() > foreign.len()
 }

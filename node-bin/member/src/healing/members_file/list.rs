@@ -69,7 +69,7 @@ impl MemberList {
             for entry in entries.map(str::trim).filter(|entry| !entry.is_empty()) {
                 let (name, url) = parse_entry(entry).ok_or_else(|| {
                     format!(
-                        "line {number} has an entry that is not of the form name=http://host:port"
+                        "line {number} has an entry that is not of the form name=http://host:port, without a trailing slash"
                     )
                 })?;
                 if !seen.insert(url.clone()) {
@@ -117,7 +117,9 @@ impl fmt::Display for MemberList {
 }
 
 fn parse_entry(entry: &str) -> Option<(&str, String)> {
-    let (name, url) = entry.split_once('=')?;
+    let (name, url) = entry
+        .split_once('=')
+        .filter(|_| !entry.contains(char::REPLACEMENT_CHARACTER))?;
     let (name, url) = (name.trim(), url.trim().parse::<Url>().ok()?.to_string());
     let is_name = !name.is_empty() && !name.contains(char::is_control);
     (is_name && PeerUrl::parse(&url).is_ok()).then_some((name, url))
@@ -173,7 +175,7 @@ impl ListFile {
         }
     }
 
-    async fn read(&self) -> Loaded {
+    pub(super) async fn read(&self) -> Loaded {
         let mut reading = pin!(read_file(&self.path, FILE_BYTES_MAX));
         let read = match timeout(READ_TIMEOUT, &mut reading).await {
             Ok(read) => read,
@@ -184,8 +186,12 @@ impl ListFile {
             }
         };
         let bytes = read.map_err(|error| self.unusable(error))?;
-        let text = str::from_utf8(&bytes).map_err(|_| self.unusable("it is not UTF-8 text"))?;
-        let list = MemberList::parse(text).map_err(|error| self.unusable(error))?;
+        if bytes.contains(&0) {
+            return Err(self.unusable("it is not UTF-8 text"));
+        }
+        // Another encoding does no harm in a comment, and is rejected in an entry.
+        let list = MemberList::parse(&String::from_utf8_lossy(&bytes))
+            .map_err(|error| self.unusable(error))?;
         Ok(Arc::new(list))
     }
 

@@ -22,7 +22,7 @@ use super::list::MemberList;
 use crate::{
     backend::ServerBackend,
     bootstrap::{forced, join},
-    healing::rules::has_started,
+    healing::{HealError, awaits_admission, rules::has_started},
     peers::{
         endpoints::REPORT,
         peer_client::{HttpGet, PeerClient},
@@ -76,6 +76,8 @@ pub(super) struct MemberState {
     pub leader: Option<u64>,
     /// Whether the member has no local fault, such as a full disk or a corrupt database.
     pub is_healthy: bool,
+    /// Whether it has passed the checks after its start, and may be serving clients.
+    pub is_admitted: bool,
     /// Whether it is a learner that has caught up and compared its hash.
     pub is_verified: bool,
     /// Whether its log has no entries from an elected leader.
@@ -120,6 +122,7 @@ impl Report {
             id: member.id().0,
             leader: status.leader.map(|id| id.0),
             is_healthy: member.trouble().is_none(),
+            is_admitted: awaits_admission(member).is_none(),
             is_verified,
             // The entries that add the initial members have term 1.
             is_pristine: member.node.last_term() == u64::from(!members.is_empty())
@@ -231,6 +234,12 @@ impl Survey {
     pub(super) fn confirms_removal(&self, cluster: ClusterId) -> bool {
         self.running_in(cluster)
             .any(|state| state.has_removed_asker)
+    }
+
+    /// Fails if a member has removed the asker with `--force-new-cluster`.
+    pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
+        let forced = self.running_in(cluster).find(|it| it.has_dropped_asker);
+        forced.map_or(Ok(()), |it| Err(HealError::Dropped(MemberId(it.id))))
     }
 
     /// Describes a listed member that belongs to a cluster other than `own`, if there is one.

@@ -50,7 +50,8 @@ pub(super) async fn ensure(
     let failed = |error: MemberError| format!("cannot enable authentication yet: {error}");
     let is_new = || !member.reader.members().iter().any(has_started);
     if is_new() {
-        member.linearizable().await.map_err(failed)?;
+        let read = member.try_linearizable().await;
+        read.map_err(|error| failed(error.into()))?;
     }
     let term = member.node.status().term;
     // Read in this order, because a member publishes only after authentication has been enabled.
@@ -69,10 +70,7 @@ pub(super) async fn ensure(
         return ignored("the cluster is not new");
     }
     let password = read_password(path).await?;
-    // In a store that started empty, any user is from this setup, even if an earlier leader had another password.
-    if (is_restored || member.reader.revision() > 1)
-        && (has_restored_users(member, &auth, &password).await).map_err(failed)?
-    {
+    if (has_restored_users(member, &auth, &password, is_restored).await).map_err(failed)? {
         return ignored("the restored data already has users");
     }
     if !member.is_leader() {
@@ -86,6 +84,7 @@ async fn has_restored_users(
     member: &RunningMember,
     auth: &AuthStore,
     password: &Bytes,
+    is_restored: bool,
 ) -> Result<bool, MemberError> {
     let users = match auth.read(&Request::AuthUserList(AuthUserListRequest {}), 0) {
         Some(Ok(Response::AuthUserList(list))) => list.users.len(),
@@ -94,6 +93,10 @@ async fn has_restored_users(
     let Some(root) = auth.user(ROOT).filter(|_| users == 1) else {
         return Ok(users > 0);
     };
+    // In a store that started empty, `root` is from this setup, even if an earlier leader had another password.
+    if !is_restored && member.reader.revision() <= 1 {
+        return Ok(false);
+    }
     let passwords = &member.authentication.passwords;
     let matches = passwords.matches(&member.offload, root.password.clone(), password.clone());
     Ok(!matches.await?)

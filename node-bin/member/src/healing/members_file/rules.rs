@@ -204,12 +204,22 @@ impl View<'_> {
     fn awaited(&self) -> Result<Option<Change>, Blocker> {
         let learner = self.learners().find_map(|it| self.list.entry_of(it));
         let is_absent = |listed: &&ListedMember| !self.members.iter().any(|it| listed.matches(it));
-        let Some(listed) = learner.or_else(|| self.list.0.iter().find(is_absent)) else {
+        // A member of another cluster comes first, because it keeps all new members from joining.
+        let is_foreign = |listed: &&ListedMember| {
+            (self.survey.at(&listed.urls).cluster()).is_some_and(|id| id != self.cluster)
+        };
+        let foreign = self.list.0.iter().find(is_foreign);
+        let Some(listed) = foreign
+            .or(learner)
+            .or_else(|| self.list.0.iter().find(is_absent))
+        else {
             return Ok(None);
         };
         let (name, urls) = (&listed.name, listed.urls.join(","));
         let response = self.survey.at(&listed.urls);
-        let holder = self.voters().find(|voter| listed.shares_url(voter));
+        let holder = self
+            .voters()
+            .find(|voter| listed.shares_url(voter) && !listed.matches(voter));
         let (reason, text) = match (response, response.cluster(), holder) {
             (_, _, Some(holder)) => (
                 "url_changed",

@@ -22,7 +22,7 @@ use crate::{
         callers::Callers,
         others::Others,
         plan::{Files, Identities, Plan},
-        rules::{WITHOUT_OTHERS, has_started},
+        rules::has_started,
     },
     upkeep::files::rescued,
 };
@@ -236,6 +236,18 @@ impl<'a> Waiter<'a> {
                 other.peer_urls.join(",")
             )));
         }
+        // The member that has dropped this one may have been down when the removal was confirmed.
+        if let Some(owner) = self
+            .owner
+            .filter(|_| !self.is_empty && self.finding.is_none())
+        {
+            let (urls, mut as_owner) = (survey.0.keys().cloned().collect(), Survey::default());
+            let within = self.healer.config.peer_dial_timeout();
+            as_owner
+                .ask(self.others.peers(), urls, owner.node_id, within)
+                .await;
+            as_owner.check_not_dropped(cluster)?;
+        }
         let old = leader.members.iter().find(is_own);
         if !self.is_healing && old.is_some_and(|old| has_started(old) || self.finding.is_some()) {
             let interval = self.healer.settings.interval;
@@ -322,12 +334,18 @@ fn no_leader(cluster: ClusterId, survey: &Survey) -> String {
     let mut responses = survey.0.iter();
     match responses.find(|(_, response)| matches!(response, Response::Unsupported(_))) {
         Some((url, _)) => format!(
-            "waiting, because the member at {url} runs etcd, an earlier release, or without --members-file"
+            "waiting, because the member at {url} does not follow the list: it runs etcd, an earlier release, \
+             without --members-file, or still with --force-new-cluster"
         ),
-        None => format!(
-            "waiting for a leader of cluster {cluster}, which needs a majority of its voters. If they are lost for \
-             good, {WITHOUT_OTHERS}"
-        ),
+        None => {
+            let running = (survey.0.iter()).filter(|(_, it)| it.cluster() == Some(cluster));
+            let urls: Vec<_> = running.map(|(url, _)| &**url).collect();
+            format!(
+                "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: [{}]). If \
+                 the others are lost for good, see \"Recover from quorum loss\" in the manual's page on --members-file",
+                urls.join(" ")
+            )
+        }
     }
 }
 

@@ -12,8 +12,8 @@ fn list_of(names: &str) -> MemberList {
 }
 
 /// Returns the decision of the leader `a`, whose ID is its letter. Capitals in `members` are learners. `states` has a
-/// letter for each machine from `b` on: running, verified, unhealthy, old list, etcd, joining, healing, or `-` for a
-/// silent one.
+/// letter for each machine from `b` on: running, verified, unhealthy, old list, etcd, foreign, joining, healing, or `-`
+/// for a silent one.
 fn decide(list: &MemberList, members: &str, states: &str) -> String {
     let member = |letter: char| {
         let name = letter.to_ascii_lowercase();
@@ -29,6 +29,7 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
         let state = match kind {
             '-' => return (url(name), Response::Silent("refused".into())),
             'e' => return (url(name), Response::Unsupported(ClusterId(7))),
+            'f' => return (url(name), Response::Unsupported(ClusterId(8))),
             'j' | 'h' => State::Joining(JoinRequest {
                 cluster: 7,
                 id: 1000,
@@ -79,6 +80,7 @@ fn the_leader_takes_one_safe_step_or_names_what_blocks_it() {
         ("abc", "abc", "r-", "nothing"),
         ("abc", "a", "-j", "add c"),
         ("abc", "a", "--", "not_running b"),
+        ("abc", "a", "-f", "other_cluster c"),
         ("abc", "aB", "rj", "catching_up b"),
         ("abc", "aB", "vj", "promote b"),
         ("abc", "aB", "-j", "remove b"),
