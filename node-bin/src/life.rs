@@ -98,7 +98,6 @@ pub async fn live(
     let healer = Healer::new(&config, || network().connector)?.map(Arc::new);
     if healer.is_none() {
         healing::check_none_unfinished(&config)?;
-        healing::check_forced_start(&config, || network().connector).await?;
     }
     let members_file = (healer.as_ref())
         .and_then(|healer| MembersFile::new(healer, node_tools::restore_for_server));
@@ -179,6 +178,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         loop {
             let metrics = Metrics::new().map_err(EmbedError::from)?;
             let Some(healer) = &self.healer else {
+                self.check_forced_start().await?;
                 return Ok(start::start_on(self.config.clone(), metrics, (self.network)()).await?);
             };
             healer.show_on(&metrics.recorder());
@@ -210,6 +210,16 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 Err(error @ LaunchError::Backup(_)) => return Err(error.into_released().into()),
             };
         }
+    }
+
+    async fn check_forced_start(&self) -> Result<(), Failure> {
+        if self.config.force_new_cluster && self.config.has_members_file() {
+            let network = (self.network)();
+            let listeners = Listeners::bind(&self.config, network.accepted);
+            let peers = listeners.map_err(StartError::from)?.peers;
+            healing::check_forced_start(&self.config, peers, network.connector).await?;
+        }
+        Ok(())
     }
 
     /// Logs etcd's messages for a failed startup. Some of them have level `fatal`, so they are only logged for a

@@ -275,6 +275,17 @@ fn a_member_that_was_dropped_by_force_keeps_its_data_until_an_operator_decides()
 }
 
 #[test]
+fn members_that_are_forced_at_the_same_time_do_not_both_start() {
+    let mut machines = Machines::listing(&[0, 1]);
+    drop(machines.start([0, 1]));
+    machines.flags.push("--force-new-cluster".into());
+    let mut members = [0, 1].map(|at| machines.spawn(at));
+    eventually("refused", || {
+        !members.iter_mut().all(MemberProcess::is_running)
+    });
+}
+
+#[test]
 fn an_interrupted_restore_with_a_separate_wal_is_repeated() {
     let machines = Machines::listing(&[0])
         .with_file("--initial-snapshot-file", "snapshot")

@@ -16,6 +16,7 @@
 //! 6. No data is deleted. Files are set aside only after the cluster has added their replacement.
 
 mod admission;
+mod forced_start;
 mod list;
 mod reconcile;
 mod report;
@@ -41,7 +42,7 @@ use node_host::listen::PeerListener;
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
 use tokio::time::sleep;
 
-pub use self::admission::check_forced_start;
+pub use self::forced_start::check_forced_start;
 use self::{
     list::ListFile,
     reconcile::Reconciler,

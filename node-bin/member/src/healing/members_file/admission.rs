@@ -1,14 +1,7 @@
 //! The checks that a starting member passes before it publishes its client URLs and becomes ready.
 
-use std::sync::Arc;
-
-use node_config::{
-    Config,
-    healing::{MembersFileConfig, ReadinessGate},
-};
+use node_config::healing::{MembersFileConfig, ReadinessGate};
 use tokio::time::sleep;
-use transport_core::MemberId;
-use transport_http::{client::Client, net::Connector};
 
 use super::{
     list::{ListFile, MemberList},
@@ -16,42 +9,12 @@ use super::{
     root_user,
 };
 use crate::{
-    healing::{HealError, RETRY, rules::has_started},
-    peer_port::PeerSecurity,
-    peers::peer_client::PeerClient,
+    healing::{RETRY, rules::has_started},
     server::RunningMember,
 };
 
 pub(super) fn has_published(member: &RunningMember) -> bool {
     (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
-}
-
-/// Rejects `--force-new-cluster` while another listed member is running. Members tend to share their configuration, and
-/// with that flag each of them would become a cluster of its own.
-#[doc(hidden)]
-pub async fn check_forced_start(
-    config: &Config,
-    network: impl FnOnce() -> Arc<dyn Connector>,
-) -> Result<(), HealError> {
-    let settings = (config.healing.as_ref()).and_then(|healing| healing.members_file.as_ref());
-    let Some(settings) = settings.filter(|_| config.force_new_cluster) else {
-        return Ok(());
-    };
-    tracing::warn!(
-        "members file: the list is ignored until this member is restarted without --force-new-cluster"
-    );
-    let list = ListFile::new(settings.path.clone(), 1).read().await;
-    let listed = list.iter().flat_map(|list| &list.0);
-    let others = listed.filter(|listed| listed.name != config.name);
-    let urls = others.flat_map(|listed| listed.urls.clone()).collect();
-    let (mut survey, within) = (Survey::default(), config.peer_dial_timeout());
-    let security = PeerSecurity::load(config, &Default::default(), network())?;
-    let peers = PeerClient::new(Client::over(security.connector(), within), None);
-    survey.ask(&peers, urls, MemberId::default(), within).await;
-    match survey.0.into_iter().find(|(_, it)| it.cluster().is_some()) {
-        Some((url, _)) => Err(HealError::OthersRunning(url)),
-        None => Ok(()),
-    }
 }
 
 /// Waits until the member may serve clients, and then opens its readiness gate.

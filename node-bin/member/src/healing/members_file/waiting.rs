@@ -300,8 +300,12 @@ impl<'a> Waiter<'a> {
         } else {
             // An initial member, in a cluster that has never had a leader.
             let mut others = source.members.iter().filter(|other| other.id != entry.id);
-            others.all(|other| survey.at(&other.peer_urls).state().is_some())
-                && states().all(|state| state.is_pristine)
+            others.all(|other| {
+                !matches!(
+                    survey.at(&other.peer_urls).state(),
+                    None | Some(State::Forcing)
+                )
+            }) && states().all(|state| state.is_pristine)
         }
     }
 

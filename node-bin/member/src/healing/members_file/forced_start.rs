@@ -1,0 +1,71 @@
+//! Guards against `--force-new-cluster` on several members. Members tend to share their configuration, and with that
+//! flag each of them would become a cluster of its own.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use node_config::{Config, url};
+use node_host::listen::PeerListener;
+use tokio::time::{Instant, sleep};
+use transport_core::MemberId;
+use transport_http::{client::Client, net::Connector};
+
+use super::{
+    list::ListFile,
+    report::{Report, Response, State, Survey},
+};
+use crate::{
+    healing::{HealError, RETRY, callers::Callers, inquiry::LISTEN},
+    peer_port::PeerSecurity,
+    peers::peer_client::PeerClient,
+};
+
+/// Announces the forced start on the peer port for a moment, and fails if another listed member is running or makes the
+/// same announcement.
+#[doc(hidden)]
+pub async fn check_forced_start(
+    config: &Config,
+    listeners: Vec<PeerListener>,
+    network: Arc<dyn Connector>,
+) -> Result<(), HealError> {
+    let Some(settings) = (config.healing.as_ref()).and_then(|it| it.members_file.as_ref()) else {
+        return Ok(());
+    };
+    tracing::warn!(
+        "members file: the list is ignored until this member is restarted without --force-new-cluster"
+    );
+    let list = ListFile::new(settings.path.clone(), 1).read().await;
+    let listed = list.iter().flat_map(|list| &list.0);
+    let mut urls: BTreeSet<_> = listed.flat_map(|listed| listed.urls.clone()).collect();
+    let report = Report {
+        name: config.name.clone(),
+        urls: url::strings(&config.advertise_peer_urls),
+        list: None,
+        state: State::Forcing,
+    };
+    urls.retain(|url| !report.urls.contains(url));
+    let (callers, within) = (Callers::default(), config.peer_dial_timeout());
+    callers.set_report(Some(report.json()));
+    let security = PeerSecurity::load(config, &Default::default(), network)?;
+    let peers = PeerClient::new(Client::over(security.connector(), within), None);
+    let surveying = async {
+        // Keep announcing after a conflict is found, so that the other member finds it too.
+        let (begun, mut conflict) = (Instant::now(), None);
+        while begun.elapsed() < LISTEN {
+            let mut survey = Survey::default();
+            survey
+                .ask(&peers, urls.clone(), MemberId::default(), within)
+                .await;
+            conflict = conflict.or(survey.0.into_iter().find(|(_, it)| conflicts(it)));
+            sleep(RETRY).await;
+        }
+        conflict.map_or(Ok(()), |(url, _)| Err(HealError::OthersRunning(url)))
+    };
+    tokio::select! {
+        checked = surveying => checked,
+        never = callers.listen(listeners, &config.listen_peer_urls, security.tls) => match never {},
+    }
+}
+
+fn conflicts(response: &Response) -> bool {
+    response.cluster().is_some() || matches!(response.state(), Some(State::Forcing))
+}
