@@ -169,9 +169,21 @@ impl<'a> Release<'a> {
 
     /// Deletes pods with the shortest grace period, and waits until they are gone. The StatefulSet recreates them.
     pub fn delete_pods(&self, pods: &[String]) -> Result<()> {
-        self.namespace
-            .kubectl(&format!("delete pod --now {}", pods.join(" ")))
-            .map(drop)
+        let mut old = self.pods()?;
+        old.retain(|pod| pods.contains(&pod.name));
+        // kubectl's own wait can hang if a pod with the same name appears immediately.
+        let delete = format!("delete pod --now --wait=false {}", pods.join(" "));
+        self.namespace.kubectl(&delete)?;
+        self.wait(|| {
+            for pod in self.pods()? {
+                ensure!(
+                    old.iter().all(|old| old.uid != pod.uid),
+                    "{} is still terminating",
+                    pod.name
+                );
+            }
+            Ok(())
+        })
     }
 
     /// Deletes pods together with their volumes.
