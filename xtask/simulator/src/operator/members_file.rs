@@ -106,6 +106,7 @@ impl Operator {
             let versions = self.versions.lock().clone();
             let set = versions.iter().rev().find_map(|it| it.usable());
             let set = self.with_a_voter(set.unwrap_or(1));
+            let set = with_a_quorum(&journal.open().history, set);
             if versions.last() != Some(&Listing::Members(set)) {
                 self.edit(Listing::Members(set), Duration::ZERO).await;
             }
@@ -137,6 +138,21 @@ impl Operator {
             return Vec::new();
         }
     }
+}
+
+/// Lists the initial members again if half of them or more were dropped before they had ever started. An unlisted
+/// process does not start, so the cluster has no quorum until the operator does this, as the manual says.
+fn with_a_quorum(history: &History, set: u8) -> u8 {
+    let (voters, count) = intact_voters(history);
+    let has_run = |machine| history.applied.iter().any(|it| it.member == machine);
+    let machines = voters.iter().map(|voter| voter.machine);
+    let absent: Vec<_> = machines
+        .filter(|at| set >> at & 1 == 0 && !has_run(*at))
+        .collect();
+    if 2 * absent.len() < count {
+        return set;
+    }
+    absent.iter().fold(set, |set, machine| set | 1 << machine)
 }
 
 /// Returns the voters that have their data, and the number of all voters.
