@@ -117,12 +117,13 @@ impl History {
         times.any(|time| (member.added..=at).contains(&time))
     }
 
-    /// Whether a second cluster was bootstrapped after the first had started. That is allowed if all members in
-    /// some list were empty, but the log then says nothing about either cluster.
+    /// Whether two bootstraps have each produced a log. That is allowed if all members in some list were empty, but the
+    /// applied entries then mix both clusters.
     pub fn has_second_cluster(&self) -> bool {
-        let first = self.applied.first().map_or(Duration::MAX, |it| it.at);
-        let mut events = self.list_events.iter();
-        events.any(|(at, _, event)| *event == ListEvent::Bootstraps && *at > first)
+        let bootstraps = (self.list_events.iter()).filter(|it| it.2 == ListEvent::Bootstraps);
+        let mut firsts = self.applied.iter().filter(|applied| applied.index == 1);
+        bootstraps.count() > 1
+            && (firsts.next()).is_some_and(|one| firsts.any(|other| other.entry != one.entry))
     }
 }
 
