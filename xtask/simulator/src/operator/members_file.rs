@@ -47,9 +47,11 @@ impl Operator {
         join_all(cluster.numbers().into_iter().map(deliver)).await;
     }
 
-    /// Adds a current voter to a set of machines that has none, because the cluster would ignore such a list.
+    /// Adds a running voter to a set of machines that has none, because new members find the cluster through the list.
     fn with_a_voter(&self, set: u8) -> u8 {
-        let intact = intact_voters(&self.cluster.journal.open().history).0;
+        let history = &self.cluster.journal.open().history;
+        let mut intact = intact_voters(history).0;
+        intact.retain(|voter| has_run(history, voter.machine));
         match intact.first() {
             Some(first) if intact.iter().all(|it| set >> it.machine & 1 == 0) => {
                 set | 1 << first.machine
@@ -144,15 +146,18 @@ impl Operator {
 /// process does not start, so the cluster has no quorum until the operator does this, as the manual says.
 fn with_a_quorum(history: &History, set: u8) -> u8 {
     let (voters, count) = intact_voters(history);
-    let has_run = |machine| history.applied.iter().any(|it| it.member == machine);
     let machines = voters.iter().map(|voter| voter.machine);
     let absent: Vec<_> = machines
-        .filter(|at| set >> at & 1 == 0 && !has_run(*at))
+        .filter(|at| set >> at & 1 == 0 && !has_run(history, *at))
         .collect();
     if 2 * absent.len() < count {
         return set;
     }
     absent.iter().fold(set, |set, machine| set | 1 << machine)
+}
+
+fn has_run(history: &History, machine: usize) -> bool {
+    history.applied.iter().any(|it| it.member == machine)
 }
 
 /// Returns the voters that have their data, and the number of all voters.
