@@ -11,14 +11,15 @@ mod findings;
 use std::{fmt::Display, future::pending, pin::pin, sync::Arc};
 
 use futures_util::future::BoxFuture;
+use node_api::healing_probes::serve_status;
 use node_config::{Audience, Config};
 use node_host::{
     listen::{Listeners, PeerNetwork},
     tls,
 };
 use node_member::{
-    bootstrap::boot::BootError,
-    healing::{self, Cause, Finding, HealError, Healer, MembersFile},
+    bootstrap::{boot::BootError, plan::StartPlan},
+    lifecycle::{self, Cause, Data, Finding, HealError, Mode},
     upkeep::tasks::Ended,
 };
 use node_telemetry::metrics::Metrics;
@@ -95,39 +96,27 @@ pub async fn live(
     signal: impl Future<Output = &'static str>,
     beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
 ) -> Result<End, Failure> {
-    let healer = Healer::new(&config, || network().connector)?.map(Arc::new);
-    if healer.is_none() {
-        healing::check_none_unfinished(&config)?;
-    }
-    let members_file = (healer.as_ref())
-        .and_then(|healer| MembersFile::new(healer, node_tools::restore_for_server));
-    let starts = Starts {
+    let mode = Mode::new(&config, || network().connector)?;
+    let process = Process {
         config,
         network,
-        healer,
-        members_file,
-    };
-    let rereading = async {
-        match &starts.members_file {
-            Some(members_file) => members_file.reread().await,
-            None => pending().await,
-        }
+        mode,
     };
     tokio::select! {
-        never = rereading => match never {},
-        end = Box::pin(run_members(&starts, signal, beside)) => end,
+        never = process.mode.run_in_background() => match never {},
+        end = Box::pin(run_members(&process, signal, beside)) => end,
     }
 }
 
 async fn run_members(
-    starts: &Starts<impl Fn() -> PeerNetwork>,
+    process: &Process<impl Fn() -> PeerNetwork>,
     signal: impl Future<Output = &'static str>,
     beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
 ) -> Result<End, Failure> {
-    let (mut signal, mut finding) = (pin!(signal), None);
+    let (mut signal, mut data) = (pin!(signal), Data::Unopened);
     loop {
         let running = tokio::select! {
-            started = starts.next(finding) => started.inspect_err(|failure| starts.log_failure(failure))?,
+            started = process.start(data) => started.inspect_err(|failure| process.log_failure(failure))?,
             name = &mut signal => {
                 tracing::info!(signal = name, "received signal during the start");
                 return Ok(End::Stopped);
@@ -139,17 +128,17 @@ async fn run_members(
         };
         let outcome = tokio::select! {
             never = accompanied => never,
-            outcome = starts.watch(&running) => outcome?,
+            outcome = process.watch(&running) => outcome?,
             name = &mut signal => {
                 tracing::info!(signal = name, "received signal; shutting down");
-                Outcome::Ends(End::Stopped)
+                Outcome::Exit(End::Stopped)
             }
         };
         let stopped = timeout(STOP_MAX, running.stop()).await;
-        finding = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
+        data = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
             // Ignore a shutdown error here, because it only repeats the failure that self-healing is about to repair.
-            (Outcome::Restarts(finding), _) => finding,
-            (Outcome::Ends(end), Ok(())) => return Ok(end),
+            (Outcome::Restart(data), _) => data,
+            (Outcome::Exit(end), Ok(())) => return Ok(end),
             (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
             (_, Err(error)) => return Err(Failure::Stopping(error.to_string())),
         };
@@ -158,54 +147,47 @@ async fn run_members(
 
 /// What to do after a member has stopped.
 enum Outcome {
-    Ends(End),
-    /// Restart the member. Holds the damage that was found, or `None` if the next startup should check the files
-    /// itself.
-    Restarts(Option<Finding>),
+    Exit(End),
+    /// Start a member again, with data in this condition.
+    Restart(Data),
 }
 
-struct Starts<N> {
+struct Process<N> {
     config: Config,
     network: N,
-    healer: Option<Arc<Healer>>,
-    members_file: Option<Arc<MembersFile>>,
+    mode: Mode,
 }
 
-impl<N: Fn() -> PeerNetwork> Starts<N> {
-    /// Starts a member, retrying as often as necessary. `finding` is the reason why the previous one terminated.
-    async fn next(&self, mut finding: Option<Finding>) -> Result<Running, Failure> {
-        let mut is_empty = false;
+impl<N: Fn() -> PeerNetwork> Process<N> {
+    /// Starts a member, retrying as often as necessary.
+    async fn start(&self, mut data: Data) -> Result<Running, Failure> {
+        let mode = &self.mode;
         loop {
-            let metrics = Metrics::new().map_err(EmbedError::from)?;
-            let Some(healer) = &self.healer else {
+            let (config, metrics) = (
+                self.config.clone(),
+                Metrics::new().map_err(EmbedError::from)?,
+            );
+            if let Mode::Static = mode {
+                lifecycle::check_none_unfinished(&config)?;
                 self.check_forced_start().await?;
-                return Ok(start::start_on(self.config.clone(), metrics, (self.network)()).await?);
-            };
-            healer.show_on(&metrics.recorder());
-            let mut has_failed = finding.is_some() || is_empty;
-            if let Some(members_file) = &self.members_file {
-                members_file.undo_interrupted_restore().await?;
-                has_failed |= members_file.has_removed_files().await?;
+                return Ok(start::start_on(config, metrics, (self.network)()).await?);
             }
-            let config = match has_failed {
-                true => self.prepare(healer, finding, &metrics).await?,
-                false => healer.restart().await?,
+            mode.register_metrics(&metrics.recorder());
+            let (plan, is_first_attempt) = match mode.recover(data).await? {
+                Data::Unopened => (StartPlan::Restart, true),
+                data => (self.plan(data, &metrics).await?, false),
             };
+            let start = mode.prepare(plan).await?;
             // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
             // fails would be retried forever.
-            healer.note_files(!has_failed).await?;
-            let launching =
-                start::launch(config, metrics, (self.network)(), self.members_file.clone());
-            (is_empty, finding) = match launching.await {
+            mode.remember_files(is_first_attempt).await?;
+            data = match start::launch(config, metrics, (self.network)(), start).await {
                 Ok(running) => return Ok(running),
                 Err(LaunchError::Start(StartError::Boot(
                     BootError::Unlisted(_) | BootError::Bootstrapped(_),
-                ))) => (true, None),
+                ))) => Data::Empty,
                 Err(LaunchError::Start(error)) => {
-                    match finding_of(findings::at_start(&error), &error) {
-                        None => return Err(error.into()),
-                        finding => (false, finding),
-                    }
+                    Data::Damaged(finding_of(findings::at_start(&error), &error).ok_or(error)?)
                 }
                 Err(error @ LaunchError::Backup(_)) => return Err(error.into_released().into()),
             };
@@ -217,7 +199,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
             let network = (self.network)();
             let listeners = Listeners::bind(&self.config, network.accepted);
             let peers = listeners.map_err(StartError::from)?.peers;
-            healing::check_forced_start(&self.config, peers, network.connector).await?;
+            lifecycle::check_forced_start(&self.config, peers, network.connector).await?;
         }
         Ok(())
     }
@@ -230,86 +212,64 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         }
     }
 
-    /// Binds the member's sockets, runs the healer on them, and closes them again.
-    async fn prepare(
-        &self,
-        healer: &Arc<Healer>,
-        finding: Option<Finding>,
-        metrics: &Metrics,
-    ) -> Result<Config, Failure> {
+    /// Waits for a plan, and serves the probes and the peer port meanwhile.
+    async fn plan(&self, data: Data, metrics: &Metrics) -> Result<StartPlan, Failure> {
         let listeners = Listeners::bind(&self.config, (self.network)().accepted);
         let listeners = listeners.map_err(StartError::from)?;
         drop(listeners.clients);
         let probed = listeners.metrics.into_iter().chain(listeners.client_http);
         let tls = tls::load(&self.config, Audience::Clients, &Default::default());
         let port = (&self.config, tls.map_err(StartError::from)?);
-        let (shown, stop) = ((healer.clone(), metrics.clone()), CancellationToken::new());
-        let probes = node_api::healing_probes::serve(probed.collect(), port, shown, stop.clone());
-        let preparing = async {
+        let (mode, stop) = (self.mode.clone(), CancellationToken::new());
+        let status = Arc::new(move || mode.status());
+        let probes = serve_status(
+            probed.collect(),
+            port,
+            status,
+            metrics.clone(),
+            stop.clone(),
+        );
+        let planning = async {
             let _stop = stop.drop_guard();
-            match &self.members_file {
-                Some(members_file) => members_file.prepare(finding, listeners.peers).await,
-                None => healer.prepare(finding, listeners.peers).await,
-            }
+            self.mode
+                .plan(data, listeners.peers, node_tools::restore_for_server)
+                .await
         };
-        Ok(tokio::join!(preparing, probes).0?)
+        Ok(tokio::join!(planning, probes).0?)
     }
 
-    async fn removed(&self, running: &Running) -> Result<Outcome, Failure> {
-        match (&self.members_file, &self.healer) {
-            (Some(members_file), Some(healer)) => {
-                members_file.confirm_removal(&running.member).await?;
-                healer.note_files(false).await?;
-                Ok(Outcome::Restarts(None))
-            }
-            // Self-healing on another volume of this machine may have removed this member.
-            (None, Some(_)) if !running.was_ready() => {
-                Err(HealError::Superseded(running.member.id()).into())
-            }
-            _ => Ok(Outcome::Ends(End::Removed)),
-        }
+    async fn restart_with(&self, data: Data) -> Result<Outcome, Failure> {
+        self.mode.remember_files(false).await?;
+        Ok(Outcome::Restart(data))
     }
 
-    /// Waits until the member terminates on its own, or self-healing fails.
+    /// Waits until the member terminates on its own, or its mode stops it.
     async fn watch(&self, running: &Running) -> Result<Outcome, Failure> {
-        let member = &*running.member;
-        let healing = async {
-            match (&self.members_file, &self.healer) {
-                (Some(file), _) => file.follow(member, running.metrics().recorder()).await,
-                (None, Some(healer)) => healer.watch(member).await.map(drop),
-                (None, None) => pending().await,
-            }
-        };
-        let spared = async {
-            match (&self.members_file, &self.healer) {
-                (Some(file), _) => file.until_spared(member).await,
-                (None, Some(healer)) => healer.until_spared(member).await,
-                (None, None) => pending().await,
-            }
-        };
+        let (member, mode) = (&*running.member, &self.mode);
+        let supervising = mode.supervise(member, &running.gate, running.metrics().recorder());
         let failure = tokio::select! {
             ended = running.ended() => match ended {
                 Ended::Removed => None,
                 Ended::Fatal(reason) => Some((reason, findings::at_end(member))),
             },
-            () = spared => Some((Trouble::Damaged.to_string(), Some(Damage::Corrupt))),
-            result = healing => result.err().map(|error| (error.to_string(), None)),
+            () = mode.wait_until_replaceable(member) => Some((Trouble::Damaged.to_string(), Some(Damage::Corrupt))),
+            result = supervising => result.err().map(|error| (error.to_string(), None)),
         };
         let Some((reason, damage)) = failure else {
-            return self.removed(running).await;
+            return match mode.handle_removal(member, running.was_ready()).await? {
+                Some(data) => self.restart_with(data).await,
+                None => Ok(Outcome::Exit(End::Removed)),
+            };
         };
         let members = running.member.reader.members();
         let is_alone = matches!(&members[..], [sole] if sole.id == running.member.id());
-        match finding_of(damage, &reason).zip(self.healer.as_ref().filter(|_| !is_alone)) {
+        match finding_of(damage, &reason).filter(|_| !is_alone && !matches!(mode, Mode::Static)) {
             // The missing files may have been replaced by intact ones in the meantime.
             Some(_) if damage == Some(Damage::Missing) => {
                 tracing::error!(reason, "the member failed; starting it again");
-                Ok(Outcome::Restarts(None))
+                Ok(Outcome::Restart(Data::Unopened))
             }
-            Some((finding, healer)) => {
-                healer.note_files(false).await?;
-                Ok(Outcome::Restarts(Some(finding)))
-            }
+            Some(finding) => self.restart_with(Data::Damaged(finding)).await,
             None => Err(Failure::Running {
                 reason,
                 is_damage: damage.is_some(),

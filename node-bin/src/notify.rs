@@ -7,10 +7,6 @@ use std::{env, time::Duration};
 
 use node_bin::start::Running;
 use node_host::systemd;
-use node_member::{
-    healing::{awaits_admission, awaits_promotion},
-    server::RunningMember,
-};
 use tokio::time::timeout;
 
 /// Interval between status updates.
@@ -28,7 +24,7 @@ pub(crate) async fn ready(running: &Running) {
             Ok(Err(_ended)) => return,
             Err(_elapsed) => {}
         }
-        let status = missing(&running.member);
+        let status = missing(running);
         if status != shown {
             // Status updates are best effort. Only a failure to report readiness is logged.
             let _ = systemd::notify(&format!("STATUS={status}"));
@@ -43,7 +39,8 @@ pub(crate) async fn ready(running: &Running) {
 }
 
 /// Describes what a starting member is waiting for.
-fn missing(member: &RunningMember) -> String {
+fn missing(running: &Running) -> String {
+    let (member, gate) = (&running.member, &running.gate);
     let voters = member.voters();
     let silent = voters.iter().filter(|voter| voter.connected.is_none());
     let silent: Vec<String> = silent
@@ -55,9 +52,9 @@ fn missing(member: &RunningMember) -> String {
         format!("Waiting for other members: {}", silent.join(" "))
     } else if member.node.status().leader.is_none() {
         "Waiting for a leader".into()
-    } else if let Some(reason) = awaits_admission(member) {
+    } else if let Some(reason) = gate.obstacle() {
         format!("Not ready: {reason}")
-    } else if awaits_promotion(member) {
+    } else if gate.awaits_promotion(member) {
         "Healing: catching up as a learner".into()
     } else {
         "Waiting until the cluster knows this member's URLs".into()

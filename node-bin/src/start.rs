@@ -34,10 +34,11 @@ use node_member::{
     bootstrap::{
         boot::{self, Boot, BootError},
         lost_data,
+        plan::StartPlan,
     },
     error::ProposalResult,
-    healing::MembersFile,
     lease_timers::LeaseTimers,
+    lifecycle::Start,
     offload::Offload,
     peer_port::PeerSecurity,
     peers::{
@@ -95,16 +96,17 @@ pub async fn start_on(
     metrics: Metrics,
     network: PeerNetwork,
 ) -> Result<Running, StartError> {
-    let launched = launch(config, metrics, network, None).await;
+    let start = Start::unsupervised(&config);
+    let launched = launch(config, metrics, network, start).await;
     launched.map_err(LaunchError::into_released)
 }
 
-/// Like [`start_on`], but returns the more precise internal error type.
+/// Like [`start_on`], but follows a plan, and returns the more precise internal error type.
 pub(crate) async fn launch(
     config: Config,
     metrics: Metrics,
     network: PeerNetwork,
-    members_file: Option<Arc<MembersFile>>,
+    Start { mode, plan, gate }: Start,
 ) -> Result<Running, LaunchError> {
     // Set the commit here, because `main` does not run for an embedded member.
     node_config::version::set_commit(env!("NODE_BIN_COMMIT"));
@@ -131,19 +133,19 @@ pub(crate) async fn launch(
     let destination = backup::destination(&config).map_err(LaunchError::Backup)?;
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
         && !is_initialized
-        && config.starts_by_flags()
+        && plan == StartPlan::ByFlags
     {
         return Err(StartError::Discovery(flag, reason).into());
     }
     starting::starting(&config, is_initialized);
     let client = Client::over(security.connector(), config.peer_dial_timeout());
     let peers = PeerClient::new(client.clone(), None);
-    store::check_log(&config, &options)?;
+    store::check_log(&config, &plan, &options)?;
     let Boot {
         log,
         restarted,
         remotes,
-    } = boot::boot(&config, &options, &peers).await?;
+    } = boot::boot_with(&config, &plan, &options, &peers).await?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
     lost_data::check(&config, id)
@@ -232,19 +234,14 @@ pub(crate) async fn launch(
     };
     let running = Running {
         member,
+        gate,
         clients: Arc::new(clients),
         stop_peers: CancellationToken::new(),
         tasks: TaskTracker::new(),
         ended,
     };
     let peers = (ports.raft_thread, &ports.security);
-    running.spawn(
-        ports.listeners,
-        peers,
-        raft.followups,
-        console,
-        members_file,
-    );
+    running.spawn(ports.listeners, peers, raft.followups, console, &mode);
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running

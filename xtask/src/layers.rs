@@ -24,9 +24,9 @@ use self::modules::{Arrow, COMPAT, Modules};
 const ORDERS: &[(&str, &str)] = &[
     (
         "node-bin/member/src",
-        "healing
+        "lifecycle
         raft_thread upkeep
-        peer_port
+        peer_port readiness
         lease membership prefix_limits prefix_metrics
         server state_machine
         backend

@@ -15,8 +15,8 @@ use node_host::{
 use node_member::{
     backend::SecureClient,
     bootstrap::boot::BootError,
-    healing::{awaits_admission, awaits_promotion},
     in_flight::InFlight,
+    readiness::ReadinessGate,
     server::RunningMember,
     upkeep::{founder, tasks},
 };
@@ -36,12 +36,16 @@ use crate::{
         caller::{Caller, ClientInfo},
         services::Services,
     },
-    http::{access::Access, endpoints::Endpoints, gateway},
+    http::{
+        access::Access,
+        endpoints::{Endpoints, GatedMember},
+        gateway,
+    },
 };
 
 pub use crate::compat::serve_router;
 
-/// How often a self-healing member checks whether it has been admitted, and promoted from learner to voter.
+/// How often a self-healing member checks whether it has been promoted from learner to voter.
 const PROMOTION_POLL: Duration = Duration::from_millis(50);
 
 /// State shared by the client and metrics listeners.
@@ -106,11 +110,14 @@ impl ClientUrls {
             self.stop.run_until_cancelled(listening).await;
         }
         // Not even a member without a quorum opens its ports before this, because it may get one later.
-        while awaits_admission(&self.member).is_some() {
-            if self.stop.is_cancelled() {
-                return Ok(());
-            }
-            sleep(PROMOTION_POLL).await;
+        let gate = self.gate();
+        if self
+            .stop
+            .run_until_cancelled(gate.admitted())
+            .await
+            .is_none()
+        {
+            return Ok(());
         }
         let mut publishing = pin!(tasks::publish(&self.member, &self.stop));
         tokio::select! {
@@ -124,7 +131,7 @@ impl ClientUrls {
                 publishing.await?;
             }
         }
-        while awaits_promotion(&self.member) && !self.stop.is_cancelled() {
+        while gate.awaits_promotion(&self.member) && !self.stop.is_cancelled() {
             sleep(PROMOTION_POLL).await;
         }
         if !self.stop.is_cancelled() {
@@ -236,9 +243,14 @@ impl ClientUrls {
         ));
     }
 
-    fn endpoints(&self) -> Endpoints<RunningMember> {
+    fn gate(&self) -> Arc<ReadinessGate> {
+        self.services.gate.get().cloned().unwrap_or_default()
+    }
+
+    fn endpoints(&self) -> Endpoints<GatedMember> {
+        let (member, gate) = (self.member.clone(), self.gate());
         Endpoints {
-            state: self.member.clone(),
+            state: Arc::new(GatedMember { member, gate }),
             metrics: self.metrics.clone(),
             server: self.member.metrics.clone(),
         }

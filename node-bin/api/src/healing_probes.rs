@@ -31,11 +31,25 @@ pub fn serve(
     (healer, metrics): (Arc<Healer>, Metrics),
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
+    let status = Arc::new(move || format!("healing: {}", healer.step()));
+    serve_status(listeners, (config, tls), status, metrics, stop)
+}
+
+/// Like [`serve`], but `status` says what the process is waiting for.
+#[doc(hidden)]
+pub fn serve_status(
+    listeners: Vec<ClientListener>,
+    (config, tls): (&Config, Option<Tls>),
+    status: Arc<dyn Fn() -> String + Send + Sync>,
+    metrics: Metrics,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let limit = ConnectionLimit::for_probes("metrics", CONNECTIONS_MAX);
     let failures = Arc::new(HandshakeFailures::of_clients(metrics.recorder()));
     let options = ServerOptions::new(config, limit, failures);
-    let router = Router::new()
-        .fallback(move |request: Request| std::future::ready(answer(&request, &healer, &metrics)));
+    let router = Router::new().fallback(move |request: Request| {
+        std::future::ready(answer(&request, &status(), &metrics))
+    });
     let serving = listeners.into_iter().map(|listener| {
         let endpoint = Endpoint::<RunningMember> {
             grpc: None,
@@ -51,7 +65,7 @@ pub fn serve(
     join_all(serving.collect::<Vec<_>>()).map(drop).boxed()
 }
 
-fn answer(request: &Request, healer: &Healer, metrics: &Metrics) -> Response {
+fn answer(request: &Request, status: &str, metrics: &Metrics) -> Response {
     // Older versions of kubeadm use `/health?serializable=true` as the liveness probe.
     let is_local = (request.uri().query()).is_some_and(|query| query.contains("serializable=true"));
     match request.uri().path() {
@@ -63,9 +77,6 @@ fn answer(request: &Request, healer: &Healer, metrics: &Metrics) -> Response {
         "/health" if is_local => {
             build_response(StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#)
         }
-        _ => error(
-            StatusCode::SERVICE_UNAVAILABLE,
-            &format!("{}: {}", healer.topic(), healer.step()),
-        ),
+        _ => error(StatusCode::SERVICE_UNAVAILABLE, status),
     }
 }

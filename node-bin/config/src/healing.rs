@@ -1,10 +1,6 @@
 //! The settings of `--self-heal` and `--members-file`.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use kvstore::membership::Member;
 use transport_core::ClusterId;
@@ -24,7 +20,8 @@ pub struct HealingConfig {
     pub interval: Duration,
     /// The only cluster that this member may join. If set, the member never bootstraps a cluster.
     pub cluster_id: Option<ClusterId>,
-    /// The member ID that this member uses to join the cluster on this startup.
+    /// The member ID to join the cluster with. This field and the next two only carry the result of the released
+    /// `Healer::prepare` to startup; the server never changes them.
     #[doc(hidden)]
     pub joins_as: Option<u64>,
     /// What to do on this startup if there is no WAL.
@@ -36,9 +33,6 @@ pub struct HealingConfig {
     /// The settings of `--members-file`, if it is set.
     #[doc(hidden)]
     pub members_file: Option<MembersFileConfig>,
-    /// Keeps the member from becoming ready on this startup until it has passed the checks of `--members-file`.
-    #[doc(hidden)]
-    pub gate: ReadinessGate,
 }
 
 /// The settings of `--members-file`.
@@ -51,24 +45,6 @@ pub struct MembersFileConfig {
     pub snapshot_file: Option<PathBuf>,
     /// The value of `--initial-root-password-file`.
     pub root_password_file: Option<PathBuf>,
-}
-
-/// The reason why a starting member must not become ready yet. Clones share it.
-#[derive(Clone, Debug, Default)]
-#[doc(hidden)]
-pub struct ReadinessGate(Arc<Mutex<Option<String>>>);
-
-impl ReadinessGate {
-    /// Returns the reason, or `None` if the gate is open.
-    pub fn reason(&self) -> Option<String> {
-        let reason = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        reason.clone()
-    }
-
-    /// Closes the gate with a reason, or opens it.
-    pub fn set(&self, reason: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason;
-    }
 }
 
 /// What a member does when it starts without a WAL.
@@ -90,13 +66,6 @@ impl Config {
     #[doc(hidden)]
     pub fn has_members_file(&self) -> bool {
         (self.healing.as_ref()).is_some_and(|healing| healing.members_file.is_some())
-    }
-
-    /// Whether a member without a WAL bootstraps or joins a cluster according to its flags.
-    #[doc(hidden)]
-    pub fn starts_by_flags(&self) -> bool {
-        (self.healing.as_ref())
-            .is_none_or(|healing| matches!(healing.first_start, FirstStart::ByFlags))
     }
 }
 
@@ -150,7 +119,6 @@ pub(super) fn read(
             None => FirstStart::ByFlags,
         },
         members_file,
-        gate: ReadinessGate::default(),
         promotes: false,
         interval: settings.duration("unsafe-self-heal-interval"),
     }))

@@ -21,6 +21,8 @@ pub mod bootstrap {
     pub mod history;
     pub mod join;
     pub mod lost_data;
+    #[doc(hidden)]
+    pub mod plan;
     pub mod publish;
     pub mod registry;
     pub mod v2_data;
@@ -31,7 +33,14 @@ mod compat;
 pub mod damage;
 pub mod deadlines;
 pub mod error;
-pub mod healing;
+
+/// Self-healing (`--self-heal`): a member whose files are missing or corrupt replaces itself with a new member.
+pub mod healing {
+    pub use crate::lifecycle::{
+        Cause, Finding, HealError, Healer, check_none_unfinished, outvoted,
+    };
+}
+
 pub mod in_flight;
 
 /// Lease handling: renewal and expiry on the leader, and forwarding from followers.
@@ -44,6 +53,8 @@ pub mod lease {
 }
 
 pub mod lease_timers;
+#[doc(hidden)]
+pub mod lifecycle;
 mod membership;
 pub mod offload;
 pub mod peer_port;
@@ -65,6 +76,8 @@ pub mod prefix_limits;
 #[doc(hidden)]
 pub mod prefix_metrics;
 pub mod raft_thread;
+#[doc(hidden)]
+pub mod readiness;
 
 /// Per-request helpers: request IDs, limits, timeout errors and logging.
 pub mod request {

@@ -7,11 +7,12 @@ use node_console::Console;
 use node_host::listen::Listeners;
 use node_member::{
     bootstrap::lost_data,
-    healing::MembersFile,
+    lifecycle::Mode,
     peer_port::PeerSecurity,
     prefix_limits::PrefixLimits,
     prefix_metrics::PrefixMetrics,
     raft_thread::RaftThread,
+    readiness::ReadinessGate,
     server::RunningMember,
     state_machine::Followup,
     upkeep::{
@@ -37,6 +38,9 @@ const RECORDING_MAX: Duration = Duration::from_secs(5);
 pub struct Running {
     /// The core of the member, excluding its listening sockets.
     pub member: Arc<RunningMember>,
+    /// What the member must wait for before it is ready.
+    #[doc(hidden)]
+    pub gate: Arc<ReadinessGate>,
     pub(super) clients: Arc<ClientUrls>,
     pub(super) stop_peers: CancellationToken,
     /// Tasks that are stopped after the Raft node. Tasks that serve clients are stopped before it.
@@ -89,14 +93,13 @@ impl Running {
         (raft_thread, security): (RaftThread, &PeerSecurity),
         followups: mpsc::Receiver<Followup>,
         console: Option<Console>,
-        members_file: Option<Arc<MembersFile>>,
+        mode: &Mode,
     ) {
         let (member, clients, tasks) = (&self.member, &self.clients, &self.tasks);
         let stop = &clients.stop;
-        let mut more = console.as_ref().map(Console::peer_endpoints);
-        if let Some(members_file) = members_file {
-            more = Some(members_file.endpoints(member.clone(), more));
-        }
+        clients.services.gate.get_or_init(|| self.gate.clone());
+        let more = console.as_ref().map(Console::peer_endpoints);
+        let more = mode.peer_endpoints(member, &self.gate, more);
         raft_thread.serve(
             (member, security),
             more,

@@ -18,7 +18,7 @@ use kvstore::{
 use node_config::{ClusterState, Config};
 use node_host::memory;
 use node_member::{
-    bootstrap::{boot, forced, history},
+    bootstrap::{boot, forced, history, plan::StartPlan},
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
     upkeep::{files, tasks::Ended},
@@ -179,17 +179,21 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
 /// Checks that a non-empty database still has its WAL. Without this check, startup would create a new WAL and then
 /// fail. The check also prevents an empty cluster from being bootstrapped in place of a cluster whose files were
 /// deleted.
-pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<(), StartError> {
+pub(super) fn check_log(
+    config: &Config,
+    plan: &StartPlan,
+    options: &DurableLogOptions,
+) -> Result<(), StartError> {
     if DurableLog::exists(options)? {
         return Ok(());
     }
-    if let Some(index) = history::beyond_new_log(config)? {
+    if let Some(index) = history::beyond_planned_log(config, plan)? {
         let wal_dir = config.wal_dir();
         return Err(StartError::LogLost { index, wal_dir });
     }
     match files::rescued(config) {
         Some(backup)
-            if config.initial_cluster_state == ClusterState::New && config.starts_by_flags() =>
+            if config.initial_cluster_state == ClusterState::New && *plan == StartPlan::ByFlags =>
         {
             Err(DurableLogError::Rescued(backup).into())
         }

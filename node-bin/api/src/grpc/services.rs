@@ -12,6 +12,7 @@ use node_member::{
     in_flight::{Account, InFlight},
     prefix_limits::PrefixLimits,
     prefix_metrics::PrefixMetrics,
+    readiness::ReadinessGate,
 };
 use node_telemetry::{
     metrics::ServerMetrics,
@@ -72,6 +73,9 @@ pub struct Services<B> {
     /// The metrics of `--metrics-prefix`, which are set in the same way.
     #[doc(hidden)]
     pub prefix_metrics: OnceLock<Arc<PrefixMetrics>>,
+    /// The running member's readiness gate, which is set in the same way. Without one, nothing holds the member back.
+    #[doc(hidden)]
+    pub gate: OnceLock<Arc<ReadinessGate>>,
     pub(super) load: LoadMeter,
     /// Held while a load report is built. Reports bypass admission control, so this bounds their memory and CPU usage.
     pub(super) load_reports: Arc<tokio::sync::Mutex<()>>,
@@ -126,6 +130,7 @@ impl<B: ServerBackend> Services<B> {
             withdrawals: Mutex::default(),
             is_serving: watch::Sender::new(true),
             prefix_limits: OnceLock::new(),
+            gate: OnceLock::new(),
             prefix_metrics: OnceLock::new(),
             load: LoadMeter::new(Instant::now()),
             load_reports: Arc::default(),

@@ -19,11 +19,8 @@ use node_go::http::{
     JSON, TEXT, accepts_gzip, build_response, error, gzip, method_not_allowed, not_found,
 };
 use node_member::{
-    backend::ServerBackend,
-    error::MemberError,
-    healing::{awaits_admission, awaits_promotion},
-    peers::versions::Versions,
-    server::RunningMember,
+    backend::ServerBackend, error::MemberError, peers::versions::Versions,
+    readiness::ReadinessGate, server::RunningMember,
 };
 use node_telemetry::metrics::{self, HealthCheck, Metrics, ServerMetrics};
 use raft_node::Role;
@@ -75,12 +72,6 @@ impl ClientState for RunningMember {
             if let Some(trouble) = self.trouble() {
                 return Err(MemberError::from(trouble).to_string());
             }
-            if let Some(reason) = awaits_admission(self) {
-                return Err(format!("members file: {reason}"));
-            }
-            if awaits_promotion(self) {
-                return Err("healing: this member does not vote yet".into());
-            }
             self.try_linearizable()
                 .await
                 .map_err(|error| error.to_string())?;
@@ -113,6 +104,47 @@ impl ClientState for RunningMember {
             "commit": status.committed,
             "applied": status.applied,
         })
+    }
+}
+
+/// A member whose linearizable health checks fail until it has passed its readiness gate.
+pub(crate) struct GatedMember {
+    pub member: Arc<RunningMember>,
+    pub gate: Arc<ReadinessGate>,
+}
+
+impl ClientState for GatedMember {
+    fn has_leader(&self) -> bool {
+        self.member.has_leader()
+    }
+
+    fn is_learner(&self) -> bool {
+        ClientState::is_learner(&*self.member)
+    }
+
+    fn alarms(&self) -> Vec<AlarmType> {
+        ClientState::alarms(&*self.member)
+    }
+
+    fn versions(&self) -> Versions {
+        self.member.versions()
+    }
+
+    async fn read(&self, serializable: bool) -> Result<(), String> {
+        // A local fault is the more useful reason, and the member reports it itself.
+        if !serializable && self.member.trouble().is_none() {
+            if let Some(reason) = self.gate.obstacle() {
+                return Err(format!("members file: {reason}"));
+            }
+            if self.gate.awaits_promotion(&self.member) {
+                return Err("healing: this member does not vote yet".into());
+            }
+        }
+        ClientState::read(&*self.member, serializable).await
+    }
+
+    fn raft_status(&self) -> serde_json::Value {
+        self.member.raft_status()
     }
 }
 

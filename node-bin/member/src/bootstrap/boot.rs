@@ -9,7 +9,6 @@ use node_config::{
     ClusterState, Config,
     cluster::{ClusterError, InitialCluster, SystemResolver},
     discovery::Discovery,
-    healing::FirstStart,
     srv::{self, SrvError},
 };
 use node_go::url;
@@ -20,6 +19,7 @@ use super::{
     cluster_version::Incompatible,
     history,
     join::{self, JoinError, MEMBERS_TIME, RemoteCluster},
+    plan::StartPlan,
     registry::{self, RegistryError},
     v2_data::{self, V2DataError},
 };
@@ -128,10 +128,19 @@ pub async fn boot(
     options: &DurableLogOptions,
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
-    let has_log = DurableLog::exists(options);
-    let first = config.healing.as_ref().map(|healing| &healing.first_start);
+    boot_with(config, &StartPlan::of(config), options, peers).await
+}
+
+/// Like [`boot`], but follows `plan` if there is no WAL.
+#[doc(hidden)]
+pub async fn boot_with(
+    config: &Config,
+    plan: &StartPlan,
+    options: &DurableLogOptions,
+    peers: &PeerClient,
+) -> Result<Boot, BootError> {
     // Do not create an empty directory: it would get in the way of a restore, or of moving the original files back.
-    if let (Ok(false), Some(FirstStart::Refused)) = (has_log, first) {
+    if let (Ok(false), StartPlan::Restart) = (DurableLog::exists(options), plan) {
         return Err(BootError::Unlisted(config.name.clone()));
     }
     for dir in [&config.data_dir, &config.member_dir(), &config.snap_dir()] {
@@ -144,7 +153,7 @@ pub async fn boot(
             })?;
     }
     if !DurableLog::exists(options)? {
-        return first_start(config, peers, None, options).await;
+        return first_start(config, plan, peers, None, options).await;
     }
     let opened = options.clone();
     let log = blocking(move || DurableLog::open_from_record(&opened)).await??;
@@ -156,11 +165,11 @@ pub async fn boot(
     v2_data::check(config.drop_v2_data, log.snapshot(), log.entries())?;
     if log.is_empty() {
         // Ignore a read error here. An unreadable database is reported later, when the store is opened.
-        if let Ok(Some(index)) = history::beyond_new_log(config) {
+        if let Ok(Some(index)) = history::beyond_planned_log(config, plan) {
             let reason = format!("the log is empty, but the database has applied index {index}");
             return Err(history::unrelated(config, reason).into());
         }
-        return first_start(config, peers, Some(log), options).await;
+        return first_start(config, plan, peers, Some(log), options).await;
     }
     if matches!(config.discovery, Some(Discovery::Service(_))) {
         let wal_dir = config.wal_dir();
@@ -183,30 +192,38 @@ pub async fn boot(
 /// earlier attempt, if any.
 async fn first_start(
     config: &Config,
+    plan: &StartPlan,
     peers: &PeerClient,
     interrupted: Option<DurableLog>,
     options: &DurableLogOptions,
 ) -> Result<Boot, BootError> {
     let (mut members, mut remotes) = (Vec::new(), Vec::new());
     let metadata;
-    let healing = config.healing.as_ref();
-    match healing.map(|healing| (&healing.first_start, healing.joins_as)) {
-        None | Some((FirstStart::ByFlags, _)) => match config.initial_cluster_state {
+    match plan {
+        StartPlan::ByFlags => match config.initial_cluster_state {
             ClusterState::New => (metadata, members) = bootstrap_new(config, peers).await?,
             ClusterState::Existing => (metadata, remotes) = join_existing(config, peers).await?,
         },
-        Some((FirstStart::Joins(id, members), Some(own))) => {
-            let (id, members) = (*id, members.clone());
+        StartPlan::Bootstrap {
+            members: initial,
+            token,
+        } => {
+            let mut flags = config.clone();
+            (flags.initial_cluster, flags.initial_cluster_token) = (initial.clone(), token.clone());
+            (metadata, members) = bootstrap_new(&flags, peers).await?;
+        }
+        StartPlan::Join(ids, members) => {
+            let (id, members) = (ids.cluster_id, members.clone());
             let cluster = RemoteCluster { id, members };
-            match check_versions(config, peers, &cluster, MemberId(own)).await {
+            match check_versions(config, peers, &cluster, ids.node_id).await {
                 // Join even if no cluster version is known. The cluster may need this initial member's vote to commit
                 // its first entries and set a version.
                 Err(JoinError::Incompatible(Incompatible::Unknown)) => {}
                 checked => checked?,
             }
-            (metadata, remotes) = joined(config, &cluster, MemberId(own))?;
+            (metadata, remotes) = joined(config, &cluster, ids.node_id)?;
         }
-        Some(_) => return Err(BootError::Unlisted(config.name.clone())),
+        StartPlan::Restart => return Err(BootError::Unlisted(config.name.clone())),
     }
     let mut log = match interrupted {
         Some(log) if log.metadata() == metadata => log,

@@ -21,6 +21,8 @@ use transport_core::{
 };
 use transport_http::SnapDir;
 
+use super::plan::StartPlan;
+
 /// Builds the error for a WAL that does not match the database.
 pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
     DurableLogError::Unrelated {
@@ -32,12 +34,18 @@ pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
 /// Returns the database's applied index if it is beyond the end of a newly bootstrapped log. Such a log has one entry
 /// per member, as does the log of a restored database.
 pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
+    beyond_planned_log(config, &StartPlan::of(config))
+}
+
+/// Like [`beyond_new_log`], for the log that `plan` would create.
+#[doc(hidden)]
+pub fn beyond_planned_log(config: &Config, plan: &StartPlan) -> Result<Option<u64>, OpenError> {
     let (index, _) = Stored::read(&config.database_path())?.applied();
-    let members = match config.starts_by_flags() {
+    let members = match plan {
+        StartPlan::ByFlags => config.initial_cluster.split(',').count() as u64,
         // Treat any applied entry as existing data, because a member that has data must not tell the other initial
         // members that it is empty.
-        false => 0,
-        true => config.initial_cluster.split(',').count() as u64,
+        _ => 0,
     };
     Ok(Some(index).filter(|index| *index > members))
 }

@@ -1,15 +1,17 @@
 //! The checks that a starting member passes before it publishes its client URLs and becomes ready.
 
-use node_config::healing::{MembersFileConfig, ReadinessGate};
+use node_config::healing::MembersFileConfig;
 use tokio::time::sleep;
 
-use super::{
-    list::{ListFile, MemberList},
-    report::{Response, Survey},
-    root_user,
-};
+use super::root_user;
 use crate::{
-    healing::{RETRY, rules::has_started},
+    lifecycle::{
+        context::RETRY,
+        list::{ListFile, MemberList},
+        report::{Response, Survey},
+        view::has_started,
+    },
+    readiness::ReadinessGate,
     server::RunningMember,
 };
 
@@ -18,12 +20,15 @@ pub(super) fn has_published(member: &RunningMember) -> bool {
 }
 
 /// Waits until the member may serve clients, and then opens its readiness gate.
-pub(super) async fn admit(member: &RunningMember, file: &ListFile, settings: &MembersFileConfig) {
-    let healing = member.config.healing.as_ref();
-    let gate = healing.map_or_else(ReadinessGate::default, |healing| healing.gate.clone());
+pub(super) async fn admit(
+    member: &RunningMember,
+    gate: &ReadinessGate,
+    file: &ListFile,
+    settings: &MembersFileConfig,
+) {
     loop {
         let reason = check(member, file, settings).await.err();
-        let is_new = gate.reason() != reason;
+        let is_new = gate.obstacle() != reason;
         gate.set(reason.clone());
         match reason {
             None => return,

@@ -1,6 +1,6 @@
 //! Declarative membership (`--members-file`): the cluster follows a list of members that is kept in a file.
 //!
-//! Every process publishes a `report` on its peer port. A process without usable data is `waiting`: it chooses a random
+//! Every process publishes a `report` on its peer port. A process without usable data chooses a random
 //! member ID, and asks in its report to be added under that ID. The leader collects the reports (`reconcile`) and makes
 //! the next change that the `rules` allow. Nothing is carried over from one change to the next, so a new leader
 //! continues where the previous one stopped.
@@ -17,17 +17,14 @@
 
 mod admission;
 mod forced_start;
-mod list;
+mod observer;
 mod reconcile;
-mod report;
 mod root_user;
 mod rules;
-mod waiting;
 
 use std::{
     convert::Infallible,
     future::pending,
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -36,103 +33,72 @@ use std::{
 };
 
 use http::{Method, StatusCode};
-use node_config::{Config, healing::MembersFileConfig};
+use node_config::healing::MembersFileConfig;
 use node_go::http::{JSON, build_response};
-use node_host::listen::PeerListener;
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
 use tokio::time::sleep;
 
 pub use self::forced_start::check_forced_start;
-use self::{
+pub(super) use self::observer::Observer;
+use self::reconcile::Reconciler;
+use super::{
+    context::{Context, RETRY},
+    data::Data,
+    data_dir::DataDir,
+    error::HealError,
+    learner,
     list::ListFile,
-    reconcile::Reconciler,
     report::{Report, Survey},
-    waiting::Waiter,
 };
-use super::{Finding, HealError, Healer, RETRY, callers::Callers, others::Others, plan::Files};
 use crate::{
     backend::ServerBackend, peer_port::MoreEndpoints, peers::endpoints::REPORT,
-    server::RunningMember,
+    readiness::ReadinessGate, server::RunningMember,
 };
 
 /// Delay before a member restarts because a peer rejected it, if no other member confirms its removal.
 const UNCONFIRMED_PAUSE: Duration = Duration::from_secs(5);
 
-/// Restores a snapshot file into the directories of a configuration, for the members of its `initial_cluster`.
-#[doc(hidden)]
-pub type RestoreSnapshot =
-    fn(&Path, &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
-
 /// The state of `--members-file` that outlives the members that run in this process.
-#[doc(hidden)]
 pub struct MembersFile {
-    healer: Arc<Healer>,
+    pub(super) cx: Context,
     settings: MembersFileConfig,
     file: ListFile,
-    restore: RestoreSnapshot,
     /// Whether the running member is a learner that has caught up and compared its hash.
     is_verified: AtomicBool,
-    /// Whether the files belong to a member whose removal has been confirmed.
-    is_removed: AtomicBool,
 }
 
 impl MembersFile {
-    /// Returns `None` without `--members-file`.
-    pub fn new(healer: &Arc<Healer>, restore: RestoreSnapshot) -> Option<Arc<MembersFile>> {
-        let settings = healer.settings.members_file.clone()?;
-        Some(Arc::new(MembersFile {
-            healer: healer.clone(),
-            file: ListFile::new(settings.path.clone(), healer.config.upkeep_speed),
+    pub(super) fn new(cx: Context, settings: MembersFileConfig) -> MembersFile {
+        MembersFile {
+            file: ListFile::new(settings.path.clone(), cx.config.upkeep_speed),
+            cx,
             settings,
-            restore,
             is_verified: AtomicBool::new(false),
-            is_removed: AtomicBool::new(false),
-        }))
+        }
     }
 
     /// Keeps the list up to date until the future is dropped.
-    pub async fn reread(&self) -> Infallible {
+    pub(super) async fn reread(&self) -> Infallible {
         self.file.poll().await
     }
 
-    /// Sets aside the WAL of a restore that was interrupted before its database was in place.
-    pub async fn undo_interrupted_restore(&self) -> Result<(), HealError> {
-        if self.settings.snapshot_file.is_none() {
-            return Ok(());
-        }
-        self.healer.files.run(Files::undo_interrupted_restore).await
-    }
-
-    /// Whether the files belong to a member that is known to have been removed, and must not be started again.
-    pub async fn has_removed_files(&self) -> Result<bool, HealError> {
-        let is_replaced = self.healer.files.run(Files::are_replaced).await?;
-        Ok(self.is_removed.fetch_or(is_replaced, Relaxed) || is_replaced)
-    }
-
-    /// Like [`Healer::prepare`], but leaves all membership changes to the leader.
-    pub async fn prepare(
-        &self,
-        finding: Option<Finding>,
-        listeners: Vec<PeerListener>,
-    ) -> Result<Config, HealError> {
+    /// Accounts for a restore or a replacement that was interrupted, and returns the condition of the data.
+    pub(super) async fn recover(&self, data: Data) -> Result<Data, HealError> {
         self.is_verified.store(false, Relaxed);
-        let is_removed = self.is_removed.swap(false, Relaxed);
-        let security = self.healer.peer_security()?;
-        let others = Others::new(&self.healer, security.connector());
-        let callers = Callers::default();
-        let waiting = async {
-            let waiter = Waiter::new(self, &others, &callers, finding, is_removed).await?;
-            waiter.until_start().await
-        };
-        (self.healer)
-            .listen_during(waiting, &callers, listeners, security)
-            .await
+        let dir = &self.cx.dir;
+        if self.settings.snapshot_file.is_some() {
+            dir.run(DataDir::undo_interrupted_restore).await?;
+        }
+        let is_replaced =
+            !matches!(data, Data::Damaged(_)) && dir.run(DataDir::are_replaced).await?;
+        Ok(if is_replaced { Data::Removed } else { data })
     }
 
     /// Returns a peer endpoint handler that serves the running member's report, and passes other requests to `next`.
-    pub fn endpoints(
+    pub(super) fn endpoints(
         self: Arc<Self>,
         member: Arc<RunningMember>,
+        gate: Arc<ReadinessGate>,
         next: Option<MoreEndpoints>,
     ) -> MoreEndpoints {
         Arc::new(move |method, path| {
@@ -141,26 +107,27 @@ impl MembersFile {
             let Some(asker) = asker.filter(|_| method == Method::GET) else {
                 return next.as_ref()?(method, path);
             };
-            let (this, member) = (self.clone(), member.clone());
+            let (this, member, gate) = (self.clone(), member.clone(), gate.clone());
             Some(Box::pin(async move {
                 let (list, is_verified) = (this.file.current(), this.is_verified.load(Relaxed));
-                let report = Report::of_running(&member, list.ok(), is_verified, asker).await;
+                let report =
+                    Report::of_running(&member, &gate, list.ok(), is_verified, asker).await;
                 build_response(StatusCode::OK, JSON, report.json())
             }))
         })
     }
 
     /// Runs alongside the member. Returns `Ok` when another member reports that this one has been removed.
-    pub async fn follow(
+    pub(super) async fn follow(
         &self,
         member: &RunningMember,
+        gate: &ReadinessGate,
         recorder: SharedRecorder,
     ) -> Result<(), HealError> {
-        self.healer.note_running(member);
         let reconciler = Reconciler::new(member, &self.file, MembersFileMetrics::new(recorder));
         let joining = async {
-            admission::admit(member, &self.file, &self.settings).await;
-            self.become_voter(member).await?;
+            admission::admit(member, gate, &self.file, &self.settings).await;
+            self.become_voter(member, gate).await?;
             pending().await
         };
         tokio::select! {
@@ -169,25 +136,29 @@ impl MembersFile {
         }
     }
 
-    async fn become_voter(&self, member: &RunningMember) -> Result<(), HealError> {
-        let healer = &self.healer;
+    async fn become_voter(
+        &self,
+        member: &RunningMember,
+        gate: &ReadinessGate,
+    ) -> Result<(), HealError> {
+        let cx = &self.cx;
         while !admission::has_published(member) || member.try_linearizable().await.is_err() {
             sleep(RETRY).await;
         }
         if member.is_learner() {
-            healer.catch_up(member).await;
+            learner::catch_up(cx, member).await;
             self.is_verified.store(true, Relaxed);
-            healer.show("learning", "waiting for the leader to promote this learner");
-            while super::awaits_promotion(member) {
+            cx.set_status("learning", "waiting for the leader to promote this learner");
+            while gate.awaits_promotion(member) {
                 sleep(RETRY).await;
             }
             tracing::info!(id = %member.id(), "members file: this member is now a voter");
         }
-        healer.shown.lock().1.enter(None);
-        if let Some(plan) = healer.files.run(Files::unfinished).await? {
-            healer.files.run(Files::finish).await?;
-            if plan.is_moved {
-                healer.shown.lock().1.healed(&plan.cause);
+        cx.metrics.lock().enter(None);
+        if let Some(record) = cx.dir.run(DataDir::unfinished).await? {
+            cx.dir.run(DataDir::finish).await?;
+            if record.is_moved {
+                cx.metrics.lock().healed(&record.cause);
             }
         }
         Ok(())
@@ -195,39 +166,29 @@ impl MembersFile {
 
     /// Checks whether a member that appears to have been removed really was, in which case it next waits to be added
     /// again. A rejected Raft request alone proves nothing, because a proxy can also respond with status 403.
-    pub async fn confirm_removal(&self, member: &RunningMember) -> Result<(), HealError> {
+    pub(super) async fn confirm_removal(&self, member: &RunningMember) -> Result<Data, HealError> {
         let (survey, cluster) = (self.survey(member).await, member.ids.cluster_id);
         survey.check_not_dropped(cluster)?;
         let is_confirmed =
             member.reader.is_removed(member.id()) || survey.confirms_removal(cluster);
-        self.is_removed.store(is_confirmed, Relaxed);
         if is_confirmed {
             tracing::warn!(id = %member.id(), "members file: this member was removed; it keeps its files, and rejoins under a new ID if it is listed");
+            Ok(Data::Removed)
         } else {
             tracing::warn!(
                 "members file: a peer has rejected this member, but no member confirms its removal; restarting"
             );
-            sleep(UNCONFIRMED_PAUSE / self.healer.config.upkeep_speed).await;
+            sleep(UNCONFIRMED_PAUSE / self.cx.config.upkeep_speed).await;
+            Ok(Data::Unopened)
         }
-        Ok(())
     }
 
-    /// Like [`Healer::until_spared`], but uses only the peer ports.
-    pub async fn until_spared(&self, member: &RunningMember) {
-        super::watch::until_damaged(member).await;
-        loop {
-            // A snapshot from the leader may have replaced the corrupt file in the meantime.
-            if member.reader.has_found_corruption() {
-                let survey = self.survey(member).await;
-                if let Ok(list) = self.file.current()
-                    && reconcile::view(member, &list, &member.reader.members(), &survey)
-                        .can_replace_local()
-                {
-                    return;
-                }
-            }
-            sleep(RETRY).await;
-        }
+    /// Whether the leader could replace this member immediately if it stopped.
+    pub(super) async fn is_replaceable(&self, member: &RunningMember) -> bool {
+        let survey = self.survey(member).await;
+        self.file.current().is_ok_and(|list| {
+            reconcile::view(member, &list, &member.reader.members(), &survey).can_replace_local()
+        })
     }
 
     async fn survey(&self, member: &RunningMember) -> Survey {

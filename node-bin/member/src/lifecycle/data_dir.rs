@@ -1,6 +1,6 @@
-//! The on-disk state of self-healing: the plan file, and the old data files that are set aside.
+//! File operations on the data directory: the healing record (`member.healing`), and setting old files aside.
 //!
-//! Invariant: a saved plan alone never causes a file to be moved. If the process crashes while moving the files, the
+//! Invariant: a saved record alone never causes a file to be moved. If the process crashes while moving the files, the
 //! remaining files are checked again, and are moved only if that check also fails or their member has been removed.
 
 use std::{
@@ -25,7 +25,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use transport_core::{ClusterId, MemberId};
 
-use super::{Cause, Finding, HealError};
+use super::{
+    data::{Cause, Finding},
+    error::HealError,
+};
 
 /// Name prefix of a directory with old files. It is followed by a timestamp.
 const KEPT: &str = "damaged-";
@@ -33,7 +36,7 @@ const STAMP: &str = "%Y%m%dT%H%M%S";
 
 /// The persistent record of a member's decision to replace itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Plan {
+pub(super) struct HealingRecord {
     pub cluster_id: u64,
     pub old_id: u64,
     /// The new member ID. It is known once the learner is added, and saved before the learner starts.
@@ -51,17 +54,17 @@ pub(super) struct Plan {
     pub is_moved: bool,
 }
 
-impl Plan {
-    /// Creates a plan, starting now, to replace the member `id`.
+impl HealingRecord {
+    /// Creates a record, starting now, to replace the member `id`.
     pub(super) fn new(
         (cluster, id): (ClusterId, MemberId),
         members: &[Member],
         finding: Option<&Finding>,
-    ) -> Plan {
+    ) -> HealingRecord {
         let (old, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.id == id);
         let urls = |members: &[&Member]| members.iter().flat_map(|m| m.peer_urls.clone()).collect();
         let is_empty = finding.is_none_or(|finding| matches!(finding.cause, Cause::Empty));
-        Plan {
+        HealingRecord {
             cluster_id: cluster.0,
             old_id: id.0,
             peer_urls: urls(&old),
@@ -72,7 +75,7 @@ impl Plan {
                 .map(|finding| finding.reason.clone())
                 .unwrap_or_default(),
             began: now(),
-            ..Plan::default()
+            ..HealingRecord::default()
         }
     }
 }
@@ -85,7 +88,7 @@ pub(super) fn now() -> u64 {
 /// volumes may be identical in every other respect.
 pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
 
-/// The identities of the member's files, and that of the plan file.
+/// The identities of the member's files, and that of the record file.
 pub(super) type Identities = (Vec<FileIdentity>, FileIdentity);
 
 /// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
@@ -97,7 +100,7 @@ pub(super) fn has_arrived(file: &FileIdentity, earlier: &[FileIdentity]) -> bool
 
 /// The directories of a member.
 #[derive(Clone)]
-pub(super) struct Files {
+pub(super) struct DataDir {
     data_dir: PathBuf,
     member_dir: PathBuf,
     wal_dir: PathBuf,
@@ -114,9 +117,9 @@ fn failed(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> HealError +
     }
 }
 
-impl Files {
-    pub(super) fn of(config: &Config) -> Files {
-        Files {
+impl DataDir {
+    pub(super) fn of(config: &Config) -> DataDir {
+        DataDir {
             data_dir: config.data_dir.clone(),
             member_dir: config.member_dir(),
             wal_dir: config.wal_dir(),
@@ -128,18 +131,18 @@ impl Files {
     /// Runs work on a blocking thread, so that probes and signals are still answered.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Files) -> Result<T, HealError> + Send + 'static,
+        work: impl FnOnce(&DataDir) -> Result<T, HealError> + Send + 'static,
     ) -> Result<T, HealError> {
         let files = self.clone();
         let done = spawn_blocking(move || work(&files)).await;
         done.map_err(|panic| failed("change", &self.data_dir)(io::Error::other(panic)))?
     }
 
-    pub(super) fn plan_path(&self) -> PathBuf {
+    pub(super) fn record_path(&self) -> PathBuf {
         self.data_dir.join("member.healing")
     }
 
-    fn record_path(&self) -> PathBuf {
+    fn last_healing_path(&self) -> PathBuf {
         self.data_dir.join("member.healed")
     }
 
@@ -154,7 +157,7 @@ impl Files {
         log.map_err(|error| failed("read", &self.wal_dir)(io::Error::other(error)))
     }
 
-    /// Returns the identities of the member's files and of the plan file, which are used to detect changes.
+    /// Returns the identities of the member's files and of the record file, which are used to detect changes.
     pub(super) fn identity(&self) -> Result<Identities, HealError> {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
         log.retain(|name| is_of_log(name));
@@ -163,78 +166,87 @@ impl Files {
             |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.mtime() as u64];
         let facts = |path: PathBuf| (path.clone(), path.metadata().ok().map(numbers));
         let files = log.chain(files_below(&self.member_dir));
-        Ok((files.map(facts).collect(), facts(self.plan_path())))
+        Ok((files.map(facts).collect(), facts(self.record_path())))
     }
 
-    pub(super) fn unfinished(&self) -> Result<Option<Plan>, HealError> {
-        load(&self.plan_path())
+    pub(super) fn unfinished(&self) -> Result<Option<HealingRecord>, HealError> {
+        load(&self.record_path())
     }
 
-    /// Loads the plan, provided that the old files have already been moved aside. Fails if the plan is not for the
-    /// `named` cluster, or if there is a WAL that does not belong to the learner that the plan added.
-    pub(super) fn fitting(&self, named: Option<ClusterId>) -> Result<Option<Plan>, HealError> {
-        let Some(plan) = self.unfinished()?.filter(|plan| plan.is_moved) else {
+    /// Loads the record, provided that the old files have already been moved aside. Fails if the record is not for the
+    /// `named` cluster, or if there is a WAL that does not belong to the learner that the record added.
+    pub(super) fn resumable(
+        &self,
+        named: Option<ClusterId>,
+    ) -> Result<Option<HealingRecord>, HealError> {
+        let Some(record) = self.unfinished()?.filter(|record| record.is_moved) else {
             return Ok(None);
         };
         let is_learner = |log: Metadata| {
-            (log.cluster_id.0, Some(log.node_id.0)) == (plan.cluster_id, plan.new_id)
+            (log.cluster_id.0, Some(log.node_id.0)) == (record.cluster_id, record.new_id)
         };
-        match named.is_none_or(|id| id.0 == plan.cluster_id) && self.owner()?.is_none_or(is_learner)
+        match named.is_none_or(|id| id.0 == record.cluster_id)
+            && self.owner()?.is_none_or(is_learner)
         {
-            true => Ok(Some(plan)),
-            false => Err(HealError::Leftover(self.plan_path())),
+            true => Ok(Some(record)),
+            false => Err(HealError::Leftover(self.record_path())),
         }
     }
 
-    /// Moves the `old` files aside, and saves the plan. The new database needs `room` bytes.
+    /// Moves the `old` files aside, and saves the record. The new database needs `room` bytes.
     pub(super) fn begin(
         &self,
-        mut plan: Plan,
+        mut record: HealingRecord,
         room: u64,
         old: &[FileIdentity],
-    ) -> Result<Plan, HealError> {
+    ) -> Result<HealingRecord, HealError> {
         self.check_room(room)?;
         match self.unfinished()? {
             // The member being replaced may be a learner that an earlier attempt added in place of a voter. In that
             // case, its replacement must still be promoted.
-            Some(earlier) => plan.stays_learner &= earlier.stays_learner,
-            // Save the plan first, so that the cluster ID survives while the WAL is moved.
-            None => save(&self.plan_path(), &plan)?,
+            Some(earlier) => record.stays_learner &= earlier.stays_learner,
+            // Save the record first, so that the cluster ID survives while the WAL is moved.
+            None => save(&self.record_path(), &record)?,
         }
-        // Check the files again, because a volume may have been mounted while the plan was being synced.
+        // Check the files again, because a volume may have been mounted while the record was being synced.
         if self.identity()?.0 != old {
             let cause = io::Error::other("other files have arrived; start again");
             return Err(failed("move", &self.member_dir)(cause));
         }
-        if let Some(kept) = self.move_aside(plan.began)? {
+        if let Some(kept) = self.move_aside(record.began)? {
             tracing::warn!(kept = %kept.display(), "healing: moved the old files aside");
         }
-        plan.is_moved = true;
-        save(&self.plan_path(), &plan).map(|()| plan)
+        record.is_moved = true;
+        save(&self.record_path(), &record).map(|()| record)
     }
 
-    /// Like [`begin`](Self::begin), for a plan whose new member the leader has already added. Only a healing is
-    /// recorded for [`check_interval`](Self::check_interval).
+    /// Like [`begin`](Self::begin), for a record whose new member the leader has already added. Only a healing is
+    /// recorded for [`last_healing`](Self::last_healing).
     pub(super) fn replace(
         &self,
-        plan: Plan,
+        record: HealingRecord,
         is_healing: bool,
         old: &[FileIdentity],
     ) -> Result<(), HealError> {
         self.check_room(0)?;
-        save(&self.plan_path(), &plan)?;
-        let plan = self.begin(plan, 0, old)?;
-        if is_healing { self.save(&plan) } else { Ok(()) }
+        save(&self.record_path(), &record)?;
+        let record = self.begin(record, 0, old)?;
+        if is_healing {
+            self.save(&record)
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether [`replace`](Self::replace) was interrupted before it had moved the old member's WAL.
     pub(super) fn are_replaced(&self) -> Result<bool, HealError> {
-        let plan = self.unfinished()?;
-        let Some(plan) = plan.filter(|plan| !plan.is_moved && plan.new_id.is_some()) else {
+        let record = self.unfinished()?;
+        let Some(record) = record.filter(|record| !record.is_moved && record.new_id.is_some())
+        else {
             return Ok(false);
         };
         let owner = self.owner()?.map(|log| (log.cluster_id.0, log.node_id.0));
-        Ok(owner == Some((plan.cluster_id, plan.old_id)))
+        Ok(owner == Some((record.cluster_id, record.old_id)))
     }
 
     /// Sets aside the empty WAL of an interrupted bootstrap, and removes the empty directories that would block a
@@ -257,25 +269,22 @@ impl Files {
         Ok(())
     }
 
-    /// Saves the plan just before the learner starts. Also saves a copy, which records when the member was last healed.
-    pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
-        save(&self.plan_path(), plan).and_then(|()| save(&self.record_path(), plan))
+    /// Saves the record just before the learner starts. Also saves a copy, which records when the member was last healed.
+    pub(super) fn save(&self, record: &HealingRecord) -> Result<(), HealError> {
+        save(&self.record_path(), record).and_then(|()| save(&self.last_healing_path(), record))
     }
 
     pub(super) fn finish(&self) -> Result<(), HealError> {
-        let path = self.plan_path();
+        let path = self.record_path();
         let removed = remove_if_there(&path).and_then(|()| sync_parent(&path));
         removed.map_err(failed("remove", &path))
     }
 
-    /// Refuses to heal again within `interval`, since a faulty disk or a server bug would keep corrupting the data.
-    pub(super) fn check_interval(&self, interval: Duration) -> Result<(), HealError> {
-        let path = self.record_path();
+    /// Returns how long ago the last healing started, and the file that says so.
+    pub(super) fn last_healing(&self) -> Result<Option<(Duration, PathBuf)>, HealError> {
+        let path = self.last_healing_path();
         let ago = load(&path)?.map(|last| Duration::from_secs(now().saturating_sub(last.began)));
-        match ago.filter(|ago| *ago < interval) {
-            Some(ago) => Err(HealError::Again { ago, path }),
-            None => Ok(()),
-        }
+        Ok(ago.map(|ago| (ago, path)))
     }
 
     fn has_log_apart(&self) -> bool {
@@ -349,11 +358,11 @@ fn is_of_log(name: &str) -> bool {
     })
 }
 
-fn save(path: &Path, plan: &Plan) -> Result<(), HealError> {
+fn save(path: &Path, record: &HealingRecord) -> Result<(), HealError> {
     let part = beside(path, ".part");
     let write = || {
         let mut file = create_private(&part)?;
-        file.write_all(&serde_json::to_vec_pretty(plan)?)?;
+        file.write_all(&serde_json::to_vec_pretty(record)?)?;
         file.sync_all()?;
         rename(&part, path)?;
         sync_parent(path)
@@ -361,7 +370,7 @@ fn save(path: &Path, plan: &Plan) -> Result<(), HealError> {
     write().map_err(failed("write", path))
 }
 
-fn load(path: &Path) -> Result<Option<Plan>, HealError> {
+fn load(path: &Path) -> Result<Option<HealingRecord>, HealError> {
     match fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
         // If the data directory is inaccessible or is not a directory, startup reports that.
         Err(_) if !path.exists() => Ok(None),
@@ -407,7 +416,7 @@ mod tests {
             format!("--data-dir={}", data.display()),
             format!("--wal-dir={}", log.display()),
         ];
-        let files = Files::of(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
+        let files = DataDir::of(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
         let segment = format!("{0:016x}-{0:016x}.wal", 0);
         fs::create_dir_all(log.join("backup.wal.d")).unwrap();
         let kept = ["damaged-19700101T000000", "damaged-19700101T000000+"];

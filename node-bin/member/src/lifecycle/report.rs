@@ -18,15 +18,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use transport_core::{ClusterId, MemberId};
 
-use super::list::MemberList;
+use super::{error::HealError, list::MemberList, view::has_started};
 use crate::{
     backend::ServerBackend,
     bootstrap::{forced, join},
-    healing::{HealError, awaits_admission, rules::has_started},
     peers::{
         endpoints::REPORT,
         peer_client::{HttpGet, PeerClient},
     },
+    readiness::ReadinessGate,
     server::RunningMember,
 };
 
@@ -100,6 +100,7 @@ pub(super) struct MemberState {
 impl Report {
     pub(super) async fn of_running(
         member: &RunningMember,
+        gate: &ReadinessGate,
         list: Option<Arc<MemberList>>,
         is_verified: bool,
         asker: MemberId,
@@ -124,7 +125,7 @@ impl Report {
             id: member.id().0,
             leader: status.leader.map(|id| id.0),
             is_healthy: member.trouble().is_none(),
-            is_admitted: awaits_admission(member).is_none(),
+            is_admitted: gate.obstacle().is_none(),
             is_verified,
             // The entries that add the initial members have term 1.
             is_pristine: member.node.last_term() == u64::from(!members.is_empty())
@@ -184,7 +185,7 @@ impl Response {
 }
 
 /// The responses from one round of requests, keyed by peer URL.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Survey(pub BTreeMap<String, Response>);
 
 impl Survey {
@@ -242,6 +243,13 @@ impl Survey {
     pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
         let forced = self.running_in(cluster).find(|it| it.has_dropped_asker);
         forced.map_or(Ok(()), |it| Err(HealError::Dropped(MemberId(it.id))))
+    }
+
+    /// Returns the cluster that a process without data finds at the listed URLs.
+    pub(super) fn listed_cluster(&self, list: &MemberList) -> Option<ClusterId> {
+        list.0
+            .iter()
+            .find_map(|listed| self.at(&listed.urls).cluster())
     }
 
     /// Describes a listed member that belongs to a cluster other than `own`, if there is one.

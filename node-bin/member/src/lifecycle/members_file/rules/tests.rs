@@ -1,6 +1,7 @@
 //! The leader's decisions, for a table of situations and for all small clusters.
 
-use super::{super::report::Report, *};
+use super::*;
+use crate::lifecycle::report::Report;
 
 fn url(name: char) -> String {
     format!("http://{name}:1")

@@ -3,7 +3,7 @@
 use kvstore::membership::Member;
 use transport_core::{ClusterId, MemberId};
 
-use super::{
+use crate::lifecycle::{
     list::{ListedMember, MemberList},
     report::{JoinRequest, MemberState, Response, State, Survey},
 };

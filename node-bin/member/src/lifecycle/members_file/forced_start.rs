@@ -9,19 +9,20 @@ use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
 use transport_http::{client::Client, net::Connector};
 
-use super::{
-    list::ListFile,
-    report::{Report, Response, State, Survey},
-};
 use crate::{
-    healing::{HealError, RETRY, callers::Callers, inquiry::LISTEN},
+    lifecycle::{
+        context::RETRY,
+        error::HealError,
+        list::ListFile,
+        listener::{LISTEN, PassiveListener},
+        report::{Report, Response, State, Survey},
+    },
     peer_port::PeerSecurity,
     peers::peer_client::PeerClient,
 };
 
 /// Announces the forced start on the peer port for a moment, and fails if another listed member is running or makes the
 /// same announcement.
-#[doc(hidden)]
 pub async fn check_forced_start(
     config: &Config,
     listeners: Vec<PeerListener>,
@@ -43,8 +44,8 @@ pub async fn check_forced_start(
         state: State::Forcing,
     };
     urls.retain(|url| !report.urls.contains(url));
-    let (callers, within) = (Callers::default(), config.peer_dial_timeout());
-    callers.set_report(Some(report.json()));
+    let (listener, within) = (PassiveListener::default(), config.peer_dial_timeout());
+    listener.set_report(Some(report.json()));
     let security = PeerSecurity::load(config, &Default::default(), network)?;
     let peers = PeerClient::new(Client::over(security.connector(), within), None);
     let surveying = async {
@@ -62,7 +63,7 @@ pub async fn check_forced_start(
     };
     tokio::select! {
         checked = surveying => checked,
-        never = callers.listen(listeners, &config.listen_peer_urls, security.tls) => match never {},
+        never = listener.listen(listeners, &config.listen_peer_urls, security.tls) => match never {},
     }
 }
 

@@ -38,9 +38,10 @@ use transport_core::{ClusterId, MemberId};
 use transport_http::net::Connector;
 
 use super::{
-    HealError, Healer,
-    plan::Plan,
-    rules::{CallError, ClusterView, MemberStatus, has_started},
+    context::Context,
+    data_dir::HealingRecord,
+    error::HealError,
+    view::{CallError, ClusterView, MemberStatus, has_started},
 };
 use crate::{
     bootstrap::{
@@ -64,7 +65,7 @@ pub(super) enum ChangeError {
 }
 
 /// A client for the other members.
-pub(super) struct Others {
+pub(super) struct ClusterClient {
     peers: PeerClient,
     settings: HealingConfig,
     /// The connector for client ports, if the members use an in-process network instead of sockets.
@@ -103,15 +104,15 @@ fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
         })
 }
 
-impl Others {
+impl ClusterClient {
     /// Creates a client that dials peer ports with `connector`.
-    pub(super) fn new(healer: &Healer, connector: Arc<dyn Connector>) -> Others {
-        let config = &healer.config;
+    pub(super) fn new(cx: &Context, connector: Arc<dyn Connector>) -> ClusterClient {
+        let config = &cx.config;
         let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
-        Others {
+        ClusterClient {
             peers: PeerClient::new(client, None),
-            settings: healer.settings.clone(),
-            network: Some(healer.network.clone()).filter(|network| !network.uses_sockets()),
+            settings: cx.settings.clone(),
+            network: Some(cx.network.clone()).filter(|network| !network.uses_sockets()),
             config: config.clone(),
             dial_timeout: config.peer_dial_timeout(),
         }
@@ -172,7 +173,7 @@ impl Others {
 
     /// Filters `members` down to those that have a WAL and respond, because startup would otherwise wait for each
     /// unresponsive member. The transport learns about the omitted members later.
-    pub(super) async fn answering(&self, members: Vec<Member>) -> Vec<Member> {
+    pub(super) async fn responding(&self, members: Vec<Member>) -> Vec<Member> {
         let ask =
             |member: Member| async { self.lists(&member.peer_urls).await.next().map(|_| member) };
         let asking: Vec<_> = members.into_iter().map(ask).collect();
@@ -191,7 +192,7 @@ impl Others {
     }
 
     /// Fetches each member's status, and then the current member list from a voter.
-    pub(super) async fn look(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
+    pub(super) async fn view(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
         let asking: Vec<_> = members
             .iter()
             .map(|member| self.status(cluster, member))
@@ -255,7 +256,7 @@ impl Others {
                     url: url.clone(),
                     leader: MemberId(status.leader),
                     is_learner: status.is_learner,
-                    is_unwell: (status.errors.iter()).any(|text| {
+                    has_fault: (status.errors.iter()).any(|text| {
                         let is_it =
                             |trouble: &Trouble| MemberError::from(*trouble).to_string() == *text;
                         Trouble::ALL.iter().any(is_it)
@@ -276,10 +277,10 @@ impl Others {
     pub(super) async fn add_learner(
         &self,
         view: &ClusterView,
-        plan: &Plan,
+        record: &HealingRecord,
     ) -> Result<(), ChangeError> {
-        self.clear_alarms(view, MemberId(plan.old_id)).await?;
-        let (peer_urls, is_learner) = (plan.peer_urls.clone(), true);
+        self.clear_alarms(view, MemberId(record.old_id)).await?;
+        let (peer_urls, is_learner) = (record.peer_urls.clone(), true);
         (self
             .change(
                 view,
@@ -331,8 +332,8 @@ impl Others {
         request: R,
         within: Duration,
     ) -> Result<R::Response, CallError> {
-        let refusal = |is_of_user, error: &dyn Display| CallError {
-            is_of_user,
+        let refusal = |is_auth_failure, error: &dyn Display| CallError {
+            is_auth_failure,
             text: format!("{url}: {error}"),
         };
         let mut config = node_client::Config::new("");

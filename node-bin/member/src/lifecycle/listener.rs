@@ -23,6 +23,9 @@ use transport_http::{
 
 use crate::peers::endpoints::{CLUSTER_ID, OURS, REPORT};
 
+/// How long to listen for connections from an existing cluster before bootstrapping. If such a cluster exists, its
+/// members try to connect ten times per second.
+pub(super) const LISTEN: Duration = Duration::from_secs(2);
 /// Timeout for a peer's handshake and request.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// How long a request is remembered.
@@ -36,7 +39,7 @@ const CALLERS_MAX: usize = 32;
 
 /// A stream request from another member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Call {
+pub(super) struct StreamRequest {
     pub cluster: ClusterId,
     pub to: MemberId,
     /// The sender's peer URLs.
@@ -44,19 +47,19 @@ pub(super) struct Call {
 }
 
 #[derive(Default)]
-pub(super) struct Callers {
+pub(super) struct PassiveListener {
     /// When each request was last received.
-    calls: Mutex<BTreeMap<Call, Instant>>,
-    founds: Mutex<Option<ClusterId>>,
+    calls: Mutex<BTreeMap<StreamRequest, Instant>>,
+    bootstrap_offer: Mutex<Option<ClusterId>>,
     report: Mutex<Option<Vec<u8>>>,
     /// The last cluster whose member has asked for the report, and when.
     surveyed: Mutex<Option<(ClusterId, Instant)>>,
 }
 
-impl Callers {
+impl PassiveListener {
     /// Sets whether to tell the other initial members that this member is empty and ready to bootstrap `cluster`.
-    pub(super) fn say_empty(&self, cluster: Option<ClusterId>) {
-        *self.founds.lock() = cluster;
+    pub(super) fn offer_bootstrap(&self, cluster: Option<ClusterId>) {
+        *self.bootstrap_offer.lock() = cluster;
     }
 
     /// Sets the JSON report that this process publishes for `--members-file`.
@@ -70,7 +73,7 @@ impl Callers {
         (at.elapsed() < RECENT).then_some(cluster)
     }
 
-    pub(super) fn recent(&self) -> Vec<Call> {
+    pub(super) fn recent(&self) -> Vec<StreamRequest> {
         let mut calls = self.calls.lock();
         calls.retain(|_, at| at.elapsed() < RECENT);
         calls.keys().cloned().collect()
@@ -126,8 +129,8 @@ impl Callers {
             }
         }
         let is_asked = head.starts_with(format!("GET {OURS} ").as_bytes());
-        let founds = *self.founds.lock();
-        if let Some(id) = founds.filter(|_| is_asked) {
+        let bootstrap_offer = *self.bootstrap_offer.lock();
+        if let Some(id) = bootstrap_offer.filter(|_| is_asked) {
             let empty = format!(
                 "HTTP/1.1 204 No Content\r\n{CLUSTER_ID}: {id}\r\nConnection: close\r\n\r\n"
             );
@@ -166,7 +169,7 @@ fn headers(head: &[u8]) -> Option<HeaderMap> {
 }
 
 /// Parses an HTTP request head. Returns `None` if it is not a stream request.
-fn caller(head: &[u8]) -> Option<Call> {
+fn caller(head: &[u8]) -> Option<StreamRequest> {
     let headers = headers(head)?;
     let headers = Headers::new(&headers);
     let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
@@ -174,5 +177,5 @@ fn caller(head: &[u8]) -> Option<Call> {
         headers.cluster_id()?.parse().ok()?,
         headers.raft_to()?.parse().ok()?,
     );
-    Some(Call { cluster, to, urls })
+    Some(StreamRequest { cluster, to, urls })
 }

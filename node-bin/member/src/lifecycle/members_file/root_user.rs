@@ -15,9 +15,11 @@ use kvstore::{
     },
 };
 
-use super::list::read_file;
 use crate::{
-    backend::ServerBackend, error::MemberError, healing::rules::has_started, server::RunningMember,
+    backend::ServerBackend,
+    error::MemberError,
+    lifecycle::{list::read_file, view::has_started},
+    server::RunningMember,
 };
 
 const ROOT: Bytes = Bytes::from_static(b"root");

@@ -19,12 +19,16 @@ use transport_core::{
 
 use super::{
     admission::has_published,
-    list::{ListFile, MemberList},
-    report::Survey,
     rules::{Blocker, Change, View, blocked, is_in_sync},
 };
 use crate::{
-    backend::ServerBackend, error::CallError, membership::rules::is_learner_ready,
+    backend::ServerBackend,
+    error::CallError,
+    lifecycle::{
+        list::{ListFile, MemberList},
+        report::Survey,
+    },
+    membership::rules::is_learner_ready,
     server::RunningMember,
 };
 

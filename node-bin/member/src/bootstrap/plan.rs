@@ -1,0 +1,45 @@
+//! The outcome of the startup decision, which tells startup where a member's first WAL comes from.
+
+use kvstore::membership::Member;
+use node_config::{Config, healing::FirstStart};
+use raft_node::wal::Metadata;
+use transport_core::MemberId;
+
+/// How a member starts. An existing WAL with entries is used under every plan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StartPlan {
+    /// Bootstrap or join a cluster according to the flags, as etcd does.
+    ByFlags,
+    /// Only use an existing WAL. Without one, startup fails with `BootError::Unlisted`.
+    Restart,
+    /// Bootstrap a cluster.
+    Bootstrap {
+        /// The initial members, in the syntax of `--initial-cluster`.
+        members: String,
+        /// The token from which the IDs are derived.
+        token: String,
+    },
+    /// Join a cluster under these IDs, without initial entries. The members are the peers to connect to.
+    Join(Metadata, Vec<Member>),
+}
+
+impl StartPlan {
+    /// Returns the plan that a configuration implies by itself.
+    pub fn of(config: &Config) -> StartPlan {
+        match config
+            .healing
+            .as_ref()
+            .map(|it| (&it.first_start, it.joins_as))
+        {
+            None | Some((FirstStart::ByFlags, _)) => StartPlan::ByFlags,
+            Some((FirstStart::Joins(cluster_id, members), Some(id))) => {
+                let ids = Metadata {
+                    node_id: MemberId(id),
+                    cluster_id: *cluster_id,
+                };
+                StartPlan::Join(ids, members.clone())
+            }
+            Some(_) => StartPlan::Restart,
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! What a process has found in its data directory.
+
+/// The condition of the member's data, as determined by the last attempt to open or run it.
+#[derive(Clone, Debug, Default)]
+pub enum Data {
+    /// The files have not been opened yet, or may have changed since.
+    #[default]
+    Unopened,
+    /// There is no WAL, or it has no entries.
+    Empty,
+    /// A file is missing or fails its integrity checks.
+    Damaged(Finding),
+    /// The files belong to a member that the cluster has removed.
+    Removed,
+}
+
+/// Why a member's data is not usable.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The category, used as a metric label.
+    pub cause: Cause,
+    /// The description, used in the log.
+    pub reason: String,
+}
+
+/// The kind of a [`Finding`].
+#[derive(Clone, Copy, Debug)]
+pub enum Cause {
+    /// There is no WAL.
+    Empty,
+    /// A file is missing or fails its integrity checks.
+    Damaged,
+    /// The cluster relies on entries that this member does not have. This does not trigger self-healing.
+    Lost,
+    /// The member's hash differs from the majority's. This does not trigger self-healing.
+    Differs,
+}

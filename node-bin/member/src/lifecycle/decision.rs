@@ -1,0 +1,134 @@
+//! Decides how a process starts. [`decide`] is a pure function of the configuration, the data directory and what the
+//! peers report. Its two submodules hold the safety rules of the two modes.
+//!
+//! Invariant: a missing response never justifies a bootstrap, a new member ID or setting files aside.
+
+pub(super) mod members_file;
+pub(super) mod self_healing;
+
+use std::{path::PathBuf, time::Duration};
+
+use kvstore::membership::Member;
+use node_config::Config;
+use raft_node::wal::Metadata;
+use transport_core::{ClusterId, MemberId};
+
+use super::{
+    data::{Data, Finding},
+    data_dir::HealingRecord,
+    error::HealError,
+    list::MemberList,
+    report::{JoinRequest, State},
+    view::ClusterView,
+};
+
+/// What is on disk, and what this process remembers about it.
+#[derive(Default)]
+pub(super) struct Local {
+    pub data: Data,
+    /// The IDs in the WAL, if any part of it is readable.
+    pub owner: Option<Metadata>,
+    /// The IDs of the member that last ran in this process.
+    pub ran_as: Option<Metadata>,
+    /// The record of an unfinished healing or join.
+    pub record: Option<HealingRecord>,
+    /// Whether a healing is under way, and has already passed the limit of one a day.
+    pub is_healing: bool,
+    /// How long ago the last healing started, and the file that says so.
+    pub last_healing: Option<(Duration, PathBuf)>,
+    /// The snapshot that a member saved when its files were deleted while it ran.
+    pub rescued: Option<PathBuf>,
+}
+
+/// What the other members report, in the form that the mode collects it.
+pub(super) enum Peers<'a> {
+    SelfHealing(&'a self_healing::Observation),
+    MembersFile(&'a members_file::Observation),
+}
+
+/// What the process does next.
+#[derive(Debug)]
+pub(super) enum Plan {
+    /// Open the existing files, and start on them if they are usable.
+    Restart,
+    /// Create an empty cluster with the members of this list, or else with those of the flags.
+    Bootstrap(Option<MemberList>),
+    /// Create a cluster with the members of this list from a snapshot.
+    Restore(PathBuf, MemberList),
+    /// Start with an empty log under IDs that the cluster already has. The members are the peers to connect to.
+    Join(Metadata, Vec<Member>),
+    /// Take one step towards a new member ID.
+    Heal(HealStep),
+    /// Ask again later. Holds the state to report to the listed members, and the reason.
+    Wait(State, String),
+    Exit(HealError),
+}
+
+/// A step of [`Plan::Heal`].
+#[derive(Debug)]
+pub(super) enum HealStep {
+    /// Ask the leader for a new ID, as every new member of a list does. The number is the size of its database.
+    AskLeader(JoinRequest, u64),
+    /// Set aside the files of this member, which is about to be replaced.
+    SetAside(ClusterId, MemberId, ClusterView),
+    RemoveOld(MemberId, ClusterView),
+    AddLearner(HealingRecord, ClusterView),
+    /// The replacement has run before and has lost its data too, so it must be replaced in turn.
+    StartOver,
+}
+
+pub(super) fn decide(config: &Config, local: &Local, peers: &Peers<'_>) -> Plan {
+    let plan = match peers {
+        _ if matches!(local.data, Data::Unopened) => Ok(Plan::Restart),
+        Peers::SelfHealing(seen) => self_healing::decide(config, local, seen),
+        Peers::MembersFile(seen) => members_file::decide(config, local, seen),
+    };
+    plan.unwrap_or_else(Plan::Exit)
+}
+
+fn wait(reason: impl Into<String>) -> Plan {
+    Plan::Wait(State::Waiting, reason.into())
+}
+
+fn pinned_cluster(config: &Config) -> Option<ClusterId> {
+    config.healing.as_ref()?.cluster_id
+}
+
+impl Local {
+    pub(super) fn finding(&self) -> Option<&Finding> {
+        match &self.data {
+            Data::Damaged(finding) => Some(finding),
+            _ => None,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        matches!(self.data, Data::Empty)
+    }
+
+    /// Returns the cluster that `--self-heal-cluster-id` or the files name. It takes precedence over any response.
+    pub(super) fn cluster(&self, config: &Config) -> Result<Option<ClusterId>, HealError> {
+        // An interrupted bootstrap leaves an empty WAL. With a members file, its random cluster ID is never used again.
+        let owner = self
+            .owner
+            .filter(|_| !(self.is_empty() && config.has_members_file()));
+        let recorded = self.record.as_ref().map(|it| ClusterId(it.cluster_id));
+        let stored = owner.or(self.ran_as).map(|ids| ids.cluster_id).or(recorded);
+        match (pinned_cluster(config), stored) {
+            (Some(given), Some(stored)) if given != stored => {
+                Err(HealError::OtherCluster { given, stored })
+            }
+            (given, stored) => Ok(given.or(stored)),
+        }
+    }
+
+    /// Refuses to heal twice in a short time, since a faulty disk or a server bug would keep corrupting the data.
+    fn check_interval(&self, config: &Config) -> Result<(), HealError> {
+        match (self.last_healing.clone(), &config.healing) {
+            (Some((ago, path)), Some(settings)) if ago < settings.interval && !self.is_healing => {
+                Err(HealError::Again { ago, path })
+            }
+            _ => Ok(()),
+        }
+    }
+}
