@@ -19,7 +19,7 @@ use node_host::{
 };
 use node_member::{
     bootstrap::{boot::BootError, plan::StartPlan},
-    lifecycle::{self, Cause, Data, Finding, HealError, Mode},
+    lifecycle::{self, Cause, Data, Finding, HealError, Interruption, Mode},
     upkeep::tasks::Ended,
 };
 use node_telemetry::metrics::Metrics;
@@ -189,6 +189,8 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
                 Err(LaunchError::Start(error)) => {
                     Data::Damaged(finding_of(findings::at_start(&error), &error).ok_or(error)?)
                 }
+                Err(LaunchError::Unconfirmed(data)) => data,
+                Err(LaunchError::Lifecycle(error)) => return Err(error.into()),
                 Err(error @ LaunchError::Backup(_)) => return Err(error.into_released().into()),
             };
         }
@@ -253,7 +255,11 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
                 Ended::Fatal(reason) => Some((reason, findings::at_end(member))),
             },
             () = mode.wait_until_replaceable(member) => Some((Trouble::Damaged.to_string(), Some(Damage::Corrupt))),
-            result = supervising => result.err().map(|error| (error.to_string(), None)),
+            result = supervising => match result {
+                Ok(Interruption::Removed) => None,
+                Ok(Interruption::NotAdmitted) => return Ok(Outcome::Restart(Data::Unopened)),
+                Err(error) => Some((error.to_string(), None)),
+            },
         };
         let Some((reason, damage)) = failure else {
             return match mode.handle_removal(member, running.was_ready()).await? {

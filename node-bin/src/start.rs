@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use kvstore::Store;
+use kvstore::{Store, Stored};
 use node_api::client_urls::ClientUrls;
 use node_config::{Audience, Config, discovery::Discovery};
 use node_console::Console;
@@ -48,6 +48,7 @@ use node_member::{
         received_databases::ReceivedDatabases,
     },
     raft_thread::RaftThread,
+    readiness::ReadinessGate,
     request::id::RequestIds,
     server::RunningMember,
     state_machine::{EntryObserver, FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
@@ -154,7 +155,17 @@ pub(crate) async fn launch(
 
     let ended = Arc::new(watch::Sender::new(None));
     let opening = Instant::now();
-    let (log, store) = open_store(&config, &recorder, &ended, log, restarted).await?;
+    let checked = config.clone();
+    let (checked, log) = boot::blocking(move || (store::check(&checked, &log), log)).await?;
+    let (stored, own) = checked?;
+    if let Some(data) = mode
+        .check_stored(&plan, own)
+        .await
+        .map_err(LaunchError::Lifecycle)?
+    {
+        return Err(LaunchError::Unconfirmed(data));
+    }
+    let (log, store) = open_store(&config, &recorder, &ended, log, stored, restarted).await?;
     let (reader, watch_hub) = (store.reader(), store.watch_hub());
     let config = version::fitted(config, reader.cluster_version(), &peers, &remotes).await;
     let ids = (id, cluster_id);
@@ -179,7 +190,15 @@ pub(crate) async fn launch(
     let offload = Offload::start().map_err(StartError::Threads)?;
     let sender = destination.map(|to| backup::sender(&config, ids, &store, to, &recorder));
     let store = (store, sender.as_ref().map(backup::observer));
-    let raft = start_raft(&config, &metrics, &ports, log, store, &tokens, &remotes)?;
+    let raft = start_raft(
+        &config,
+        &metrics,
+        &ports,
+        (log, &gate),
+        store,
+        &tokens,
+        &remotes,
+    )?;
 
     let server_metrics = ServerMetrics::register(recorder, config.server_version, &config.features);
     server_metrics.identify(id);
@@ -269,7 +288,7 @@ fn start_raft(
     config: &Config,
     metrics: &Metrics,
     ports: &Ports,
-    log: DurableLog,
+    (log, gate): (DurableLog, &Arc<ReadinessGate>),
     (store, observer): (Store, Option<Box<dyn EntryObserver>>),
     tokens: &Arc<Tokens>,
     remotes: &[(MemberId, Vec<String>)],
@@ -321,12 +340,13 @@ fn start_raft(
         transport: transport.clone(),
         reader,
     };
-    let node = Arc::new(thread.start_node(
+    let node = Arc::new(thread.start_gated_node(
         settings::node_config(config, ids, recorder),
         log,
         state_machine,
         raft_transport,
         leases.clone(),
+        gate.clone(),
     )?);
     // Set only here, so it cannot fail.
     let _ = later.set(Arc::downgrade(&node));
@@ -344,11 +364,12 @@ async fn open_store(
     recorder: &SharedRecorder,
     ended: &Arc<watch::Sender<Option<Ended>>>,
     mut log: DurableLog,
+    stored: Stored,
     restarted: bool,
 ) -> Result<(DurableLog, Store), StartError> {
     let (config, recorder, ended) = (config.clone(), recorder.clone(), ended.clone());
     boot::blocking(move || {
-        let store = store::open(&config, &mut log, restarted, recorder, ended)?;
+        let store = store::open(&config, &mut log, stored, restarted, recorder, ended)?;
         Ok((log, store))
     })
     .await?

@@ -107,7 +107,7 @@ pub(crate) struct Driver {
     pub snapshot_sender: SnapshotSender,
 
     // Leadership.
-    election: Election,
+    pub election: Election,
     transfer: Transfer,
     step_down: StepDown,
 

@@ -66,6 +66,8 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
         .map_err(|error| StartError::Config(error.to_string()))?;
     driver.snapshot_sender.survives_elections = transport.continues_snapshots();
     driver.outbox.sends_commit_term = transport.carries_commit_term();
+    let peers = transport.clone();
+    driver.election.may_campaign_alone = Box::new(move || peers.may_campaign_alone());
     driver.snapshots.persists_on_snapshot = machine.persists_on_snapshot();
     let apply = ApplyLoop::new(shared.clone(), machine, transport.clone(), log_end);
     let outputs = Outputs {

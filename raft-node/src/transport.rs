@@ -64,6 +64,13 @@ pub trait Transport<I>: Send + Sync + 'static {
         let _ = id;
         false
     }
+
+    /// Returns whether this member may elect itself while its configuration has no other voter. Return false while
+    /// peers report a newer configuration. The member still replicates and votes.
+    #[doc(hidden)]
+    fn may_campaign_alone(&self) -> bool {
+        true
+    }
 }
 
 /// [`Transport::is_removed`] as a closure, for the parts of a node that do not send messages.

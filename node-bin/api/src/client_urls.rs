@@ -109,28 +109,31 @@ impl ClientUrls {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
-        // Not even a member without a quorum opens its ports before this, because it may get one later.
         let gate = self.gate();
-        if self
-            .stop
-            .run_until_cancelled(gate.admitted())
-            .await
-            .is_none()
-        {
-            return Ok(());
-        }
-        let mut publishing = pin!(tasks::publish(&self.member, &self.stop));
+        let mut publishing = pin!(async {
+            self.stop.run_until_cancelled(gate.admitted()).await;
+            tasks::publish(&self.member, &self.stop).await
+        });
+        let isolated = async {
+            gate.unblocked().await;
+            tasks::cannot_get_ready(&self.member).await;
+            gate.open_early().await;
+        };
         tokio::select! {
-            published = &mut publishing => {
-                published?;
-                self.open(clients, http_only);
-            }
-            () = tasks::cannot_get_ready(&self.member) => {
-                tracing::warn!("this member is not ready; answering only status, backups and serializable reads");
-                self.open(clients, http_only);
-                publishing.await?;
-            }
+                    published = &mut publishing => {
+                        published?;
+                        if gate.obstacle().is_some() {
+        // The member was stopped before its admission.
+        return Ok(());
         }
+                        self.open(clients, http_only);
+                    }
+                    () = isolated => {
+                        tracing::warn!("this member is not ready; answering only status, backups and serializable reads");
+                        self.open(clients, http_only);
+                        publishing.await?;
+                    }
+                }
         while gate.awaits_promotion(&self.member) && !self.stop.is_cancelled() {
             sleep(PROMOTION_POLL).await;
         }

@@ -23,14 +23,16 @@ mod report;
 mod restore;
 mod self_healing;
 mod startup;
+mod stored;
 mod view;
 
 pub use self::compat::{Healer, outvoted};
 pub use self::{
     data::{Cause, Data, Finding},
     error::HealError,
-    members_file::{MembersFile, check_forced_start},
+    members_file::{Interruption, MembersFile, check_forced_start},
     mode::{Mode, Start, check_none_unfinished},
     restore::RestoreSnapshot,
     self_healing::SelfHealing,
+    stored::StoredMember,
 };

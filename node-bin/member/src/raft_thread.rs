@@ -24,6 +24,7 @@ use crate::{
         inbound::{Inbound, PeerTransport},
         raft_transport::{LeaseTrackingTransport, RaftTransport},
     },
+    readiness::ReadinessGate,
     server::RunningMember,
     state_machine::KvStateMachine,
 };
@@ -81,8 +82,27 @@ impl RaftThread {
         transport: RaftTransport,
         leases: Arc<LeaseTimers>,
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
+        self.start_gated_node(config, log, machine, transport, leases, Arc::default())
+    }
+
+    /// Like [`start_node`](Self::start_node), but a sole voter campaigns only when `gate` allows it.
+    #[doc(hidden)]
+    pub fn start_gated_node(
+        &self,
+        config: NodeConfig,
+        log: DurableLog,
+        machine: KvStateMachine,
+        transport: RaftTransport,
+        leases: Arc<LeaseTimers>,
+        gate: Arc<ReadinessGate>,
+    ) -> Result<Node<ProposalResult>, raft_node::StartError> {
         let _here = self.runtime.handle().enter();
-        let transport = Arc::new(LeaseTrackingTransport { transport, leases });
+        let may_campaign_alone = Box::new(move || gate.may_campaign_alone());
+        let transport = Arc::new(LeaseTrackingTransport {
+            transport,
+            leases,
+            may_campaign_alone,
+        });
         // Many clients know only one member and cannot fail over. If the disk stalls for a few seconds, their requests
         // should therefore be delayed rather than fail, as in etcd.
         Node::start(config, log, machine, transport).inspect(Node::let_callers_wait)

@@ -75,5 +75,13 @@ pub(super) fn spawn(sender: Sender, running: &Running) {
         }
     };
     let stop = running.stop_peers.clone();
-    running.tasks.spawn(sender.run(read_index, stop));
+    let gate = running.gate.clone();
+    running.tasks.spawn(async move {
+        // A volume that the listed members object to must not add its history to their backup.
+        tokio::select! {
+            biased;
+            () = gate.unblocked() => sender.run(read_index, stop.clone()).await,
+            () = stop.cancelled() => {}
+        }
+    });
 }

@@ -7,7 +7,12 @@ use metrics_exporter_prometheus::BuildError;
 use node_backup::BackupError;
 use node_config::LoadError;
 use node_host::{listen::ListenError, open_files::TooFewFiles};
-use node_member::{auth::TokenError, bootstrap::boot::BootError, upkeep::corruption::Inconsistent};
+use node_member::{
+    auth::TokenError,
+    bootstrap::boot::BootError,
+    lifecycle::{Data, HealError},
+    upkeep::corruption::Inconsistent,
+};
 use transport_http::tls::TlsError;
 
 /// An error that prevents a member from starting.
@@ -108,6 +113,12 @@ pub(crate) enum LaunchError {
     /// The settings of `--backup-url` cannot be used.
     #[error("{BACKUP_FAILS}: {0}")]
     Backup(#[source] BackupError),
+    /// The files are intact, but the listed members must be asked before Raft starts on them.
+    #[error("the listed members have not confirmed this data directory")]
+    Unconfirmed(Data),
+    /// The mode's own files cannot be read.
+    #[error(transparent)]
+    Lifecycle(HealError),
 }
 
 const BACKUP_FAILS: &str = "cannot start the backup";
@@ -121,12 +132,14 @@ impl<E: Into<StartError>> From<E> for LaunchError {
 impl LaunchError {
     /// Converts to the error type of the public API.
     pub(crate) fn into_released(self) -> StartError {
-        match self {
-            LaunchError::Start(error) => error,
-            LaunchError::Backup(error) => StartError::Store(kvstore::OpenError::Io {
-                doing: BACKUP_FAILS.into(),
-                source: io::Error::other(error),
-            }),
-        }
+        let (doing, source) = match self {
+            LaunchError::Start(error) => return error,
+            LaunchError::Backup(error) => (BACKUP_FAILS.into(), io::Error::other(error)),
+            other => (
+                "checking the data directory".into(),
+                io::Error::other(other),
+            ),
+        };
+        StartError::Store(kvstore::OpenError::Io { doing, source })
     }
 }

@@ -19,6 +19,7 @@ use node_config::{ClusterState, Config};
 use node_host::memory;
 use node_member::{
     bootstrap::{boot, forced, history, plan::StartPlan},
+    lifecycle::StoredMember,
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
     upkeep::{files, tasks::Ended},
@@ -30,15 +31,16 @@ use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
 
-/// Opens the store, and reconciles it with the WAL and the flags. Blocks, because it reads every row once.
+/// Opens a store that has passed [`check`], and reconciles it with the WAL and the flags. Blocks, because it reads every
+/// row once.
 pub(super) fn open(
     config: &Config,
     log: &mut DurableLog,
+    stored: Stored,
     restarted: bool,
     recorder: SharedRecorder,
     ended: Arc<watch::Sender<Option<Ended>>>,
 ) -> Result<Store, StartError> {
-    let stored = check(config, log)?;
     let mut settings = settings(config, recorder, ended);
     settings.member_id = log.metadata().node_id;
     log_quota(config.quota_backend_bytes);
@@ -66,7 +68,10 @@ pub(super) fn open(
 }
 
 /// Checks the database against the WAL and the flags. Modifies no files, except to convert an earlier release's store.
-fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
+pub(super) fn check(
+    config: &Config,
+    log: &DurableLog,
+) -> Result<(Stored, StoredMember), StartError> {
     check_exists(config, log.snapshot())?;
     convert_store(&earlier_store(config), &config.database_path())
         .map_err(StartError::Conversion)?;
@@ -86,8 +91,14 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
         );
     }
     detect_downgrade(config.highest_version(), membership.cluster_version())?;
-    to_install(config, log, stored.applied().0)?;
-    Ok(stored)
+    let (membership, applied) = match to_install(config, log, stored.applied().0)? {
+        Some((received, at)) => (Stored::read(&received)?.membership().clone(), at.index),
+        None => (membership, stored.applied().0),
+    };
+    Ok((
+        stored,
+        StoredMember::replay(membership, applied, log, config.max_learners),
+    ))
 }
 
 /// Fails if one of the database's two meta pages is invalid. The database would then open at an earlier commit, and the

@@ -1,5 +1,7 @@
 //! Clusters that follow `--members-file`.
 
+mod volumes;
+
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 
 use kvstore::pb::etcdserverpb::{
@@ -223,36 +225,6 @@ fn a_broken_file_or_a_member_without_the_flag_blocks_changes_but_not_clients() {
     eventually("in sync", || {
         n0.metric("node_bin_members_file_differs") == Some(0.0)
     });
-}
-
-#[test]
-fn a_member_that_finds_another_cluster_stays_unready_and_names_both() {
-    let machines = Machines::listing(&[0]);
-    let [mut n0] = machines.start([0]);
-    let mut stranger = MemberProcess::serving(machines.without_file(1), machines.ports[1]);
-    let both = format!("{:x} and {:x}", ids(&n0).0, ids(&stranger).0);
-    n0.terminate();
-    machines.list(&[0, 1]);
-    n0 = machines.spawn(0);
-    waits_for(&n0, &both);
-    stranger.terminate();
-    n0.until(SERVING);
-
-    // A stray member that is itself held back does not keep the larger cluster from restarting.
-    machines.list(&[0, 1, 2]);
-    let [mut n2] = machines.start([2]);
-    let stray = machines.spawn(1);
-    waits_for(&stray, "two clusters");
-    n0.terminate();
-    [n0] = machines.start([0]);
-
-    // One that is already serving does.
-    n0.terminate();
-    n2.terminate();
-    stray.wait_healthy();
-    for member in &[0, 2].map(|at| machines.spawn(at)) {
-        waits_for(member, &both);
-    }
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub(crate) struct Election {
     /// Ticks since the last message from a leader.
     leaderless_ticks: usize,
     deferred: Option<DeferredTimeoutNow>,
+    /// See `Transport::may_campaign_alone`.
+    pub may_campaign_alone: Box<dyn Fn() -> bool + Send>,
 }
 
 /// A leader's request to campaign (`MsgTimeoutNow`) that is waiting for the local log to become durable.
@@ -49,6 +51,7 @@ impl Election {
             seen: None,
             leaderless_ticks: 0,
             deferred: None,
+            may_campaign_alone: Box::new(|| true),
         }
     }
 
@@ -65,6 +68,7 @@ impl Election {
         let abstains = is_follower
             && health == Health::Unwell(Trouble::Damaged)
             && self.leaderless_ticks < DAMAGED_TIMEOUTS * self.ticks;
+        let abstains = abstains || (raft.prs().is_singleton() && !(self.may_campaign_alone)());
         if cx.is_leader() || (persistence.is_all_durable(cx) && !abstains) {
             // A member that replays an old configuration, or has lost its log, must not depose a working leader.
             if cx.leader().is_none_or(|leader| (cx.is_removed)(leader)) {

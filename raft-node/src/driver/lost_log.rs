@@ -106,6 +106,19 @@ mod tests {
     }
 
     #[test]
+    fn the_only_voter_campaigns_only_when_its_transport_allows_it() {
+        let mut harness = Harness::new(1);
+        for is_allowed in [false, true] {
+            harness.driver.election.may_campaign_alone = Box::new(move || is_allowed);
+            for _ in 0..30 {
+                harness.tick();
+                harness.persist();
+            }
+            assert_eq!(harness.driver.is_leader(), is_allowed);
+        }
+    }
+
+    #[test]
     fn a_leader_of_several_ends_only_for_a_second_leader_in_its_term() {
         let leader = || Harness::new(3).lead();
         let term = leader().driver.status().term;

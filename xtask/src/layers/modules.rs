@@ -182,7 +182,7 @@ impl Module {
         if name != "*" {
             self.names.insert(name.into(), path.clone());
         }
-        if !(is_export && path.split("::").next() == Some(COMPAT)) {
+        if !(is_export && path.split("::").any(|part| part == COMPAT)) {
             self.paths.insert(path);
         }
     }

@@ -140,7 +140,9 @@ pub async fn boot_with(
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
     // Do not create an empty directory: it would get in the way of a restore, or of moving the original files back.
-    if let (Ok(false), StartPlan::Restart) = (DurableLog::exists(options), plan) {
+    if let (Ok(false), StartPlan::Restart | StartPlan::RestartMoved(_)) =
+        (DurableLog::exists(options), plan)
+    {
         return Err(BootError::Unlisted(config.name.clone()));
     }
     for dir in [&config.data_dir, &config.member_dir(), &config.snap_dir()] {
@@ -223,7 +225,9 @@ async fn first_start(
             }
             (metadata, remotes) = joined(config, &cluster, ids.node_id)?;
         }
-        StartPlan::Restart => return Err(BootError::Unlisted(config.name.clone())),
+        StartPlan::Restart | StartPlan::RestartMoved(_) => {
+            return Err(BootError::Unlisted(config.name.clone()));
+        }
     }
     let mut log = match interrupted {
         Some(log) if log.metadata() == metadata => log,

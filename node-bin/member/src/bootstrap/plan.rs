@@ -12,6 +12,8 @@ pub enum StartPlan {
     ByFlags,
     /// Only use an existing WAL. Without one, startup fails with `BootError::Unlisted`.
     Restart,
+    /// Like `Restart`, after a peer has confirmed that this member has moved to the advertised peer URLs.
+    RestartMoved(Metadata),
     /// Bootstrap a cluster.
     Bootstrap {
         /// The initial members, in the syntax of `--initial-cluster`.

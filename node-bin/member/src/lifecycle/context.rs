@@ -57,13 +57,22 @@ impl Context {
     }
 
     /// Publishes the current step, and logs its description if that has changed.
-    pub(super) fn set_status(&self, step: &'static str, text: impl Into<String>) {
-        self.metrics.lock().enter(Some(step));
-        let (mut status, text) = (self.status.lock(), text.into());
-        if *status != text {
-            tracing::info!(step, "{}: {text}", self.topic());
-            *status = text;
+    pub(super) fn set_status(&self, step: &'static str, text: impl AsRef<str>) {
+        if self.replace_status(step, text.as_ref()) {
+            tracing::info!(step, "{}: {}", self.topic(), text.as_ref());
         }
+    }
+
+    /// Like [`set_status`](Self::set_status), for a wait that probably needs an operator.
+    pub(super) fn set_warning(&self, step: &'static str, text: &str) {
+        if self.replace_status(step, text) {
+            tracing::warn!(step, "{}: {text}", self.topic());
+        }
+    }
+
+    fn replace_status(&self, step: &'static str, text: &str) -> bool {
+        self.metrics.lock().enter(Some(step));
+        std::mem::replace(&mut *self.status.lock(), text.into()) != text
     }
 
     pub(super) fn record_running(&self, ids: Metadata) {

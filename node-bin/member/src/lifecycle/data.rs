@@ -1,5 +1,7 @@
 //! What a process has found in its data directory.
 
+use raft_node::wal::Metadata;
+
 /// The condition of the member's data, as determined by the last attempt to open or run it.
 #[derive(Clone, Debug, Default)]
 pub enum Data {
@@ -12,6 +14,8 @@ pub enum Data {
     Damaged(Finding),
     /// The files belong to a member that the cluster has removed.
     Removed,
+    /// The files are intact, but belong to a member with these other peer URLs. It has either moved or been cloned.
+    OtherUrls(Metadata, Vec<String>),
 }
 
 /// Why a member's data is not usable.

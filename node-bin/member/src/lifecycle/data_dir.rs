@@ -1,9 +1,10 @@
-//! File operations on the data directory: the healing record (`member.healing`), and setting old files aside.
+//! File operations on the data directory: the records of a healing and of a conflict, and setting old files aside.
 //!
 //! Invariant: a saved record alone never causes a file to be moved. If the process crashes while moving the files, the
 //! remaining files are checked again, and are moved only if that check also fails or their member has been removed.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, Write},
     os::unix::fs::MetadataExt,
@@ -21,7 +22,7 @@ use raft_node::{
     disk::{Disk, RealDisk},
     wal::{self, Metadata},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::task::spawn_blocking;
 use transport_core::{ClusterId, MemberId};
 
@@ -97,6 +98,9 @@ pub(super) fn has_arrived(file: &FileIdentity, earlier: &[FileIdentity]) -> bool
     let has_data = file.0.ends_with("snap/db") || file.0.extension() == Some("wal".as_ref());
     has_data && earlier.iter().all(|old| inode(old) != inode(file))
 }
+
+/// The listed URLs at which a starting member has seen another cluster serve, each with that cluster's ID.
+pub(super) type Conflicts = BTreeMap<String, u64>;
 
 /// The directories of a member.
 #[derive(Clone)]
@@ -275,15 +279,35 @@ impl DataDir {
     }
 
     pub(super) fn finish(&self) -> Result<(), HealError> {
-        let path = self.record_path();
-        let removed = remove_if_there(&path).and_then(|()| sync_parent(&path));
-        removed.map_err(failed("remove", &path))
+        remove(&self.record_path())
+    }
+
+    fn conflicts_path(&self, id: MemberId) -> PathBuf {
+        self.member_dir.join(format!("{id}.conflict"))
+    }
+
+    pub(super) fn conflicts(&self, id: MemberId) -> Result<Conflicts, HealError> {
+        Ok(load(&self.conflicts_path(id))?.unwrap_or_default())
+    }
+
+    pub(super) fn save_conflicts(
+        &self,
+        id: MemberId,
+        conflicts: &Conflicts,
+    ) -> Result<(), HealError> {
+        let path = self.conflicts_path(id);
+        if conflicts.is_empty() {
+            remove(&path)
+        } else {
+            save(&path, conflicts)
+        }
     }
 
     /// Returns how long ago the last healing started, and the file that says so.
     pub(super) fn last_healing(&self) -> Result<Option<(Duration, PathBuf)>, HealError> {
         let path = self.last_healing_path();
-        let ago = load(&path)?.map(|last| Duration::from_secs(now().saturating_sub(last.began)));
+        let ago = load::<HealingRecord>(&path)?
+            .map(|last| Duration::from_secs(now().saturating_sub(last.began)));
         Ok(ago.map(|ago| (ago, path)))
     }
 
@@ -358,7 +382,7 @@ fn is_of_log(name: &str) -> bool {
     })
 }
 
-fn save(path: &Path, record: &HealingRecord) -> Result<(), HealError> {
+fn save(path: &Path, record: &impl Serialize) -> Result<(), HealError> {
     let part = beside(path, ".part");
     let write = || {
         let mut file = create_private(&part)?;
@@ -370,12 +394,17 @@ fn save(path: &Path, record: &HealingRecord) -> Result<(), HealError> {
     write().map_err(failed("write", path))
 }
 
-fn load(path: &Path) -> Result<Option<HealingRecord>, HealError> {
+fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, HealError> {
     match fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
         // If the data directory is inaccessible or is not a directory, startup reports that.
         Err(_) if !path.exists() => Ok(None),
         loaded => loaded.map(Some).map_err(failed("read", path)),
     }
+}
+
+fn remove(path: &Path) -> Result<(), HealError> {
+    let removed = remove_if_there(path).and_then(|()| sync_parent(path));
+    removed.map_err(failed("remove", path))
 }
 
 fn files_below(path: &Path) -> Vec<PathBuf> {

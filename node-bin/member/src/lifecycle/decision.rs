@@ -1,8 +1,10 @@
 //! Decides how a process starts. [`decide`] is a pure function of the configuration, the data directory and what the
-//! peers report. Its two submodules hold the safety rules of the two modes.
+//! peers report. `self_healing` and `members_file` hold the safety rules of the two modes, and `admission` those that
+//! apply between starting Raft and serving clients.
 //!
 //! Invariant: a missing response never justifies a bootstrap, a new member ID or setting files aside.
 
+pub(super) mod admission;
 pub(super) mod members_file;
 pub(super) mod self_healing;
 

@@ -6,7 +6,7 @@ use node_go::duration;
 use transport_core::{ClusterId, MemberId};
 use transport_http::tls::TlsError;
 
-use crate::bootstrap::boot::BootError;
+use crate::bootstrap::{boot::BootError, lost_data::LostData};
 
 /// Why self-healing was aborted. The member exits with this error.
 #[derive(Debug, thiserror::Error)]
@@ -114,4 +114,20 @@ pub enum HealError {
     )]
     #[doc(hidden)]
     OthersRunning(String),
+    /// The stored peer URLs differ from the advertised ones, and no other member is listed that could confirm them.
+    #[error("{0}")]
+    #[doc(hidden)]
+    OtherUrls(String),
+    /// The data is damaged, and there is no member to heal from.
+    #[error(
+        "this member's data is damaged ({0}), and no other listed member can supply a copy. Run `etcdutl repair \
+         --data-dir {dir}` to see what can be saved; it changes no files",
+        dir = .1.display()
+    )]
+    #[doc(hidden)]
+    NoOtherCopy(String, PathBuf),
+    /// The member's log contradicts the cluster's.
+    #[error(transparent)]
+    #[doc(hidden)]
+    LostData(LostData),
 }

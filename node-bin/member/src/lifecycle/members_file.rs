@@ -14,6 +14,9 @@
 //!    silent, and only if the remaining voters have a live majority.
 //! 5. A list that is unusable, names no current member or changes a member's URL changes nothing.
 //! 6. No data is deleted. Files are set aside only after the cluster has added their replacement.
+//! 7. A member whose stored peer URLs are not the advertised ones contacts only listed URLs, and starts no transport.
+//! 8. A starting member that has seen another cluster serve stays unready, even if that cluster falls silent.
+//! 9. A starting member serves no client while a listed member reports a newer membership.
 
 mod admission;
 mod forced_start;
@@ -22,20 +25,13 @@ mod reconcile;
 mod root_user;
 mod rules;
 
-use std::{
-    convert::Infallible,
-    future::pending,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use http::{Method, StatusCode};
 use node_config::healing::MembersFileConfig;
 use node_go::http::{JSON, build_response};
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 pub use self::forced_start::check_forced_start;
@@ -45,26 +41,36 @@ use super::{
     context::{Context, RETRY},
     data::Data,
     data_dir::DataDir,
+    decision::members_file::classify,
     error::HealError,
     learner,
     list::ListFile,
-    report::{Report, Survey},
+    report::{Checks, Report, Survey},
+    stored::StoredMember,
 };
 use crate::{
-    backend::ServerBackend, peer_port::MoreEndpoints, peers::endpoints::REPORT,
-    readiness::ReadinessGate, server::RunningMember,
+    backend::ServerBackend, bootstrap::plan::StartPlan, peer_port::MoreEndpoints,
+    peers::endpoints::REPORT, readiness::ReadinessGate, server::RunningMember,
 };
 
 /// Delay before a member restarts because a peer rejected it, if no other member confirms its removal.
 const UNCONFIRMED_PAUSE: Duration = Duration::from_secs(5);
+
+/// Why the members file stops a running member, although the process continues.
+#[derive(Clone, Copy, Debug)]
+pub enum Interruption {
+    /// Another member reports that this one has been removed.
+    Removed,
+    /// The member must close its client ports, and go through admission again.
+    NotAdmitted,
+}
 
 /// The state of `--members-file` that outlives the members that run in this process.
 pub struct MembersFile {
     pub(super) cx: Context,
     settings: MembersFileConfig,
     file: ListFile,
-    /// Whether the running member is a learner that has caught up and compared its hash.
-    is_verified: AtomicBool,
+    checks: Mutex<Checks>,
 }
 
 impl MembersFile {
@@ -73,7 +79,7 @@ impl MembersFile {
             file: ListFile::new(settings.path.clone(), cx.config.upkeep_speed),
             cx,
             settings,
-            is_verified: AtomicBool::new(false),
+            checks: Mutex::default(),
         }
     }
 
@@ -84,7 +90,6 @@ impl MembersFile {
 
     /// Accounts for a restore or a replacement that was interrupted, and returns the condition of the data.
     pub(super) async fn recover(&self, data: Data) -> Result<Data, HealError> {
-        self.is_verified.store(false, Relaxed);
         let dir = &self.cx.dir;
         if self.settings.snapshot_file.is_some() {
             dir.run(DataDir::undo_interrupted_restore).await?;
@@ -92,6 +97,29 @@ impl MembersFile {
         let is_replaced =
             !matches!(data, Data::Damaged(_)) && dir.run(DataDir::are_replaced).await?;
         Ok(if is_replaced { Data::Removed } else { data })
+    }
+
+    /// Returns the condition of intact files if Raft must not start on them. Otherwise, prepares their admission.
+    pub(super) async fn check_stored(
+        &self,
+        plan: &StartPlan,
+        mut stored: StoredMember,
+    ) -> Result<Option<Data>, HealError> {
+        let (dir, id) = (&self.cx.dir, stored.ids.node_id);
+        if stored.peer_urls.is_none() {
+            let record = dir.run(DataDir::unfinished).await?;
+            stored.peer_urls = record
+                .filter(|it| it.new_id == Some(id.0))
+                .map(|it| it.peer_urls);
+        }
+        let conflicts = dir.run(move |dir| dir.conflicts(id)).await?;
+        *self.checks.lock() = Checks {
+            stored_index: stored.membership_index,
+            conflicts,
+            ..Checks::default()
+        };
+        let is_confirmed = matches!(plan, StartPlan::RestartMoved(ids) | StartPlan::Join(ids, _) if *ids == stored.ids);
+        Ok(classify(&self.cx.config, &stored).filter(|_| !is_confirmed))
     }
 
     /// Returns a peer endpoint handler that serves the running member's report, and passes other requests to `next`.
@@ -109,30 +137,32 @@ impl MembersFile {
             };
             let (this, member, gate) = (self.clone(), member.clone(), gate.clone());
             Some(Box::pin(async move {
-                let (list, is_verified) = (this.file.current(), this.is_verified.load(Relaxed));
+                let list = this.file.current();
                 let report =
-                    Report::of_running(&member, &gate, list.ok(), is_verified, asker).await;
+                    Report::of_running(&member, &gate, list.ok(), &this.checks, asker).await;
                 build_response(StatusCode::OK, JSON, report.json())
             }))
         })
     }
 
-    /// Runs alongside the member. Returns `Ok` when another member reports that this one has been removed.
+    /// Runs alongside the member.
     pub(super) async fn follow(
         &self,
         member: &RunningMember,
         gate: &ReadinessGate,
         recorder: SharedRecorder,
-    ) -> Result<(), HealError> {
+    ) -> Result<Interruption, HealError> {
         let reconciler = Reconciler::new(member, &self.file, MembersFileMetrics::new(recorder));
         let joining = async {
-            admission::admit(member, gate, &self.file, &self.settings).await;
+            if !admission::admit(self, member, gate).await? {
+                return Ok(Interruption::NotAdmitted);
+            }
             self.become_voter(member, gate).await?;
             pending().await
         };
         tokio::select! {
-            () = reconciler.until_removed() => Ok(()),
-            failed = joining => failed,
+            () = reconciler.until_removed(gate) => Ok(Interruption::Removed),
+            stopped = joining => stopped,
         }
     }
 
@@ -147,7 +177,7 @@ impl MembersFile {
         }
         if member.is_learner() {
             learner::catch_up(cx, member).await;
-            self.is_verified.store(true, Relaxed);
+            self.checks.lock().is_verified = true;
             cx.set_status("learning", "waiting for the leader to promote this learner");
             while gate.awaits_promotion(member) {
                 sleep(RETRY).await;

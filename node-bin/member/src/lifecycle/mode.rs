@@ -15,10 +15,11 @@ use super::{
     data::Data,
     data_dir::DataDir,
     error::HealError,
-    members_file::MembersFile,
+    members_file::{Interruption, MembersFile},
     restore::RestoreSnapshot,
     self_healing::SelfHealing,
     startup,
+    stored::StoredMember,
 };
 use crate::{
     bootstrap::plan::StartPlan, peer_port::MoreEndpoints, readiness::ReadinessGate,
@@ -28,7 +29,8 @@ use crate::{
 /// How the membership of this process is managed.
 ///
 /// For each start, call [`recover`](Self::recover), then [`plan`](Self::plan) unless the data is
-/// [unopened](Data::Unopened), and then [`prepare`](Self::prepare). While the member runs, poll
+/// [unopened](Data::Unopened), and then [`prepare`](Self::prepare). Once the files are open, and before
+/// Raft starts, call [`check_stored`](Self::check_stored). While the member runs, poll
 /// [`supervise`](Self::supervise) and [`wait_until_replaceable`](Self::wait_until_replaceable).
 #[derive(Clone)]
 pub enum Mode {
@@ -157,6 +159,18 @@ impl Mode {
         })
     }
 
+    /// Returns the condition of intact files if Raft must not start on them under this plan.
+    pub async fn check_stored(
+        &self,
+        plan: &StartPlan,
+        stored: StoredMember,
+    ) -> Result<Option<Data>, HealError> {
+        match self {
+            Mode::MembersFile(mode) => mode.check_stored(plan, stored).await,
+            Mode::Static | Mode::SelfHealing(_) => Ok(None),
+        }
+    }
+
     /// Records which files a member is about to open or close, so that a later plan is not applied to other files.
     /// With `detect_writes`, a file that is modified counts as another file.
     pub async fn remember_files(&self, detect_writes: bool) -> Result<(), HealError> {
@@ -181,13 +195,13 @@ impl Mode {
         }
     }
 
-    /// Runs alongside the member. Returns `Ok` when another member reports that this one has been removed.
+    /// Runs alongside the member, and returns only if the member must stop.
     pub async fn supervise(
         &self,
         member: &RunningMember,
         gate: &ReadinessGate,
         recorder: SharedRecorder,
-    ) -> Result<(), HealError> {
+    ) -> Result<Interruption, HealError> {
         if let Some(cx) = self.context() {
             cx.record_running(member.ids);
         }

@@ -14,11 +14,15 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use kvstore::membership::Member;
 use node_config::url;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use transport_core::{ClusterId, MemberId};
 
-use super::{error::HealError, list::MemberList, view::has_started};
+use super::{
+    data_dir::Conflicts, error::HealError, list::MemberList, stored::membership_index,
+    view::has_started,
+};
 use crate::{
     backend::ServerBackend,
     bootstrap::{forced, join},
@@ -95,6 +99,30 @@ pub(super) struct MemberState {
     /// The members that have acknowledged no entry to this leader.
     pub unheard: Vec<u64>,
     pub database_bytes: u64,
+    /// See [`membership_index`]. Version 0.1.2 sends neither this field nor the following ones.
+    #[serde(default)]
+    pub membership_index: u64,
+    /// Whether no other cluster holds it back, so that it may be admitted at any moment.
+    #[serde(default)]
+    pub is_unopposed: bool,
+    #[serde(default)]
+    pub conflicts: Conflicts,
+}
+
+/// The results of the checks that a running member has made since its start.
+#[derive(Clone, Default)]
+pub(super) struct Checks {
+    /// The membership index in its files. The applied one is lower until the WAL has been replayed.
+    pub stored_index: u64,
+    pub is_opposed: bool,
+    pub conflicts: Conflicts,
+    pub is_verified: bool,
+}
+
+impl Checks {
+    pub(super) fn membership_index(&self, member: &RunningMember) -> u64 {
+        membership_index(&member.reader.membership()).max(self.stored_index)
+    }
 }
 
 impl Report {
@@ -102,7 +130,7 @@ impl Report {
         member: &RunningMember,
         gate: &ReadinessGate,
         list: Option<Arc<MemberList>>,
-        is_verified: bool,
+        checks: &Mutex<Checks>,
         asker: MemberId,
     ) -> Report {
         let (config, status) = (&member.config, member.node.status());
@@ -120,13 +148,17 @@ impl Report {
         let mut urls = url::strings(&config.advertise_peer_urls);
         urls.extend(own.flat_map(|own| own.peer_urls.clone()));
         let unheard = progress.iter().filter(|(_, matched)| *matched == 0);
+        let checks = checks.lock().clone();
         let state = MemberState {
             cluster: member.ids.cluster_id.0,
             id: member.id().0,
             leader: status.leader.map(|id| id.0),
             is_healthy: member.trouble().is_none(),
             is_admitted: gate.obstacle().is_none(),
-            is_verified,
+            is_verified: checks.is_verified,
+            membership_index: checks.membership_index(member),
+            is_unopposed: !checks.is_opposed,
+            conflicts: checks.conflicts,
             // The entries that add the initial members have term 1.
             is_pristine: member.node.last_term() == u64::from(!members.is_empty())
                 && !members.iter().any(has_started),
@@ -174,6 +206,15 @@ impl Response {
             State::Running(state) => Some(state),
             _ => None,
         }
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        matches!(self, Response::Silent(_))
+    }
+
+    /// Whether this is a member that may be serving clients.
+    pub(super) fn is_admitted(&self) -> bool {
+        matches!(self, Response::Unsupported(_)) || self.running().is_some_and(|it| it.is_admitted)
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterId> {
@@ -245,20 +286,31 @@ impl Survey {
         forced.map_or(Ok(()), |it| Err(HealError::Dropped(MemberId(it.id))))
     }
 
-    /// Returns the cluster that a process without data finds at the listed URLs.
-    pub(super) fn listed_cluster(&self, list: &MemberList) -> Option<ClusterId> {
-        list.0
-            .iter()
-            .find_map(|listed| self.at(&listed.urls).cluster())
+    /// Whether a cluster has yielded to another: one of its members has recorded a conflict, and none is admitted.
+    pub(super) fn has_yielded(&self, cluster: ClusterId) -> bool {
+        let mut members = self.0.values().filter(|it| it.cluster() == Some(cluster));
+        self.running_in(cluster).any(|it| !it.conflicts.is_empty())
+            && !members.any(Response::is_admitted)
     }
 
-    /// Describes a listed member that belongs to a cluster other than `own`, if there is one.
+    /// Returns the cluster that a process without data finds at the listed URLs, preferring one that has not yielded.
+    pub(super) fn listed_cluster(&self, list: &MemberList) -> Option<ClusterId> {
+        let clusters = list.0.iter().filter_map(|it| self.at(&it.urls).cluster());
+        clusters.min_by_key(|id| self.has_yielded(*id))
+    }
+
+    /// Whether `other` stands in the way of `own`. Two clusters that have both yielded still oppose each other.
+    pub(super) fn opposes(&self, other: ClusterId, own: ClusterId) -> bool {
+        other != own && (!self.has_yielded(other) || self.has_yielded(own))
+    }
+
+    /// Describes a listed member of a cluster that opposes `own`, if there is one.
     pub(super) fn other_cluster(&self, list: &MemberList, own: ClusterId) -> Option<String> {
         list.0.iter().find_map(|listed| {
-            let other = self.at(&listed.urls).cluster().filter(|id| *id != own)?;
+            let other = self.at(&listed.urls).cluster().filter(|id| self.opposes(*id, own))?;
             Some(format!(
-                "the listed members belong to two clusters, {own} and {other} ({} at {}). Stop the members of the \
-                 unwanted cluster, and move their data directories aside",
+                "the listed members belong to two clusters, {own} and {other} ({} at {}). Restart the members of \
+                 the unwanted cluster with their data directories moved aside",
                 listed.name,
                 listed.urls.join(",")
             ))

@@ -63,7 +63,7 @@ async fn promote(
     member: &RunningMember,
     record: &HealingRecord,
 ) -> Result<(), HealError> {
-    learner::catch_up(cx, member).await;
+    let is_verified = learner::catch_up(cx, member).await;
     let (reader, id) = (&member.reader, member.id());
     // Only client ports are used here, so peer TLS is not needed.
     let others = ClusterClient::new(cx, cx.network.clone());
@@ -91,6 +91,10 @@ async fn promote(
             "healing: this member stays a learner, as the old one was; `etcdctl member promote` makes it a voter"
         );
     }
-    tracing::info!(new_id = %id, is_voter, took, "healing: the data equals that of the others; done");
+    if is_verified {
+        tracing::info!(new_id = %id, is_voter, took, "healing: the data equals that of the others; done");
+    } else {
+        tracing::info!(new_id = %id, took, "healing: this member is already a voter; done");
+    }
     Ok(())
 }

@@ -139,7 +139,10 @@ impl Startup<'_> {
     /// Returns how to start the member, or `None` if another round is needed.
     async fn carry_out(&mut self, plan: Plan) -> Result<Option<StartPlan>, HealError> {
         match plan {
-            Plan::Restart => Ok(Some(StartPlan::Restart)),
+            Plan::Restart => Ok(Some(match self.local.data {
+                Data::OtherUrls(ids, _) => StartPlan::RestartMoved(ids),
+                _ => StartPlan::Restart,
+            })),
             Plan::Bootstrap(None) => {
                 tracing::info!("healing: all founders are empty; founding the cluster");
                 Ok(Some(StartPlan::ByFlags))
@@ -172,6 +175,13 @@ impl Startup<'_> {
                 state,
             };
             self.listener.set_report(Some(report.json()));
+            let seen = &observer.seen;
+            if seen.list.is_err()
+                || seen.password_error.is_some()
+                || matches!(self.local.data, Data::OtherUrls(..))
+            {
+                self.cx.set_warning(step, &reason);
+            }
         }
         self.cx.set_status(step, reason);
         sleep(RETRY).await;
@@ -209,6 +219,7 @@ impl Startup<'_> {
             "waiting for a complete snapshot at {}: {error}",
             path.display()
         );
+        self.cx.set_warning("waiting", &reason);
         self.wait("waiting", State::Waiting, reason).await;
         Ok(None)
     }

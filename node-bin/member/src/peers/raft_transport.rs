@@ -53,6 +53,7 @@ impl Transport<Image> for RaftTransport {
 pub(crate) struct LeaseTrackingTransport {
     pub transport: RaftTransport,
     pub leases: Arc<LeaseTimers>,
+    pub may_campaign_alone: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Transport<Image> for LeaseTrackingTransport {
@@ -79,6 +80,10 @@ impl Transport<Image> for LeaseTrackingTransport {
 
     fn is_removed(&self, id: MemberId) -> bool {
         self.transport.is_removed(id)
+    }
+
+    fn may_campaign_alone(&self) -> bool {
+        (self.may_campaign_alone)()
     }
 }
 

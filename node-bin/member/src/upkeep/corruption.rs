@@ -14,6 +14,7 @@ use kvstore::{Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::
 use tokio::time::MissedTickBehavior;
 use transport_core::MemberId;
 
+pub(crate) use self::rules::Verification;
 use self::rules::{
     HashComparison, PeerHash, compare_compaction, contradicting, differing_at_start,
 };
@@ -113,6 +114,32 @@ pub(crate) async fn differing(
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?;
     let peers = peer_hashes(client, reader.members(), local, own.revision, within).await;
     Ok(differing_at_start(local, &own, &peers))
+}
+
+/// Compares a learner's data with the other members'. All of them hash at the same time, so that a compaction is
+/// unlikely to come between them.
+pub(crate) async fn verify(member: &RunningMember, within: Duration) -> Verification {
+    let (reader, members) = (member.reader.clone(), member.reader.members());
+    // At the compaction revision, a member would return the hash that it cached before compacting, or an error. In an
+    // idle cluster that would never change, so ask for the current revision instead.
+    let revision = Some(reader.revision())
+        .filter(|it| *it > reader.compact_revision())
+        .unwrap_or(0);
+    let (own, peers) = tokio::join!(
+        blocking(move || reader.hash_kv(revision)),
+        peer_hashes(
+            &member.peers,
+            members.clone(),
+            member.id(),
+            revision,
+            within
+        ),
+    );
+    let Ok(Ok((own, _))) = own else {
+        return Verification::Inconclusive;
+    };
+    let is_voter = |id| members.iter().any(|it| it.id == id && !it.is_learner);
+    rules::verify(member.id(), &own, revision, peers, is_voter)
 }
 
 /// While this member is the leader, compares the current data of all members every `--corrupt-check-time`.

@@ -1,15 +1,20 @@
 //! The startup rules of `--members-file`.
 
+use std::collections::BTreeSet;
+
 use kvstore::membership::Member;
 use node_config::{ClusterState, Config, healing::MembersFileConfig, url};
 use raft_node::{DurableLogError, wal::Metadata};
 use transport_core::{ClusterId, MemberId};
 
 use super::{HealStep, Local, Plan, wait};
+use crate::bootstrap::join::RemoteCluster;
 use crate::lifecycle::{
+    data::Data,
     error::HealError,
     list::{ListedMember, Loaded, MemberList},
     report::{BootstrapTerms, JoinRequest, MemberState, Response, State, Survey},
+    stored::StoredMember,
     view::has_started,
 };
 
@@ -18,8 +23,10 @@ pub(in crate::lifecycle) struct Observation {
     pub settings: MembersFileConfig,
     pub list: Loaded,
     pub survey: Survey,
-    /// The responses to the ID in the WAL, if that member has been removed.
+    /// The responses to the ID in the WAL, if the files are intact.
     pub as_owner: Survey,
+    /// The listed members' member lists, if the files have other peer URLs.
+    pub member_lists: Vec<RemoteCluster>,
     /// The random ID under which this process asks to be added.
     pub new_id: MemberId,
     /// The first cluster that the process has seen since it started to wait.
@@ -46,6 +53,7 @@ impl Observation {
             new_id,
             survey: Survey::default(),
             as_owner: Survey::default(),
+            member_lists: Vec::new(),
             earlier_cluster: None,
             unreachable: None,
             surveyor: None,
@@ -76,16 +84,49 @@ impl Observation {
     }
 }
 
+/// Returns the condition of intact files on which Raft must not start without asking the listed members.
+pub(in crate::lifecycle) fn classify(config: &Config, stored: &StoredMember) -> Option<Data> {
+    if stored.is_removed {
+        return Some(Data::Removed);
+    }
+    let urls = stored.peer_urls.clone()?;
+    (!are_advertised(config, &urls)).then_some(Data::OtherUrls(stored.ids, urls))
+}
+
+fn are_advertised(config: &Config, urls: &[String]) -> bool {
+    let advertised = url::strings(&config.advertise_peer_urls);
+    advertised.iter().collect::<BTreeSet<_>>() == urls.iter().collect()
+}
+
 pub(super) fn decide(
     config: &Config,
     local: &Local,
     seen: &Observation,
 ) -> Result<Plan, HealError> {
     let named = local.cluster(config)?;
+    if let Data::OtherUrls(ids, stored) = &local.data
+        && !seen.as_owner.confirms_removal(ids.cluster_id)
+    {
+        return with_other_urls(config, seen, *ids, stored);
+    }
     let (list, own) = match seen.entry(config) {
         Ok(entry) => entry,
         Err(reason) => return Ok(wait(reason)),
     };
+    let others = || {
+        list.0
+            .iter()
+            .filter(|it| *it != own)
+            .map(|it| seen.survey.at(&it.urls))
+    };
+    let is_without_data =
+        |it: &Response| matches!(it.state(), Some(State::Waiting | State::Empty(_)));
+    if let Some(finding) = local.finding().filter(|_| others().all(is_without_data)) {
+        return Err(HealError::NoOtherCopy(
+            finding.reason.clone(),
+            config.data_dir.clone(),
+        ));
+    }
     let Some(cluster) = named.or(seen.survey.listed_cluster(list)) else {
         return Ok(
             bootstrap_veto(config, local, seen).map_or_else(|| bootstrap(seen, list, own), wait)
@@ -94,7 +135,45 @@ pub(super) fn decide(
     if let Some(conflict) = seen.survey.other_cluster(list, cluster) {
         return Ok(wait(conflict));
     }
+    if seen.survey.has_yielded(cluster) && others().any(Response::is_silent) {
+        return Ok(wait(format!(
+            "waiting for all listed members to respond, because cluster {cluster} has seen another cluster at their URLs"
+        )));
+    }
     join_or_heal(config, local, seen, own, cluster)
+}
+
+/// Raft would connect to the stored URLs of the other members. If the files are a clone, those lead to the original
+/// cluster, which cannot tell the clone from its own member.
+fn with_other_urls(
+    config: &Config,
+    seen: &Observation,
+    ids: Metadata,
+    stored: &[String],
+) -> Result<Plan, HealError> {
+    let lists = seen
+        .member_lists
+        .iter()
+        .filter(|it| it.id == ids.cluster_id);
+    let mut members = lists.flat_map(|it| &it.members);
+    if members.any(|it| it.id == ids.node_id && are_advertised(config, &it.peer_urls)) {
+        return Ok(Plan::Restart);
+    }
+    let reason = format!(
+        "the data directory belongs to member {} at {}, but --initial-advertise-peer-urls is {}. A member that moves \
+         needs `etcdctl member update` first, and a clone needs `etcdutl repair` and a restore; see \"Different peer \
+         URLs\" in the manual's page on --members-file",
+        ids.node_id,
+        stored.join(","),
+        url::strings(&config.advertise_peer_urls).join(",")
+    );
+    match &seen.list {
+        Ok(list) if list.0.iter().all(|it| it.name == config.name) => {
+            Err(HealError::OtherUrls(reason))
+        }
+        Ok(_) => Ok(wait(format!("waiting, because {reason}"))),
+        Err(error) => Ok(wait(error)),
+    }
 }
 
 fn join_or_heal(
@@ -299,3 +378,6 @@ fn objection(
     };
     Some(format!("{name} {reason}"))
 }
+
+#[cfg(test)]
+mod tests;

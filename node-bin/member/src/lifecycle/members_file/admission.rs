@@ -1,17 +1,18 @@
 //! The checks that a starting member passes before it publishes its client URLs and becomes ready.
 
-use node_config::healing::MembersFileConfig;
-use tokio::time::sleep;
+use std::{future::pending, sync::Arc};
 
-use super::root_user;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{MembersFile, root_user};
 use crate::{
+    bootstrap::{boot::blocking, lost_data},
     lifecycle::{
-        context::RETRY,
-        list::{ListFile, MemberList},
-        report::{Response, Survey},
-        view::has_started,
+        context::RETRY, data_dir::Conflicts, decision::admission::Applicant, error::HealError,
+        list::MemberList, report::Survey, view::has_started,
     },
-    readiness::ReadinessGate,
+    readiness::{Admission, ReadinessGate},
     server::RunningMember,
 };
 
@@ -19,55 +20,135 @@ pub(super) fn has_published(member: &RunningMember) -> bool {
     (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
 }
 
-/// Waits until the member may serve clients, and then opens its readiness gate.
+/// Waits until the member may serve clients, and then opens its readiness gate. Returns false if the member must
+/// restart, because it opened its client ports while it had no quorum, and has since found a reason not to serve.
 pub(super) async fn admit(
+    mode: &MembersFile,
     member: &RunningMember,
     gate: &ReadinessGate,
-    file: &ListFile,
-    settings: &MembersFileConfig,
-) {
+) -> Result<bool, HealError> {
+    let caught_up = CancellationToken::new();
+    let catching_up = async {
+        catch_up(member).await?;
+        caught_up.cancel();
+        pending().await
+    };
+    tokio::select! {
+        failed = catching_up => failed,
+        admitted = check_until_admitted(mode, member, gate, &caught_up) => admitted,
+    }
+}
+
+/// Waits for a linearizable read. Its index covers everything that was committed before, unless the other members have
+/// been rolled back. Raft never repairs that, and does not even notice it in an idle cluster.
+async fn catch_up(member: &RunningMember) -> Result<(), HealError> {
+    let committed = member.node.status().committed;
+    let index = loop {
+        match member.node.read_index().await {
+            Ok(index) => break index,
+            Err(_) => sleep(member.config.tick()).await,
+        }
+    };
+    if index >= committed {
+        return Ok(());
+    }
+    let reason = format!(
+        "the cluster has lost data that this member has: entry {committed} is committed here, but the leader has only \
+         committed entry {index}. The other members were probably restored from older copies"
+    );
+    let (config, id) = (member.config.clone(), member.id());
+    Err(HealError::LostData(
+        blocking(move || lost_data::record(&config, id, reason)).await?,
+    ))
+}
+
+async fn check_until_admitted(
+    mode: &MembersFile,
+    member: &RunningMember,
+    gate: &ReadinessGate,
+    caught_up: &CancellationToken,
+) -> Result<bool, HealError> {
+    let had_auth = member.reader.auth().enabled();
+    let mut saved = mode.checks.lock().conflicts.clone();
+    let mut applicant = Applicant::new(
+        member.ids.cluster_id,
+        mode.cx.settings.cluster_id,
+        saved.clone(),
+    );
+    let mut list = Arc::new(MemberList(Vec::new()));
     loop {
-        let reason = check(member, file, settings).await.err();
-        let is_new = gate.obstacle() != reason;
-        gate.set(reason.clone());
-        match reason {
-            None => return,
-            Some(reason) if is_new => tracing::warn!("members file: not ready: {reason}"),
-            Some(_) => {}
+        // A broken file neither keeps an intact member out of service, nor clears an objection.
+        list = mode.file.loaded().await.unwrap_or(list);
+        applicant.observe(&list, Survey::by_member(member, Some(&list)).await);
+        if saved != applicant.conflicts && save(mode, member, applicant.conflicts.clone()).await {
+            saved.clone_from(&applicant.conflicts);
+        }
+        let conflict = applicant.conflict(&list, has_published(member));
+        let outdated = {
+            let mut checks = mode.checks.lock();
+            (checks.is_opposed, checks.conflicts) =
+                (conflict.is_some(), applicant.conflicts.clone());
+            applicant.newer_membership(&list, checks.membership_index(member))
+        };
+        gate.set_may_campaign_alone(outdated.is_none());
+        let mut objection = conflict.or(outdated);
+        if objection.is_none() && !caught_up.is_cancelled() {
+            // Keep surveying without a quorum, because the members that are missing may have objections.
+            gate.set(Admission::AwaitingLeader);
+            if timeout(RETRY, caught_up.cancelled()).await.is_err() {
+                continue;
+            }
+        }
+        if let (None, Some(path)) = (&objection, &mode.settings.root_password_file) {
+            objection = root_user::ensure(member, path).await.err();
+        }
+        let Some(reason) = objection else {
+            warn_of_ignored_flags(mode, member, had_auth);
+            gate.set(Admission::Admitted);
+            return Ok(true);
+        };
+        if gate.obstacle().as_ref() != Some(&reason) {
+            tracing::warn!("members file: not ready: {reason}");
+        }
+        gate.set(Admission::Blocked(reason));
+        if gate.has_opened_early() {
+            tracing::warn!("members file: restarting the member to disconnect its clients");
+            return Ok(false);
         }
         sleep(RETRY).await;
     }
 }
 
-async fn check(
-    member: &RunningMember,
-    file: &ListFile,
-    settings: &MembersFileConfig,
-) -> Result<(), String> {
-    // A broken file or a silent peer must not keep an intact member out of service.
-    if let Ok(list) = file.loaded().await {
-        let survey = Survey::by_member(member, Some(&list)).await;
-        if let Some(conflict) = survey.other_cluster(&list, member.ids.cluster_id) {
-            if !takes_precedence(member, &list, &survey) {
-                return Err(conflict);
-            }
-            tracing::warn!("members file: {conflict}");
-        }
+/// A failure is not fatal, because exiting would lose the record in memory too.
+async fn save(mode: &MembersFile, member: &RunningMember, conflicts: Conflicts) -> bool {
+    let id = member.id();
+    let saved = mode
+        .cx
+        .dir
+        .run(move |dir| dir.save_conflicts(id, &conflicts))
+        .await;
+    if let Err(error) = &saved {
+        mode.cx.set_warning("waiting", &error.to_string());
     }
-    match &settings.root_password_file {
-        Some(path) => root_user::ensure(member, path, settings.snapshot_file.is_some()).await,
-        None => Ok(()),
-    }
+    saved.is_ok()
 }
 
-/// Whether a member that has served before may start although another cluster is listed, so that one stray volume
-/// cannot keep a working cluster from restarting. The other cluster's members must be held back by this same check, and
-/// must be fewer, so that they cannot reach the same conclusion.
-fn takes_precedence(member: &RunningMember, list: &MemberList, survey: &Survey) -> bool {
-    let responses = list.0.iter().map(|listed| survey.at(&listed.urls));
-    let (peers, foreign): (Vec<_>, Vec<_>) = responses
-        .filter(|response| response.cluster().is_some())
-        .partition(|response| response.cluster() == Some(member.ids.cluster_id));
-    let is_held_back = |response: &&Response| response.running().is_some_and(|it| !it.is_admitted);
-    has_published(member) && foreign.iter().all(is_held_back) && 1 + peers.len() > foreign.len()
+fn warn_of_ignored_flags(mode: &MembersFile, member: &RunningMember, had_auth: bool) {
+    if mode.settings.snapshot_file.is_some() && member.reader.members().iter().any(has_started) {
+        tracing::warn!("--initial-snapshot-file is ignored, because the cluster already exists");
+    }
+    if mode.settings.root_password_file.is_none() {
+        return;
+    }
+    if !member.reader.auth().enabled() {
+        tracing::warn!(
+            "authentication is disabled: --initial-root-password-file has no effect, because the cluster is not new; \
+             use `etcdctl auth enable`"
+        );
+    } else if had_auth {
+        tracing::warn!(
+            "--initial-root-password-file is ignored, because authentication is already enabled; root keeps its \
+             existing password"
+        );
+    }
 }

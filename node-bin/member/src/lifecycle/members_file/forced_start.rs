@@ -12,6 +12,7 @@ use transport_http::{client::Client, net::Connector};
 use crate::{
     lifecycle::{
         context::RETRY,
+        data_dir::DataDir,
         error::HealError,
         list::ListFile,
         listener::{LISTEN, PassiveListener},
@@ -59,11 +60,25 @@ pub async fn check_forced_start(
             conflict = conflict.or(survey.0.into_iter().find(|(_, it)| conflicts(it)));
             sleep(RETRY).await;
         }
-        conflict.map_or(Ok(()), |(url, _)| Err(HealError::OthersRunning(url)))
+        if let Some((url, _)) = conflict {
+            return Err(HealError::OthersRunning(url));
+        }
+        DataDir::of(config).run(clear_conflicts).await
     };
     tokio::select! {
         checked = surveying => checked,
         never = listener.listen(listeners, &config.listen_peer_urls, security.tls) => match never {},
+    }
+}
+
+/// Forgets any other cluster that this member has seen, because the operator has chosen this member's data.
+fn clear_conflicts(dir: &DataDir) -> Result<(), HealError> {
+    match dir.owner() {
+        Ok(Some(ids)) if !dir.conflicts(ids.node_id).is_ok_and(|it| it.is_empty()) => {
+            dir.save_conflicts(ids.node_id, &Default::default())
+        }
+        // Startup reports an unreadable WAL.
+        _ => Ok(()),
     }
 }
 

@@ -46,11 +46,22 @@ impl<'a> Observer<'a> {
             earlier_cluster: seen.earlier_cluster,
             ..Observation::new(seen.settings.clone(), list, seen.new_id)
         };
+        let (peers, within) = (client.peers(), config.peer_dial_timeout());
+        if let (Data::OtherUrls(ids, _), Ok(list)) = (&local.data, &seen.list) {
+            let others = list.0.iter().filter(|it| it.name != config.name);
+            let urls: Vec<_> = others.flat_map(|it| it.urls.clone()).collect();
+            let asking =
+                seen.as_owner
+                    .ask(peers, urls.iter().cloned().collect(), ids.node_id, within);
+            seen.member_lists = tokio::join!(client.lists(&urls), asking).0.collect();
+            if !seen.as_owner.confirms_removal(ids.cluster_id) {
+                return seen;
+            }
+        }
         let (Ok((list, own)), Ok(named)) = (seen.entry(config), local.cluster(config)) else {
             return seen;
         };
         let (list, own) = (list.clone(), own.clone());
-        let (peers, within) = (client.peers(), config.peer_dial_timeout());
         let mut urls: BTreeSet<_> = list.0.iter().flat_map(|it| it.urls.clone()).collect();
         urls.retain(|url| !own.urls.contains(url));
         seen.survey

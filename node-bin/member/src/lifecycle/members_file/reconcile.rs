@@ -29,6 +29,7 @@ use crate::{
         report::Survey,
     },
     membership::rules::is_learner_ready,
+    readiness::ReadinessGate,
     server::RunningMember,
 };
 
@@ -83,12 +84,13 @@ impl<'a> Reconciler<'a> {
 
     /// Runs until another member reports that this one has been removed. Raft alone cannot tell a member that knows
     /// none of the current members.
-    pub(super) async fn until_removed(mut self) {
+    pub(super) async fn until_removed(mut self, gate: &ReadinessGate) {
         let member = self.member;
         loop {
             let (list, status) = (self.file.loaded().await, member.node.status());
             // The read waits until the changes of earlier leaders have been applied.
             let leads = status.leader == Some(member.id())
+                && gate.obstacle().is_none()
                 && has_published(member)
                 && member.try_linearizable().await.is_ok();
             let members = member.reader.members();

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kvstore::{
-    Request, Response,
+    Request,
     auth::{AuthStore, Identity},
     pb::etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        AuthUserListRequest,
+        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserDeleteRequest,
+        AuthUserGrantRoleRequest,
     },
 };
 
@@ -43,65 +43,28 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
 }
 
 /// Succeeds once authentication is enabled, or if the flag does not apply to this cluster. Otherwise, returns what the
-/// member is waiting for.
-pub(super) async fn ensure(
-    member: &RunningMember,
-    path: &Path,
-    is_restored: bool,
-) -> Result<(), String> {
+/// member is waiting for. The member must have caught up with a leader.
+pub(super) async fn ensure(member: &RunningMember, path: &Path) -> Result<(), String> {
     let failed = |error: MemberError| format!("cannot enable authentication yet: {error}");
-    let is_new = || !member.reader.members().iter().any(has_started);
-    if is_new() {
-        let read = member.try_linearizable().await;
-        read.map_err(|error| failed(error.into()))?;
-    }
-    let term = member.node.status().term;
-    // Read in this order, because a member publishes only after authentication has been enabled.
-    let (is_new, auth) = (is_new(), member.reader.auth());
-    if auth.enabled() {
+    let is_done =
+        || member.reader.members().iter().any(has_started) || member.reader.auth().enabled();
+    if is_done() {
         return Ok(());
     }
-    let ignored = |reason: &str| {
-        tracing::warn!(
-            "authentication is disabled: --initial-root-password-file has no effect, because {reason}; use `etcdctl \
-             auth enable`"
-        );
-        Ok(())
-    };
-    if !is_new {
-        return ignored("the cluster is not new");
-    }
     let password = read_password(path).await?;
-    if (has_restored_users(member, &auth, &password, is_restored).await).map_err(failed)? {
-        return ignored("the restored data already has users");
-    }
-    if !member.is_leader() {
+    let status = member.node.status();
+    if status.leader != Some(member.id()) {
         return Err("waiting for the leader to enable authentication".into());
     }
-    (enable(member, &auth, password, term).await).map_err(failed)
-}
-
-/// Whether the store has users other than the `root` that an interrupted setup has left.
-async fn has_restored_users(
-    member: &RunningMember,
-    auth: &AuthStore,
-    password: &Bytes,
-    is_restored: bool,
-) -> Result<bool, MemberError> {
-    let users = match auth.read(&Request::AuthUserList(AuthUserListRequest {}), 0) {
-        Some(Ok(Response::AuthUserList(list))) => list.users.len(),
-        _ => 0,
-    };
-    let Some(root) = auth.user(ROOT).filter(|_| users == 1) else {
-        return Ok(users > 0);
-    };
-    // In a store that started empty, `root` is from this setup, even if an earlier leader had another password.
-    if !is_restored && member.reader.revision() <= 1 {
-        return Ok(false);
+    // The read waits until the steps of earlier leaders have been applied.
+    member
+        .try_linearizable()
+        .await
+        .map_err(|error| failed(error.into()))?;
+    if is_done() {
+        return Ok(());
     }
-    let passwords = &member.authentication.passwords;
-    let matches = passwords.matches(&member.offload, root.password.clone(), password.clone());
-    Ok(!matches.await?)
+    (enable(member, &member.reader.auth(), password, status.term).await).map_err(failed)
 }
 
 async fn enable(
@@ -110,15 +73,27 @@ async fn enable(
     password: Bytes,
     term: u64,
 ) -> Result<(), MemberError> {
+    if password.trim_ascii().len() < password.len() {
+        tracing::warn!(
+            "the password in --initial-root-password-file starts or ends with whitespace, which is part of the password"
+        );
+    }
     let mut steps = Vec::new();
-    if auth.user(ROOT).is_none() {
-        let passwords = &member.authentication.passwords;
-        steps.push(Request::AuthUserAdd(AuthUserAddRequest {
+    // A restored `root` may have no password, or one that anybody could set while authentication was disabled.
+    if auth.user(ROOT).is_some() {
+        tracing::warn!(
+            "replacing the existing root user with one that has the password in --initial-root-password-file"
+        );
+        steps.push(Request::AuthUserDelete(AuthUserDeleteRequest {
             name: ROOT,
-            hashed_password: passwords.hash(&member.offload, password).await?,
-            ..AuthUserAddRequest::default()
         }));
     }
+    let passwords = &member.authentication.passwords;
+    steps.push(Request::AuthUserAdd(AuthUserAddRequest {
+        name: ROOT,
+        hashed_password: passwords.hash(&member.offload, password).await?,
+        ..AuthUserAddRequest::default()
+    }));
     if auth.role(ROOT).is_none() {
         steps.push(Request::AuthRoleAdd(AuthRoleAddRequest { name: ROOT }));
     }

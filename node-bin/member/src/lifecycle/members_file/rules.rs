@@ -204,7 +204,7 @@ impl View<'_> {
     fn awaited(&self) -> Result<Option<Change>, Blocker> {
         let learner = self.learners().find_map(|it| self.list.entry_of(it));
         let is_absent = |listed: &&ListedMember| !self.members.iter().any(|it| listed.matches(it));
-        // A member of another cluster comes first, because it keeps all new members from joining.
+        // A member of another cluster comes first, because only an operator can resolve that.
         let is_foreign = |listed: &&ListedMember| {
             (self.survey.at(&listed.urls).cluster()).is_some_and(|id| id != self.cluster)
         };

@@ -64,6 +64,39 @@ pub(super) fn differing_at_start(local: MemberId, own: &KeyValueHash, peers: &[P
     differing
 }
 
+/// Result of comparing a learner's hash with those of the other members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verification {
+    /// At least one voter has the same hash, and no comparable hash differs.
+    Equal,
+    Different,
+    /// No voter has returned a hash of the same range of revisions.
+    Inconclusive,
+}
+
+/// `requested` is the revision that the peers were asked for, or 0 for their current one.
+pub(super) fn verify(
+    local: MemberId,
+    own: &KeyValueHash,
+    requested: i64,
+    mut peers: Vec<PeerHash>,
+    is_voter: impl Fn(MemberId) -> bool,
+) -> Verification {
+    peers.retain(|peer| {
+        peer.response.as_ref().is_ok_and(|hash| {
+            hash.compact_revision == own.compact_revision
+                && (requested > 0 || hash.header.revision == own.revision)
+        })
+    });
+    if differing_at_start(local, own, &peers) > 0 {
+        Verification::Different
+    } else if peers.iter().any(|peer| is_voter(peer.id)) {
+        Verification::Equal
+    } else {
+        Verification::Inconclusive
+    }
+}
+
 /// Returns the first member whose hash or revision is inconsistent with the leader's.
 ///
 /// `before` is the leader's hash at the revision that the others were asked for. `after` and `current` are the leader's
@@ -294,5 +327,44 @@ mod tests {
         assert_eq!(verdict([remote(10, 8, 5), remote(11, 8, 5)]), corrupt(&[1]));
         assert_eq!(verdict([remote(10, 8, 5), remote(11, 9, 5)]), corrupt(&[0]));
         assert_eq!(verdict([remote(10, 8, 5), silent()]), corrupt(&[0]));
+    }
+
+    #[test]
+    fn a_learner_needs_one_comparable_and_equal_hash_from_a_voter() {
+        use Verification::*;
+        let own = KeyValueHash {
+            hash: 1,
+            compact_revision: 5,
+            revision: 9,
+        };
+        let hash = |hash, compact_revision, revision| {
+            let mut response = HashKv {
+                hash,
+                compact_revision,
+                ..HashKv::default()
+            };
+            response.header.revision = revision;
+            Ok(response)
+        };
+        let silent = || Err(HashError::Other("timeout".into()));
+        // The first response is from a voter, and the second from another learner.
+        for (requested, responses, expected) in [
+            (9, [hash(1, 5, 12), silent()], Equal),
+            (9, [silent(), silent()], Inconclusive),
+            (9, [hash(1, 6, 9), silent()], Inconclusive),
+            (9, [silent(), hash(1, 5, 9)], Inconclusive),
+            (9, [hash(1, 5, 9), hash(2, 5, 9)], Different),
+            (0, [hash(1, 5, 9), hash(2, 5, 10)], Equal),
+        ] {
+            let peers = (2..).zip(responses.clone()).map(|(id, response)| PeerHash {
+                id: MemberId(id),
+                urls: Vec::new(),
+                response,
+            });
+            let found = verify(MemberId(1), &own, requested, peers.collect(), |id| {
+                id.0 == 2
+            });
+            assert_eq!(found, expected, "{responses:?}");
+        }
     }
 }

@@ -1,0 +1,58 @@
+//! What intact files say about their member, before Raft has replayed the WAL.
+
+use kvstore::{backend::Batch, membership::Membership};
+use raft_node::{DurableLog, wal::Metadata};
+use transport_core::raftpb::{EntryType, decode_conf_change};
+
+/// A member according to its database and its committed WAL entries.
+#[derive(Clone, Debug)]
+pub struct StoredMember {
+    pub(super) ids: Metadata,
+    /// Its latest peer URLs, or `None` if it has not yet received the entry that adds it.
+    pub(super) peer_urls: Option<Vec<String>>,
+    /// Whether it has applied its own removal. Until then, the remaining members may still need it.
+    pub(super) is_removed: bool,
+    pub(super) membership_index: u64,
+}
+
+impl StoredMember {
+    /// Replays the committed membership changes after `applied` on the membership at that index.
+    pub fn replay(
+        mut membership: Membership,
+        applied: u64,
+        log: &DurableLog,
+        max_learners: usize,
+    ) -> StoredMember {
+        let ids = log.metadata();
+        let own_urls = |it: &Membership| Some(it.member(ids.node_id)?.peer_urls.clone());
+        let (mut peer_urls, is_removed) =
+            (own_urls(&membership), membership.is_removed(ids.node_id));
+        for entry in log.committed_entries(applied) {
+            if entry.index > applied
+                && entry.kind() == Some(EntryType::ConfChange)
+                && let Ok(change) = decode_conf_change(entry.data.clone())
+                && membership.validate(&change, max_learners).is_ok()
+                && membership.apply(&change, &mut Batch::default()).is_ok()
+            {
+                peer_urls = own_urls(&membership).or(peer_urls);
+            }
+        }
+        StoredMember {
+            ids,
+            peer_urls,
+            is_removed,
+            membership_index: membership_index(&membership),
+        }
+    }
+}
+
+/// Returns a number that grows with every addition, promotion and removal. An ID only ever advances from learner to
+/// voter to removed, and the index is the sum of those stages.
+///
+/// The Raft index of the last change would also do, but neither etcd's database nor its snapshots store it.
+pub(super) fn membership_index(membership: &Membership) -> u64 {
+    let stages = membership
+        .members()
+        .map(|it| if it.is_learner { 1 } else { 2 });
+    stages.sum::<u64>() + 3 * membership.removed().len() as u64
+}

@@ -1,0 +1,199 @@
+//! Volumes that are left over, cloned, rolled back or restored.
+
+use std::net::TcpListener;
+
+use kvstore::pb::etcdserverpb::MemberUpdateRequest;
+
+use super::*;
+use crate::lost_data::copy;
+
+impl Machines {
+    fn replace_volume(&self, name: &str, source: &str) {
+        fs::remove_dir_all(self.path(name)).unwrap();
+        fs::rename(self.path(source), self.path(name)).unwrap();
+    }
+
+    fn exits_with(&self, at: usize, text: &str) {
+        let (log, code) = self.spawn(at).end();
+        assert!(
+            code == Some(1) && format!("{log:?}").contains(text),
+            "{log:?}"
+        );
+    }
+}
+
+#[test]
+fn leftover_volumes_yield_for_good_and_block_nobody() {
+    let machines = Machines::listing(&[1, 2]);
+    drop(machines.start([1, 2]));
+    machines.list(&[0]);
+    let [mut n0] = machines.start([0]);
+    machines.list(&[0, 1, 2, 3]);
+    waits_for(&machines.spawn(1), "was serving first");
+
+    // n1 has the conflict on disk, and n2 learns of it from n1.
+    n0.terminate();
+    let n1 = machines.spawn(1);
+    waits_for(&n1, "was serving first");
+    let n2 = machines.spawn(2);
+    waits_for(&n2, "was serving first");
+    let [n0, _n3] = machines.start([0, 3]);
+    converges(&n0, "n0 n3");
+}
+
+#[test]
+fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
+    let mut machines = Machines::listing(&[0]);
+    let cluster = ids(&machines.start([0])[0]).0;
+    machines.list(&[0, 1]);
+    let meet_stranger = |machines: &Machines| {
+        let stranger = MemberProcess::serving(machines.without_file(1), machines.ports[1]);
+        waits_for(
+            &machines.spawn(0),
+            &format!("{cluster:x} and {:x}", ids(&stranger).0),
+        );
+    };
+    meet_stranger(&machines);
+    machines
+        .flags
+        .push(format!("--self-heal-cluster-id={cluster:x}"));
+    drop(machines.start([0]));
+    machines.flags.pop();
+    drop(machines.start([0]));
+
+    meet_stranger(&machines);
+    fs::remove_dir_all(machines.path("n1")).unwrap();
+    assert_eq!(ids(&machines.start([0, 1])[1]).0, cluster);
+}
+
+#[test]
+fn a_stray_member_without_a_quorum_gives_way_even_if_it_starts_first() {
+    let machines = Machines::listing(&[2, 3]);
+    drop(machines.start([2, 3]));
+    machines.list(&[0, 1]);
+    for mut member in machines.start([0, 1]) {
+        member.terminate();
+    }
+    machines.list(&[0, 1, 2]);
+    let stray = machines.spawn(2);
+    patiently("serves local reads", || {
+        stray.call(StatusRequest {}).is_ok()
+    });
+    let _live = machines.start([0, 1]);
+    waits_for(&stray, "was serving first");
+    assert!(stray.call(StatusRequest {}).is_err());
+}
+
+#[test]
+fn a_clone_never_connects_to_the_original_cluster() {
+    let machines = Machines::listing(&[0, 1]);
+    drop(machines.start([0, 1]));
+    copy(&machines.path("n0"), &machines.path("n2"));
+    let original =
+        TcpListener::bind(url(machines.ports[1].peer).trim_start_matches("http://")).unwrap();
+    machines.list(&[2, 3]);
+    waits_for(&machines.spawn(2), "belongs to member");
+    machines.list(&[2]);
+    machines.exits_with(2, "etcdutl repair");
+    original.set_nonblocking(true).unwrap();
+    assert!(original.accept().is_err());
+}
+
+#[test]
+fn a_member_starts_at_a_new_url_once_a_peer_confirms_the_update() {
+    let mut machines = Machines::listing(&[0, 1, 2]);
+    let [n0, _n1, mut n2] = machines.start([0, 1, 2]);
+    let id = ids(&n2).1;
+    n2.terminate();
+    machines.ports.swap(2, 3);
+    n2 = machines.spawn(2);
+    waits_for(&n2, "etcdctl member update");
+    let update = MemberUpdateRequest {
+        id,
+        peer_urls: vec![url(machines.ports[2].peer)],
+    };
+    eventually("updated", || n0.call(update.clone()).is_ok());
+    n2.until(SERVING);
+    assert_eq!(ids(&n2).1, id);
+}
+
+#[test]
+fn a_volume_from_before_a_scale_up_does_not_serve_alone() {
+    let machines = Machines::listing(&[0]);
+    machines.start([0])[0].terminate();
+    copy(&machines.path("n0"), &machines.path("old"));
+    machines.list(&[0, 1]);
+    drop(machines.start([0, 1]));
+    machines.replace_volume("n0", "old");
+    let n1 = machines.spawn(1);
+    waits_for(&n1, "catch up with a leader");
+    // n1 needs the vote of n0, which must not elect itself.
+    let [n0] = machines.start([0]);
+    converges(&n0, "n0 n1");
+    puts(&n0, "key");
+    has(&n1, "key");
+}
+
+#[test]
+fn a_member_that_is_ahead_of_a_restored_cluster_exits() {
+    let machines = Machines::listing(&[0, 1, 2]);
+    drop(machines.start([0, 1, 2]));
+    for name in ["n0", "n1"] {
+        copy(&machines.path(name), &machines.path(&format!("{name}.old")));
+    }
+    let mut members = machines.start([0, 1, 2]);
+    (0..50).for_each(|_| puts(&members[2], "newer"));
+    let term = |member: &MemberProcess| member.call(StatusRequest {}).unwrap().raft_term;
+    let newer_term = term(&members[2]) + 2;
+    members[2].terminate();
+    drop(members);
+    machines.replace_volume("n0", "n0.old");
+    machines.replace_volume("n1", "n1.old");
+    // With a higher term, n2 could win an election instead.
+    let _restored =
+        std::iter::repeat_with(|| machines.start([0, 1])).find(|it| term(&it[0]) >= newer_term);
+    machines.exits_with(2, "has lost data");
+}
+
+#[test]
+fn a_damaged_sole_member_exits_and_keeps_its_files() {
+    let machines = Machines::listing(&[0]);
+    machines.start([0])[0].terminate();
+    fs::write(machines.path("n0/member/snap/db"), [0; 8192]).unwrap();
+    machines.exits_with(0, "etcdutl repair");
+    assert!(machines.path("n0/member/wal").exists());
+}
+
+#[test]
+fn a_snapshot_with_users_gets_the_root_password() {
+    let machines = Machines::listing(&[0])
+        .with_file("--initial-snapshot-file", "snapshot")
+        .with_file("--initial-root-password-file", "password");
+    fs::write(machines.path("password"), "secret").unwrap();
+    let source = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    source.etcdctl("user add app:app");
+    source.etcdctl("user add root --no-password");
+    source.etcdctl(&format!(
+        "snapshot save {}",
+        machines.path("snapshot").display()
+    ));
+    let [n0] = machines.start([0]);
+    assert!(
+        n0.put("key", "value")
+            .unwrap_err()
+            .message()
+            .contains("user name is empty")
+    );
+    n0.etcdctl("--user root:secret user get app");
+}
+
+#[test]
+fn a_learner_is_promoted_in_an_idle_cluster_that_is_fully_compacted() {
+    let machines = Machines::listing(&[0]);
+    let [n0] = machines.start([0]);
+    puts(&n0, "key");
+    let revision = n0.call(StatusRequest {}).unwrap().header.unwrap().revision;
+    n0.etcdctl(&format!("compaction --physical {revision}"));
+    machines.list(&[0, 1]);
+    has(&machines.start([1])[0], "key");
+}
