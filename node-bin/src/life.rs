@@ -18,12 +18,12 @@ use node_host::{
     tls,
 };
 use node_member::{
-    bootstrap::{boot::BootError, plan::StartPlan},
+    bootstrap::{boot::BootError, lost_data, plan::StartPlan},
     lifecycle::{self, Cause, Data, Finding, HealError, Interruption, Mode},
     upkeep::tasks::Ended,
 };
 use node_telemetry::metrics::Metrics;
-use raft_node::{Damage, Trouble};
+use raft_node::{Damage, DurableLogError, Trouble};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -52,7 +52,7 @@ pub enum Failure {
     Running {
         /// The cause.
         reason: String,
-        /// Whether the member's data is corrupt or lost.
+        /// Whether the member's data is corrupt or lost, and `reason` does not already say what to do.
         is_damage: bool,
     },
     /// The member failed during shutdown. Its WAL may be missing committed entries.
@@ -73,14 +73,17 @@ impl Failure {
     /// Returns recovery advice for the operator if the member's data is corrupt or lost.
     pub fn help(&self) -> Option<&'static str> {
         let is_damage = match self {
+            // This error names its own next step.
+            Failure::Start(EmbedError::Start(StartError::Boot(BootError::Log(
+                DurableLogError::Lost(_),
+            )))) => false,
             Failure::Start(EmbedError::Start(error)) => findings::at_start(error).is_some(),
             Failure::Running { is_damage, .. } => *is_damage,
             _ => false,
         };
         is_damage.then_some(
-            "if a majority of the others works and has all data, replace this member: --self-heal does that for a missing \
-             or damaged file, and else once you have moved its directories away. Without the others, \
-             `etcdutl repair --data-dir DIR` says what is damaged, and saves what is whole",
+            "run `etcdutl repair --data-dir DIR` to see what is damaged; it changes no files. Then see \"Repair \
+             a data directory\" in the manual",
         )
     }
 }
@@ -278,7 +281,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             Some(finding) => self.restart_with(Data::Damaged(finding)).await,
             None => Err(Failure::Running {
                 reason,
-                is_damage: damage.is_some(),
+                is_damage: damage.is_some() && !lost_data::is_noted(&member.config, member.id()),
             }),
         }
     }

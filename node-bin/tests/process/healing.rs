@@ -165,7 +165,7 @@ fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
     members.clear();
     fs::remove_dir_all(cluster.path(2)).unwrap();
     let mut wiped = spawn(&cluster, 2);
-    waits_for(&wiped, "a founding needs all founders");
+    waits_for(&wiped, "needs all initial members");
     let others = [0, 1].map(|at| spawn(&cluster, at));
     assert_heals(&mut wiped, &others[0], old);
 
@@ -244,7 +244,7 @@ fn a_healing_goes_on_after_each_kill() {
     // Without the flag, the old id would start with an empty log.
     fs::rename(dir.join("member.healed"), dir.join("member.healing")).unwrap();
     fs::remove_dir_all(dir.join("member")).unwrap();
-    assert!(refusal(cluster.command(2)).contains("a healing of this member is not finished"));
+    assert!(refusal(cluster.command(2)).contains("self-healing of this member is not finished"));
 }
 
 #[test]

@@ -30,7 +30,7 @@ use crate::{
 const CUE_REST_MAX: Duration = Duration::from_micros(500);
 
 /// What a member with `--self-heal` logs before it founds a cluster.
-pub const UNREACHED: &str = "healing: all founders are empty";
+pub const UNREACHED: &str = "healing: all initial members are empty";
 /// A thread rests for so long after that line, if a fault waits for it.
 const UNREACHED_REST: Duration = Duration::from_secs(1);
 

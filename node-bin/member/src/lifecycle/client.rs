@@ -58,9 +58,9 @@ use crate::{
 /// Why a request to the cluster has not succeeded yet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChangeError {
-    #[error("waiting for a member that answers")]
+    #[error("waiting for another member to respond on its client URL")]
     NoMember,
-    #[error("waiting for {0} at {text}", text = .1.text)]
+    #[error("retrying the {0} request, which failed at {text}", text = .1.text)]
     Failed(&'static str, CallError),
 }
 
@@ -299,7 +299,8 @@ impl ClusterClient {
         // When the last NOSPACE alarm or the last CORRUPT alarm is cleared, etcd 3.5 stops enforcing both types. It
         // would then apply puts that other members reject.
         if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
-            tracing::warn!(old_id = %of, "healing: the old member's alarms stay, because NOSPACE and CORRUPT are both on; `etcdctl alarm disarm` ends them");
+            tracing::warn!(old_id = %of, "healing: the old member's alarms were not cleared, because NOSPACE and CORRUPT are both active; \
+                resolve them, and run `etcdctl alarm disarm`");
             return Ok(());
         }
         for alarm in own() {
@@ -354,7 +355,8 @@ impl ClusterClient {
         let way_out = match is_trusted || self.settings.user_file.is_none() {
             true => "--self-heal-user-file or the certificate must name a root user",
             false => {
-                "the password was not sent, because that needs TLS with --self-heal-cacert, or a host of --initial-cluster"
+                "the password was not sent, because the host is not in --initial-cluster and was not verified by \
+                 TLS; set --self-heal-cacert"
             }
         };
         response.map_err(|error| match error.cause() {

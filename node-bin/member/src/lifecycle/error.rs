@@ -13,14 +13,14 @@ use crate::bootstrap::{boot::BootError, lost_data::LostData};
 #[non_exhaustive]
 pub enum HealError {
     /// A certificate file is invalid.
-    #[error("--self-heal: {0}")]
+    #[error("cannot load the TLS files for contacting the other members: {0}")]
     Tls(#[from] TlsError),
     /// The members cannot be determined from the flags.
     #[error(transparent)]
     #[doc(hidden)]
     Flags(#[from] BootError),
     /// A file cannot be read or changed.
-    #[error("--self-heal: cannot {doing} {}: {source}", path.display())]
+    #[error("cannot {doing} {} while preparing this member: {source}", path.display())]
     File {
         /// The failed operation.
         doing: &'static str,
@@ -31,7 +31,8 @@ pub enum HealError {
     },
     /// The member was started without `--self-heal` while self-healing was unfinished.
     #[error(
-        "a healing of this member is not finished; start it with --self-heal, or replace the member by hand and delete {}",
+        "self-healing of this member is not finished, according to {}; start the member with --self-heal or \
+         --members-file again to complete it",
         .0.display()
     )]
     Unfinished(PathBuf),
@@ -47,7 +48,8 @@ pub enum HealError {
         path: PathBuf,
     },
     /// There is not enough disk space for a new copy in addition to the old files.
-    #[error("healing needs {needed} free bytes in {}, beside the old files; there are {free}. It deletes nothing: make room, or delete an earlier damaged-* folder", path.display())]
+    #[error("not enough disk space in {} for a new copy of the data: {needed} bytes are needed, and {free} are free. \
+        Old files are never deleted automatically; free up space and start again", path.display())]
     NoRoom {
         /// The data directory.
         path: PathBuf,
@@ -60,21 +62,27 @@ pub enum HealError {
     #[error("healing cannot move {} aside, because it is a link or a mount point; replace the member by hand", .0.display())]
     Immovable(PathBuf),
     /// The member that this one would replace is alive.
-    #[error("member {0} is running elsewhere, so this one must be a copy; it changes nothing")]
+    #[error(
+        "cannot replace member {0}, because it is still running elsewhere; check that this process has the right \
+        --name and peer URLs"
+    )]
     Alive(MemberId),
     /// The data files do not belong to the member with this name and these URLs.
     #[error(
-        "the cluster knows this name and these URLs as member {0}, but the data directory is another member's; move it away"
+        "this name and these peer URLs belong to member {0}, but the data directory belongs to another member; \
+         check that --data-dir is on the right volume"
     )]
     OtherMember(MemberId),
     /// An operator has replaced this member, but left its old files in place.
     #[error(
-        "member {0} was added in place of this one; empty the data directory, and start it as that member"
+        "this member has been replaced by member {0}, but its old files are still here; move the data directory \
+         aside and start again"
     )]
     Readded(MemberId),
     /// An operator has removed the new member, or replaced it.
     #[error(
-        "the member that this healing has added was removed or replaced; delete member.healing, empty the data directory, and add it by hand"
+        "the learner that self-healing added has been removed from the cluster; to add it again, follow \
+         \"Replace a member\" in the manual"
     )]
     Removed,
     /// `--self-heal-cluster-id` and the data files name different clusters.
@@ -89,21 +97,22 @@ pub enum HealError {
         stored: ClusterId,
     },
     /// The self-healing plan file was left behind by another cluster or data directory.
-    #[error("{} is the plan of a healing that does not fit this directory or --self-heal-cluster-id; if they are right, delete it", .0.display())]
+    #[error("{} is the plan of an earlier self-healing, and does not match this data directory or \
+        --self-heal-cluster-id; check both, and then delete that file", .0.display())]
     #[doc(hidden)]
     Leftover(PathBuf),
     /// This member ID was removed from the cluster, possibly by self-healing rather than by an operator.
     #[error(
-        "member {0} was removed before it got ready. If a healing has replaced it, this is an old volume: move its files away, \
-         and start again. If a person has removed it, stop this service"
+        "member {0} was removed from the cluster, possibly because self-healing replaced it and this is an \
+         old volume; check with `etcdctl member list`, and see \"Replace a member\" in the manual"
     )]
     #[doc(hidden)]
     Superseded(MemberId),
     /// Another member has removed this one without a quorum.
     #[error(
-        "member {0} has removed this member with --force-new-cluster, and may be missing writes that this member has. \
-         To keep that member's data, move this member's directories aside and start it again. To keep the old cluster, \
-         stop that member and move its directories aside"
+        "member {0} has removed this member with --force-new-cluster, and may be missing writes that this member \
+         has. To rejoin without those writes, move this data directory aside and start again; see \"Quorum \
+         loss\" in the manual"
     )]
     #[doc(hidden)]
     Dropped(MemberId),

@@ -224,7 +224,8 @@ impl Mode {
             .wait_for(|now| now.trouble() == Some(Trouble::Damaged))
             .await;
         tracing::warn!(
-            "healing: the database is damaged; waiting until the others are a majority without this member"
+            "healing: the database is damaged; this member will replace itself once the others have a quorum \
+             without it"
         );
         // A snapshot from the leader may replace the corrupt file in the meantime.
         while !(member.reader.has_found_corruption() && self.is_replaceable(member).await) {

@@ -41,7 +41,8 @@ impl SelfHealing {
         match dir.unfinished()? {
             Some(record) if record.is_moved => promote(&self.cx, member, &record).await,
             Some(_) => {
-                tracing::warn!(plan = %dir.record_path().display(), "healing: the member has started; dropping a plan that had changed nothing");
+                tracing::warn!(plan = %dir.record_path().display(), "healing: the member started normally; cancelling the interrupted self-healing, which had \
+                    changed nothing");
                 dir.run(DataDir::finish).await
             }
             None => Ok(()),
@@ -92,9 +93,9 @@ async fn promote(
         );
     }
     if is_verified {
-        tracing::info!(new_id = %id, is_voter, took, "healing: the data equals that of the others; done");
+        tracing::info!(new_id = %id, is_voter, took, "healing: the data equals that of the other members; self-healing is complete");
     } else {
-        tracing::info!(new_id = %id, took, "healing: this member is already a voter; done");
+        tracing::info!(new_id = %id, took, "healing: this member is already a voter; self-healing is complete");
     }
     Ok(())
 }

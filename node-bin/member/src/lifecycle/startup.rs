@@ -144,7 +144,7 @@ impl Startup<'_> {
                 _ => StartPlan::Restart,
             })),
             Plan::Bootstrap(None) => {
-                tracing::info!("healing: all founders are empty; founding the cluster");
+                tracing::info!("healing: all initial members are empty; bootstrapping the cluster");
                 Ok(Some(StartPlan::ByFlags))
             }
             Plan::Bootstrap(Some(list)) => {
@@ -318,7 +318,10 @@ impl Startup<'_> {
 }
 
 async fn wait_for_stable_files(cx: &Context) -> Result<(), HealError> {
-    cx.set_status("waiting", "files are arriving; waiting until they rest");
+    cx.set_status(
+        "waiting",
+        "the files in the data directory are changing; waiting until they stop",
+    );
     let mut last = None;
     while last.replace(cx.dir.run(DataDir::identity).await?) != last {
         sleep(SETTLE_TIME / cx.config.upkeep_speed).await;

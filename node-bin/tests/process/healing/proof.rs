@@ -66,16 +66,18 @@ fn two_empty_members_do_not_outvote_the_last_copy() {
         fs::rename(cluster.path(at), cluster.path(at + 5)).unwrap();
         spawn(&cluster, at)
     });
-    waits_for(&wiped[0], "a founding needs all founders");
+    waits_for(&wiped[0], "needs all initial members");
     let _last = spawn(&cluster, 2);
-    waits_for(&wiped[0], "--force-new-cluster");
-    waits_for(&wiped[1], "--force-new-cluster");
+    waits_for(&wiped[0], "Quorum loss");
+    waits_for(&wiped[1], "Quorum loss");
     assert_eq!(names(&cluster.path(2)), ["member"]);
 
     // The volumes were only late.
     for (at, member) in wiped.iter_mut().enumerate() {
         fs::rename(cluster.path(at + 5), cluster.path(at)).unwrap();
-        member.until("healing: files are arriving; waiting until they rest");
+        member.until(
+            "healing: the files in the data directory are changing; waiting until they stop",
+        );
         member.until("healing: the files have changed; starting again");
         member.until(SERVING);
         assert_eq!(names(&cluster.path(at)), ["member"]);

@@ -28,7 +28,8 @@ impl Machine {
             // A member that heals cannot tell who has removed it.
             Exit::CannotStart(why) if why.contains("was removed") => self.is_leaving,
             Exit::Failed(why) => {
-                let is_of_file = [FILE_ERROR, "--self-heal: cannot"].map(|text| why.contains(text));
+                let is_of_file =
+                    [FILE_ERROR, "while preparing this member"].map(|text| why.contains(text));
                 drive.has_failed() || (drive.was_full() && is_of_file.contains(&true))
             }
             Exit::CannotStart(why) => {

@@ -271,15 +271,15 @@ fn no_leader(cluster: ClusterId, survey: &Survey) -> String {
     let mut responses = survey.0.iter();
     match responses.find(|(_, response)| matches!(response, Response::Unsupported(_))) {
         Some((url, _)) => format!(
-            "waiting, because the member at {url} does not follow the list: it runs etcd, an earlier release, \
-             without --members-file, or still with --force-new-cluster"
+            "waiting, because the member at {url} does not follow the members file; restart it as node-bin with \
+             --members-file, and without --force-new-cluster"
         ),
         None => {
             let running = (survey.0.iter()).filter(|(_, it)| it.cluster() == Some(cluster));
             let urls: Vec<_> = running.map(|(url, _)| &**url).collect();
             format!(
-                "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: [{}]). If \
-                 the others are lost for good, see \"Recover from quorum loss\" in the manual's page on --members-file",
+                "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: \
+                 [{}]). If too many are lost for good, see \"Quorum loss\" in the manual",
                 urls.join(" ")
             )
         }

@@ -15,8 +15,7 @@ use crate::lifecycle::{
 };
 
 /// Advice for the operator in case the other members do not come back.
-const WITHOUT_OTHERS: &str = "stop this service. Start the member with the newest data once with \
-    --force-new-cluster; if there is none, restore a backup, or make one with `etcdutl repair`";
+const WITHOUT_OTHERS: &str = "see \"Quorum loss\" in the manual";
 
 /// What a self-healing process has learned from the other members.
 #[derive(Default)]
@@ -88,14 +87,15 @@ pub(super) fn decide(
     Ok(match seen.own_clusters(named)[..] {
         [cluster] => join_or_heal(config, local, seen, cluster)?,
         [one, other, ..] => wait(format!(
-            "the clusters {one} and {other} both list this member; name its own with --self-heal-cluster-id"
+            "clusters {one} and {other} both list this member; choose one with --self-heal-cluster-id"
         )),
         [] if !seen.agrees_to_bootstrap(config, local) => {
             wait(unlisted(named, seen.listing.last().copied()))
         }
         [] if !seen.has_listened => wait("listening for the other members"),
         [] if !seen.not_empty.is_empty() => wait(format!(
-            "waiting for {}: a founding needs all founders, empty and with equal --initial-cluster and token",
+            "waiting for {}: bootstrapping needs all initial members to be running and empty, with the same \
+             --initial-cluster and token",
             seen.not_empty.join(" and ")
         )),
         [] => Plan::Bootstrap(None),
@@ -133,12 +133,12 @@ fn join_or_heal(
         // Wait until peers connect to this process under that ID, so that a clone of the machine cannot remove the
         // original member.
         None if !seen.expected.contains(&id) => wait(format!(
-            "waiting until the others reach this process at {}",
+            "waiting until the other members reach this process at {}",
             member.peer_urls.join(",")
         )),
-        None if other_learners(id, view) >= config.max_learners => {
-            wait("waiting until a place for a learner is free")
-        }
+        None if other_learners(id, view) >= config.max_learners => wait(
+            "waiting to join as a learner, because the cluster already has as many as --max-learners allows",
+        ),
         None => Plan::Heal(HealStep::SetAside(cluster, id, view.clone())),
     })
 }
@@ -174,12 +174,13 @@ pub(in crate::lifecycle) fn is_replaceable(
 /// Builds the status text for a member that is missing from its own cluster's member list. `stranger` is another
 /// cluster that does list the member, if there is one.
 fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
-    let cluster = named.map_or("a cluster of the flags".into(), |id| {
+    let cluster = named.map_or("the cluster in --initial-cluster".into(), |id| {
         format!("cluster {id}")
     });
     let way_out = match stranger {
         Some(id) => format!(
-            "Cluster {id} calls here, and lists them. If it is this member's, set --self-heal-cluster-id={id}; else remove the member there"
+            "Cluster {id} lists them, and is connecting to this member; if that is the right cluster, set \
+             --self-heal-cluster-id={id}"
         ),
         None => format!("If there are no others, or they are lost for good, {WITHOUT_OTHERS}"),
     };
@@ -209,9 +210,10 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
         voters.len() / 2 + 1,
     );
     (healthy < needed || !view.is_current).then(|| match &view.refusal {
-        Some(CallError { is_auth_failure: true, text }) => format!("the others refuse this member: {text}"),
+        Some(CallError { is_auth_failure: true, text }) => format!("the other members reject this member's credentials: {text}"),
         refusal => format!(
-            "waiting for a majority of the others: {healthy} healthy, {needed} needed{}. If they are lost for good, {WITHOUT_OTHERS}",
+            "waiting for a quorum of the other members: {healthy} healthy, {needed} needed{}. If they are lost \
+             for good, {WITHOUT_OTHERS}",
             refusal.as_ref().map_or(String::new(), |refusal| format!(" ({})", refusal.text))
         ),
     })
