@@ -105,17 +105,17 @@ impl ClientUrls {
             .iter()
             .map(|listener| Announcement::of(listener, "http"));
         let announcements: Vec<_> = shared.chain(separate).collect();
+        let gate = self.gate();
+        self.stop.run_until_cancelled(gate.unblocked()).await;
         if self.founded_alone {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
-        let gate = self.gate();
         let mut publishing = pin!(async {
             self.stop.run_until_cancelled(gate.admitted()).await;
             tasks::publish(&self.member, &self.stop).await
         });
         let isolated = async {
-            gate.unblocked().await;
             tasks::cannot_get_ready(&self.member).await;
             gate.open_early().await;
         };

@@ -58,17 +58,32 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
 }
 
 /// Waits until the Raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
-async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ended {
+async fn failure_or_removal(
+    member: &RunningMember,
+    gate: &ReadinessGate,
+    founded_alone: bool,
+) -> Ended {
+    let old_member = async {
+        // A member that is known to be outdated serves nobody, and may still catch up.
+        gate.unblocked().await;
+        founder::old_member(member).await
+    };
+    // A members file never bootstraps the same cluster ID twice.
+    let cause = if member.config.has_members_file() {
+        "its data is from before the cluster grew"
+    } else {
+        "it started empty"
+    };
     let loss = tokio::select! {
         failure = member.node.failure() => match failure {
             FatalError::LogLost(reason) if founded_alone && member.reader.members().len() <= 1 => {
-                format!("{reason}; it started empty")
+                format!("{reason}; {cause}")
             }
             FatalError::LogLost(reason) => reason,
             other => return Ended::Fatal(other.to_string()),
         },
-        old = founder::old_member(member), if founded_alone => {
-            format!("this member has lost data: it started empty, but member {old} of its cluster is running")
+        old = old_member, if founded_alone => {
+            format!("this member has lost data: {cause}, but member {old} of its cluster is running")
         }
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
@@ -124,9 +139,9 @@ impl Running {
         self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
         let (watched, stop_watching) = (member.clone(), stop.clone());
-        let founded_alone = clients.founded_alone;
+        let (gate, founded_alone) = (self.gate.clone(), clients.founded_alone);
         self.ends_with(async move {
-            let end = failure_or_removal(&watched, founded_alone);
+            let end = failure_or_removal(&watched, &gate, founded_alone);
             Some(match stop_watching.run_until_cancelled(end).await? {
                 Ended::Fatal(reason) => Ended::Fatal(files::rescue(&watched, reason).await),
                 removed => removed,

@@ -32,6 +32,7 @@ use node_config::healing::MembersFileConfig;
 use node_go::http::{JSON, build_response};
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
 use parking_lot::Mutex;
+use raft_node::wal::Metadata;
 use tokio::time::sleep;
 
 pub use self::forced_start::check_forced_start;
@@ -41,7 +42,7 @@ use super::{
     context::{Context, RETRY},
     data::Data,
     data_dir::DataDir,
-    decision::members_file::classify,
+    decision::{admission::Applicant, members_file::classify},
     error::HealError,
     learner,
     list::ListFile,
@@ -71,6 +72,8 @@ pub struct MembersFile {
     settings: MembersFileConfig,
     file: ListFile,
     checks: Mutex<Checks>,
+    /// What a member had heard when it was [interrupted](Interruption::NotAdmitted).
+    interrupted: Mutex<Option<(Metadata, Applicant)>>,
 }
 
 impl MembersFile {
@@ -80,6 +83,7 @@ impl MembersFile {
             cx,
             settings,
             checks: Mutex::default(),
+            interrupted: Mutex::default(),
         }
     }
 

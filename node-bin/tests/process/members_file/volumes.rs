@@ -75,13 +75,13 @@ fn a_stray_member_without_a_quorum_gives_way_even_if_it_starts_first() {
         member.terminate();
     }
     machines.list(&[0, 1, 2]);
-    let stray = machines.spawn(2);
+    let mut stray = machines.spawn(2);
     patiently("serves local reads", || {
         stray.call(StatusRequest {}).is_ok()
     });
     let _live = machines.start([0, 1]);
     waits_for(&stray, "was serving first");
-    assert!(stray.call(StatusRequest {}).is_err());
+    stray.until("members file: restarting the member to disconnect its clients");
 }
 
 #[test]

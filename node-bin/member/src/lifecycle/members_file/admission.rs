@@ -70,11 +70,14 @@ async fn check_until_admitted(
 ) -> Result<bool, HealError> {
     let had_auth = member.reader.auth().enabled();
     let mut saved = mode.checks.lock().conflicts.clone();
-    let mut applicant = Applicant::new(
-        member.ids.cluster_id,
-        mode.cx.settings.cluster_id,
-        saved.clone(),
-    );
+    let mut applicant = match mode.interrupted.lock().take() {
+        Some((ids, applicant)) if ids == member.ids => applicant,
+        _ => Applicant::new(
+            member.ids.cluster_id,
+            mode.cx.settings.cluster_id,
+            saved.clone(),
+        ),
+    };
     let mut list = Arc::new(MemberList(Vec::new()));
     loop {
         // A broken file neither keeps an intact member out of service, nor clears an objection.
@@ -113,6 +116,7 @@ async fn check_until_admitted(
         gate.set(Admission::Blocked(reason));
         if gate.has_opened_early() {
             tracing::warn!("members file: restarting the member to disconnect its clients");
+            *mode.interrupted.lock() = Some((member.ids, applicant));
             return Ok(false);
         }
         sleep(RETRY).await;
