@@ -43,6 +43,7 @@ mod proxies;
 mod proxy_faults;
 mod proxy_watches;
 mod real_clients;
+mod released_data;
 mod repair;
 mod replicated_store;
 mod restart;

@@ -49,9 +49,11 @@ async fn the_fixture_of_each_release_verifies_and_exports() {
     for dir in fs::read_dir(fixtures).unwrap() {
         let dir = dir.unwrap().path();
         let archive = archive(&dir, &dir.join("test-key.txt"));
-        let history = archive.histories().unwrap().remove(0);
-        assert_eq!(archive.verify(&history).unwrap().uncompared.len(), 1);
-        let (_, state) = export(&archive, &history, Target::End).unwrap();
+        let histories = archive.histories().unwrap();
+        for history in &histories {
+            assert_eq!(archive.verify(history).unwrap().uncompared.len(), 1);
+        }
+        let (_, state) = export(&archive, histories.last().unwrap(), Target::End).unwrap();
         assert_eq!(state, fs::read_to_string(dir.join("state.txt")).unwrap());
     }
 }

@@ -1,0 +1,70 @@
+//! Data directories that earlier releases wrote. Every later release must start on them, so never change a fixture.
+
+use std::{path::Path, process::Command};
+
+use serde_json::Value;
+
+use crate::{
+    member::{MemberProcess, Ports, SERVING, command, eventually},
+    tool::etcdctl,
+};
+
+/// Runs `etcdctl` as `root`, and retries until it succeeds, because the cluster may be electing a leader.
+fn as_root(member: &MemberProcess, line: &str) -> String {
+    let mut printed = Vec::new();
+    eventually(line, || {
+        let mut tool = etcdctl(member.ports, &format!("--user=root:secret {line}"));
+        let output = tool.output().unwrap();
+        printed = output.stdout;
+        output.status.success()
+    });
+    String::from_utf8(printed).unwrap()
+}
+
+/// In the fixture, `n1` and `n2` bootstrapped a cluster with a root password, `n3` joined, and `n2` healed after losing
+/// its data. A key was written after each step. Finally, `n3` was killed and the others were stopped.
+///
+/// The peer URLs name Unix sockets in the working directory, so the test can reuse them without binding a fixed port.
+#[test]
+fn a_members_file_cluster_of_0_1_2_restarts_with_its_ids_and_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/members-file-0.1.2/.");
+    let copied = Command::new("cp")
+        .arg("-R")
+        .args([&*fixture, dir.path()])
+        .status();
+    assert!(copied.unwrap().success());
+
+    let mut members = [1, 2, 3].map(|number| {
+        let (name, ports) = (format!("n{number}"), Ports::free());
+        let mut command = command(&name, &dir.path().join(&name), ports);
+        command.current_dir(&dir).args([
+            "--members-file=members",
+            "--initial-cluster-state=existing",
+            "--unsafe-wal-segment-bytes=1000000",
+            &format!("--listen-peer-urls=unix://localhost:{number}"),
+            &format!("--initial-advertise-peer-urls=unix://localhost:{number}"),
+        ]);
+        MemberProcess::spawn(command, ports)
+    });
+    for member in &mut members {
+        member.until(SERVING);
+    }
+
+    as_root(&members[0], "put upgraded 4");
+    let ids = ["a9ff14a72715df1f", "f4b6bf51d20a57ea", "f1b42ff75dfdb4bc"];
+    for (member, id) in members.iter().zip(ids) {
+        let list: Value =
+            serde_json::from_str(&as_root(member, "member list -w json --hex")).unwrap();
+        assert_eq!(list["header"]["cluster_id"], "20b9e8e564013a11");
+        assert_eq!(
+            list["header"]["member_id"], id,
+            "a new ID means that the member discarded its data"
+        );
+        assert_eq!(
+            as_root(member, "get a z"),
+            "bootstrapped\n1\ngrown\n2\nhealed\n3\nupgraded\n4\n"
+        );
+        assert!(member.put("anonymous", "5").is_err());
+    }
+}
