@@ -40,7 +40,7 @@ const ORDERS: &[(&str, &str)] = &[
         "node-bin/backup/src",
         "archive sender
         bucket
-        delta envelope info segment
+        envelope info segment
         error name scratch",
     ),
     (

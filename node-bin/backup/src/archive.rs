@@ -4,6 +4,7 @@
 //! gap-free sequence of segments from one process, together with its bases.
 
 mod compare;
+mod delta;
 mod download;
 mod export;
 mod history;
@@ -138,7 +139,7 @@ impl Archive {
         let bytes = bytes.ok_or_else(|| {
             BackupError::damaged(
                 history.id,
-                "its object `info` is missing, so it cannot be replayed; move it away, and open its bases with `age` and `gunzip`",
+                "its `info` object is missing, so it cannot be replayed; you can still open its full bases with `age` and `gunzip`",
             )
         })?;
         let mut downloads = self.downloads([(name, bytes)]);

@@ -43,7 +43,10 @@ pub enum BackupError {
         object: String,
         source: io::Error,
     },
-    #[error("the bucket has more than {0} objects; delete old histories")]
+    #[error(
+        "cannot list the backup, because it has more than {0} objects; see \"Remove a history manually\" in the manual \
+         (backup.md)"
+    )]
     TooMany(usize),
     #[error("{0} is encrypted; give the private key with --identity FILE")]
     NoIdentity(String),
@@ -107,14 +110,8 @@ pub enum BackupError {
     #[error(transparent)]
     Save(#[from] OfflineError),
     #[error(
-        "histories {earlier} and {later} disagree at entry {index}: {difference}. First check whether a member \
-         started with an empty, outdated or wrong data volume. If so, the older histories may be the only good copy: \
-         keep them, and follow the runbook \"Empty or outdated data directory\" (runbooks/lost-data.md in the manual). \
-         If the cluster was deliberately restored or recreated with the same ID, both may be intact. In that case, \
-         move everything below {older_url}/ to another \
-         backup URL, where it can still be exported. Do the same for each history that `backup list` shows from before \
-         that event, and run the command again. Otherwise a member's data is corrupt: copy both histories to a safe place \
-         and compare their exports, then replace the corrupt member and remove its history from this URL"
+        "histories {earlier} and {later} disagree at entry {index}: {difference}. The older one, {older_url}/, may be \
+         the only good copy, so keep both and follow \"Resolve a mismatch\" in the manual (backup.md)"
     )]
     Mismatch {
         /// The location of whichever of the two histories was started first.

@@ -3,7 +3,6 @@
 
 mod archive;
 mod bucket;
-mod delta;
 mod envelope;
 mod error;
 mod info;

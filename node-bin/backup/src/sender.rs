@@ -19,8 +19,6 @@
 //!   new member does so once it has applied its first entries or a snapshot.
 //! - Further bases are uploaded after 6 hours, after an outage, and when the segments since the last base are larger
 //!   than the database.
-//! - In a crash loop, a history's first base is a delta of the last full base. A full base follows once the member has
-//!   stayed up for 10 minutes.
 //! - Once the member has caught up, the database is copied at most once every 10 minutes. After a snapshot from the
 //!   leader or a queue overflow, no point between that event and the next base can be exported.
 
@@ -28,7 +26,6 @@ mod bases;
 mod coverage;
 mod failures;
 mod local_base;
-mod parent;
 mod queue;
 #[cfg(test)]
 mod tests;
@@ -59,7 +56,6 @@ pub use self::queue::Queue;
 use self::{
     coverage::{Coverage, Sent},
     failures::{Failures, Reason},
-    parent::ParentFiles,
     queue::{Next, Run},
 };
 use crate::{
@@ -89,8 +85,6 @@ pub struct Destination {
     url: String,
     sink: Arc<dyn Sink>,
     recipients: Recipients,
-    /// The public keys as they were given.
-    keys: Vec<String>,
     abort: CancellationToken,
     /// Whether the bucket overwrites an existing object and reports it as new. Some S3-compatible services ignore
     /// `If-None-Match`.
@@ -113,7 +107,6 @@ impl Destination {
         Ok(Destination {
             url: url.trim_end_matches('/').into(),
             recipients: Recipients::parse(recipients)?,
-            keys: recipients.into(),
             sink: bucket::open(url, environment, network, abort.clone())?,
             abort,
             overwrites: AtomicBool::new(false),
@@ -165,8 +158,6 @@ pub struct SenderOptions {
     pub info: Info,
     /// The directory for a temporary copy of the database.
     pub scratch: PathBuf,
-    /// The directory for the files in which the sender remembers its last base across restarts.
-    pub records: PathBuf,
     /// A factor by which all intervals are shortened. Always 1 except in tests.
     pub speed: u32,
     /// The wall clock.
@@ -186,7 +177,6 @@ pub struct Sender {
     /// Notified when a history has been created in the bucket.
     history_began: Notify,
     coverage: Mutex<Coverage>,
-    parent: Arc<ParentFiles>,
     failures: Arc<Failures>,
     threads: TaskTracker,
     draining: CancellationToken,
@@ -200,9 +190,7 @@ impl Sender {
         let failures = Arc::new(Failures::new(recorder));
         let (after, bytes) = (store.applied().0, BACKUP_QUEUE.gauge(recorder, &[]));
         let queue = Queue::new(after, options.clock, bytes, failures.clone());
-        let scope = format!("{:?}", (&destination.url, &destination.keys, &options.info));
         Sender {
-            parent: Arc::new(ParentFiles::new(options.records.clone(), scope)),
             destination: Arc::new(destination),
             reader: store.reader(),
             start: (queue.run(), bases::image_at_start(store)),
@@ -290,9 +278,7 @@ impl Sender {
                 continue;
             };
             let (name, info) = (Name::Info(sent.history), self.info(sent.began_ms));
-            let files = self.parent.clone();
-            let confirm =
-                move |to: &Destination| files.confirm(|| to.confirm(sent.history, &info)).map(drop);
+            let confirm = move |to: &Destination| to.confirm(sent.history, &info);
             if self.store(sent.run, name, confirm).await.is_some() {
                 let doubts = self.destination.doubts.load(Relaxed);
                 self.coverage.lock().confirmed(self.now_ms(), doubts);

@@ -1,6 +1,6 @@
 //! Connects the backup sender for `--backup-url` to the member.
 
-use std::{env, future, sync::Arc, time::SystemTime};
+use std::{env, fs, future, sync::Arc, time::SystemTime};
 
 use kvstore::{SharedRecorder, Store, salvage::EntryOutcome};
 use node_backup::{BackupError, Destination, Info, Queue, Sender, SenderOptions};
@@ -33,10 +33,13 @@ pub(super) fn sender(
     destination: Destination,
     recorder: &SharedRecorder,
 ) -> Sender {
+    // Version 0.1.2 recorded its last base in these files. After a rollback, it must not find an outdated record.
+    for name in ["backup.base", "backup.base.unconfirmed", "backup.starts"] {
+        let _ = fs::remove_file(config.member_dir().join(name));
+    }
     let options = SenderOptions {
         info: Info::new(cluster_id, id, &config.name, rules(config)),
         scratch: config.snap_dir(),
-        records: config.member_dir(),
         speed: config.upkeep_speed,
         clock: SystemTime::now,
         recorder: recorder.clone(),

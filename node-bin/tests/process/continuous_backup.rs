@@ -310,11 +310,10 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     }
     assert_eq!(backup.histories(), histories);
 
-    // Follow the error's advice for a restored cluster.
+    // Follow the manual's advice for a restored cluster.
     let error = backup.run("backup prune", "--keep 0").unwrap_err();
-    let advice = format!("move everything below {}/{}/ ", backup.url, histories[1]);
-    let (before_advice, _) = error.split_once(&advice).expect(&error);
-    assert!(before_advice.contains("runbooks/lost-data.md"), "{error}");
+    let older = format!("The older one, {}/{}/,", backup.url, histories[1]);
+    assert!(error.contains(&older), "{error}");
     let root = backup.dir.path();
     for old in &histories[..2] {
         fs::rename(root.join("bucket").join(old), root.join(old)).unwrap();

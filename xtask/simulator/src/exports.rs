@@ -2,7 +2,7 @@
 //!
 //! With `--backup`, each member sends a backup to a further disk of its machine. That disk shares the delays, hangs and
 //! power losses of the data disk. It is never full or wiped. Some plans also have a bucket outage when a machine first
-//! starts, or a crash loop, in which members upload deltas. After the run the disk loses power once more, and then:
+//! starts, or a crash loop. After the run the disk loses power once more, and then:
 //!
 //! - every history with a base must verify;
 //! - the state before a random entry of each is exported, and must have the keys of the model at that revision. A third
@@ -25,7 +25,7 @@ use kvstore::{
     Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk,
     pb::etcdserverpb::RangeResponse,
 };
-use node_backup::{Archive, BackupError, Exported, History, Name, Parent, Target};
+use node_backup::{Archive, BackupError, Exported, History, Name, Target};
 use tokio::time::{sleep, timeout};
 use transport_http::net::TcpConnector;
 
@@ -158,15 +158,13 @@ fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
     let newest = newest.ok_or_else(|| BackupError::NoBase("of any name".into()))?;
     let mut exports = vec![export(newest, Target::End, "end", "exports")?];
     exports[0].known = written;
-    let bases = histories.iter().flat_map(|history| &history.bases);
-    let parents: Vec<_> = bases.filter_map(|(base, _)| base.parent).collect();
     let mut has_early_base = false;
     for history in with_base {
         archive.verify(history)?;
         let (first, _) = history.bases[0];
         has_early_base |= history.id == histories[0].id
             && first.time_ms < archive.info(history)?.began_ms + EARLY_MS;
-        if rand::random_ratio(1, 3) && !parents.contains(&Parent::of(history.id, first)) {
+        if rand::random_ratio(1, 3) {
             let name = Name::Base(history.id, first);
             // If it stays, the history needs no other one.
             let _ = fs::remove_file(format!("{BUCKET_MOUNT}/{name}"));
@@ -185,7 +183,6 @@ fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
         let member = member_of(history);
         let own = Vec::from_iter(histories.iter().filter(|other| member_of(other) == member));
         let kind = match history.bases.first() {
-            Some((base, _)) if base.index < index && base.parent.is_some() => "delta exports",
             Some((base, _)) if base.index < index => "exports",
             _ if is_between_bases(history, &own, index - 1) => "joined exports",
             _ => continue,

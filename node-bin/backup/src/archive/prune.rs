@@ -8,15 +8,12 @@
 //!   good copy.
 //! - If two histories cannot be compared, the final state of the older one is retained, for the same reason. That costs
 //!   one base and its segments, and does not keep anything else from being deleted.
-//! - A base is deleted only after all of its deltas.
+//! - A base is deleted only after all of its deltas, and no warning advises deleting it earlier.
 //! - An entire history is deleted only if its sender has provably stopped writing to it. A sender never reads the
 //!   bucket, so it would not notice the deletion and would keep reporting its data as backed up. Timestamps are not
 //!   proof, because clocks can be wrong.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use transport_core::MemberId;
 
@@ -98,15 +95,11 @@ impl Candidate {
 
 /// Shrinks each removal that would delete a base while a delta of it still exists. The removals are carried out in order.
 fn keep_parents(all: &mut [Candidate], removals: &mut [Removal]) {
-    let mut deltas = BTreeMap::new();
-    for Candidate { history, .. } in &*all {
-        let bases = history.bases.iter();
-        deltas.extend(bases.filter_map(|(base, _)| Some(((history.id, *base), base.parent?))));
-    }
+    let mut deltas: Vec<_> = all.iter().flat_map(|own| own.history.deltas()).collect();
     for removal in removals {
         let is_needed = |(base, _): &(BaseName, u64)| {
             let own = Parent::of(removal.history, *base);
-            deltas.values().any(|parent| *parent == own)
+            deltas.iter().any(|(_, parent)| *parent == own)
         };
         if let Some(own) = all.iter_mut().find(|own| own.history.id == removal.history)
             && let Some(needed) = own.history.bases.iter().position(is_needed)
@@ -114,11 +107,7 @@ fn keep_parents(all: &mut [Candidate], removals: &mut [Removal]) {
             own.anchor = own.anchor.min(Some(needed));
             *removal = own.removal(false);
         }
-        for (name, _) in &removal.objects {
-            if let Name::Base(history, base) = name {
-                deltas.remove(&(*history, *base));
-            }
-        }
+        deltas.retain(|(delta, _)| removal.objects.iter().all(|(name, _)| name != delta));
     }
 }
 
@@ -182,16 +171,28 @@ impl Archive {
                 (removals.iter_mut()).find(|its| its.history == id && its.is_whole)
             {
                 *removal = own.removal(false);
-                self.warn(&format!(
-                    "keeping the final state of history {id}, because it could not be compared and may be the only good \
-                     copy. Once you have checked the cluster's data, delete {}/{id}/ manually",
-                    self.url
-                ));
+                self.warn_of_uncompared(id, &staying);
             }
         }
         keep_parents(&mut staying, &mut removals);
         removals.retain(|removal| !removal.objects.is_empty());
         Ok(removals)
+    }
+
+    /// Explains why the final state of history `id` is kept, and whether the operator may delete it.
+    fn warn_of_uncompared(&self, id: HistoryId, all: &[Candidate]) {
+        let mut deltas = all.iter().flat_map(|own| own.history.deltas());
+        let reason = match deltas.find(|(_, parent)| parent.history == id) {
+            Some((delta, _)) => format!("history {} depends on its base", delta.history()),
+            None => format!(
+                "it could not be compared and may be the only good copy. Once you have checked the cluster's data, \
+                 delete {}/{id}/ manually",
+                self.url
+            ),
+        };
+        self.warn(&format!(
+            "keeping the final state of history {id}, because {reason}"
+        ));
     }
 
     /// Fails if two histories disagree in any cluster from which objects are about to be deleted. For each pair of

@@ -12,9 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Archive, History, Progress};
 use crate::{
-    delta::Decoder,
     error::BackupError,
-    name::{BaseName, HistoryId, Name, Parent},
+    name::{BaseName, HistoryId, Name},
     scratch::{Checksum, Scratch},
 };
 
@@ -106,7 +105,12 @@ impl Archive {
     }
 
     /// Writes the snapshot in a full base to `file`, and returns its length.
-    fn download_full(&self, name: Name, bytes: u64, file: &Scratch) -> Result<u64, BackupError> {
+    pub(super) fn download_full(
+        &self,
+        name: Name,
+        bytes: u64,
+        file: &Scratch,
+    ) -> Result<u64, BackupError> {
         (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
         let mut length = 0;
         (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
@@ -117,41 +121,7 @@ impl Archive {
         Ok(length)
     }
 
-    /// Writes the snapshot that a delta and its parent describe to `file`, and returns its length.
-    fn download_delta(
-        &self,
-        name: Name,
-        bytes: u64,
-        parent: Parent,
-        file: &Scratch,
-    ) -> Result<u64, BackupError> {
-        let history = parent.history;
-        let mut bases = self
-            .list(Some(history))?
-            .into_iter()
-            .flat_map(|own| own.bases);
-        let found =
-            bases.find(|(base, _)| base.parent.is_none() && Parent::of(history, *base) == parent);
-        let (full, full_bytes) = found.ok_or_else(|| {
-            let reason = format!(
-                "it is a delta of the base at entry {} of history {history}, which is missing; put that history back, or \
-                 remove this one",
-                parent.index
-            );
-            BackupError::damaged(name, reason)
-        })?;
-        let length = self.download_full(Name::Base(history, full), full_bytes, file)?;
-        (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
-        let mut decoder = Decoder::new(name, length);
-        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
-            decoder.decode(piece, |at, chunk| {
-                (file.write(at, chunk)).map_err(|error| self.scratch_failed(error))
-            })
-        })?;
-        Ok(decoder.end)
-    }
-
-    fn scratch_failed(&self, source: io::Error) -> BackupError {
+    pub(super) fn scratch_failed(&self, source: io::Error) -> BackupError {
         let dir = self.scratch.clone();
         BackupError::Scratch { dir, source }
     }

@@ -18,10 +18,9 @@ use kvstore::{Image, ImageError, Reader, Store, pb::etcdserverpb::AlarmType};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
-    INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost, local_base::LocalBase,
-    parent::Record, queue::Run,
+    INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost, local_base::LocalBase, queue::Run,
 };
-use crate::name::{BaseName, Name, Parent};
+use crate::name::{BaseName, Name};
 
 /// Interval after which a new base is due, which keeps replays short and lets `prune` delete old objects.
 const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
@@ -30,8 +29,6 @@ const PAUSE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_secs(1);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
-/// If three histories get their first base within this time, the member is considered to be in a crash loop.
-const LOOP_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Describes the last copy of the database.
 #[derive(Clone, Copy)]
@@ -65,9 +62,6 @@ struct Schedule {
     /// The number of confirmations that had failed when the last stored base was taken. Those failures may have hidden
     /// a loss of objects, but that base makes up for any such loss.
     settled: u64,
-    /// Whether the last stored base is a delta. A full base follows if the member stays up, so that the history no
-    /// longer depends on another one.
-    is_delta: bool,
     displaced: Option<Displaced>,
 }
 
@@ -155,9 +149,8 @@ impl Sender {
             let is_first = sent.is_none_or(|sent| !sent.has_base);
             let is_due = schedule.last.is_none_or(|last| {
                 let is_stale = sent.is_some_and(|sent| self.is_stale(sent, last, schedule.settled));
-                let has_stayed_up = schedule.is_delta && last.time.elapsed() >= self.scaled(PAUSE);
                 let may_copy = Instant::now() >= last.next || (last.is_discarded && sent.is_some());
-                (is_first || is_stale || has_stayed_up) && may_copy
+                (is_first || is_stale) && may_copy
             });
             if !is_due || !self.queue.has_applied() {
                 self.retry_displaced(schedule).await;
@@ -251,11 +244,9 @@ impl Sender {
         let Some((base, sent)) = base.zip(sent) else {
             return;
         };
-        let base = self.delta_of(sent, &base).await.unwrap_or(base);
-        let is_delta = base.name.parent.is_some();
         match self.upload(sent, base, next).await {
             Upload::Stored => {
-                (schedule.settled, schedule.is_delta) = (doubts, is_delta);
+                schedule.settled = doubts;
                 if let Some(displaced) = &mut schedule.displaced {
                     displaced.retry_at = Instant::now();
                 }
@@ -274,39 +265,6 @@ impl Sender {
             }
             Upload::Displaced(_) | Upload::Hopeless => {}
         }
-    }
-
-    /// Returns a history's first base as a delta, if the member is in a crash loop and the bucket still holds its last
-    /// full base. The limits mirror the schedule of full bases, so a crash loop uploads no more of them than a running
-    /// member does.
-    async fn delta_of(&self, sent: Sent, base: &LocalBase) -> Option<LocalBase> {
-        // A bucket that overwrites objects cannot confirm that the parent's history exists.
-        if sent.has_base || self.destination.overwrites.load(Relaxed) {
-            return None;
-        }
-        let (files, now_ms, window) =
-            (self.parent.clone(), self.now_ms(), self.scaled(LOOP_WINDOW));
-        let parent =
-            self.blocking(move || Ok(files.note_start(now_ms, window).then(|| files.load())));
-        let parent = parent.await.ok().flatten().flatten()?;
-        let age = Duration::from_millis(now_ms.checked_sub(parent.base.time_ms)?);
-        let delta = base.delta_of(&parent);
-        let age_max = if delta.is_mostly_changed() {
-            PAUSE
-        } else {
-            AGE_MAX
-        };
-        if age >= self.scaled(age_max) {
-            return None;
-        }
-        let (files, to, info) = (
-            self.parent.clone(),
-            self.destination.clone(),
-            self.info(parent.began_ms),
-        );
-        let confirmed =
-            self.blocking(move || files.confirm(|| to.confirm(parent.base.history, &info)));
-        confirmed.await.ok().map(|_| delta)
     }
 
     /// Waits until a base may be uploaded to the history of `run`. Returns `None` if `run` ends first.
@@ -386,42 +344,19 @@ impl Sender {
         loop {
             let name = Name::Base(sent.history, base.name);
             let (to, local) = (self.destination.clone(), base.clone());
-            let (files, info) = (self.parent.clone(), self.info(sent.began_ms));
-            let is_current = self.queue.run() == sent.run;
+            let info = self.info(sent.began_ms);
             let uploaded = self.blocking(move || {
-                let confirmed = files.confirm(|| to.confirm(sent.history, &info))?;
-                let is_full = local.name.parent.is_none();
+                to.confirm(sent.history, &info)?;
                 to.sink.create(name, &mut |object| {
-                    to.recipients.seal(name, &mut local.content(), object)?;
-                    // The object appears only after this returns, so an upload that a crash interrupts earlier leaves
-                    // the previous base usable as a parent.
-                    if is_full {
-                        files.forget();
-                    }
-                    Ok(())
-                })?;
-                if is_full && is_current {
-                    let record = Record {
-                        base: Parent::of(sent.history, local.name),
-                        began_ms: sent.began_ms,
-                        digests: local.digests.to_vec(),
-                    };
-                    if let Err(error) = files.store(&record, confirmed) {
-                        tracing::warn!(%error, "cannot record the backup base, so the next start uploads a full one");
-                    }
-                }
-                Ok(())
+                    to.recipients.seal(name, &mut local.content(), object)
+                })
             });
             let Err(error) = uploaded.await else {
                 let BaseName {
                     index, revision, ..
                 } = base.name;
                 self.coverage.lock().stored_base(sent.history, index);
-                let parent = base
-                    .name
-                    .parent
-                    .map(|parent| tracing::field::display(parent.history));
-                tracing::info!(history = %sent.history, index, revision, parent, "stored a backup base");
+                tracing::info!(history = %sent.history, index, revision, "stored a backup base");
                 return Upload::Stored;
             };
             let is_hopeless = is_lost(&error) || error.kind() == ErrorKind::InvalidData;

@@ -28,7 +28,6 @@ fn hanging() -> (mpsc::Sender<()>, Destination) {
         url: "file:///lost".into(),
         sink: Arc::new(Hanging(Mutex::new(released))),
         recipients: Recipients::default(),
-        keys: Vec::new(),
         abort: CancellationToken::new(),
         overwrites: AtomicBool::new(false),
         doubts: AtomicU64::new(0),
@@ -69,7 +68,6 @@ async fn a_hanging_bucket_is_reported_and_does_not_hold_up_the_stop() {
     let options = SenderOptions {
         info: info(),
         scratch: PathBuf::new(),
-        records: PathBuf::new(),
         speed: 1,
         clock: SystemTime::now,
         recorder: SharedRecorder::new(recorder),

@@ -1,16 +1,16 @@
 //! Histories of one cluster are compared with each other, and a mismatch stops `prune`.
 
-use std::{cell::RefCell, fs, rc::Rc};
+use std::fs;
 
 use kvstore::{Request, pb::etcdserverpb::AuthUserAddRequest};
-use node_backup::{Agreement, BackupError, Name, Progress, Target};
+use node_backup::{Agreement, BackupError, Name, Target};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use testkit::request;
 use transport_core::raftpb::EntryType;
 
 use crate::{
     replay::step,
-    rig::{Folder, Member, RULES, export},
+    rig::{Folder, Member, RULES, collect_warnings, export},
 };
 
 /// A cutoff that is after every history.
@@ -62,13 +62,8 @@ fn assert_prune_stops(folder: &Folder) {
 
 /// Asserts that `prune` would delete a whole history, and returns its warnings.
 fn warnings_of_prune(folder: &Folder) -> String {
-    let (mut archive, warnings) = (folder.archive(), Rc::<RefCell<String>>::default());
-    let collected = warnings.clone();
-    archive.progress = Box::new(move |progress| {
-        if let Progress::Warning(text) = progress {
-            collected.borrow_mut().push_str(text);
-        }
-    });
+    let mut archive = folder.archive();
+    let warnings = collect_warnings(&mut archive);
     let removals = archive.plan_removals(FUTURE).unwrap();
     assert!(removals.iter().any(|removal| removal.is_whole));
     warnings.take()
@@ -175,6 +170,10 @@ async fn the_final_state_of_an_uncompared_history_stays_and_the_rest_is_pruned()
     let warnings = warnings_of_prune(&folder);
     assert!(
         warnings.contains(&format!("keeping the final state of history {uncompared}")),
+        "{warnings}"
+    );
+    assert!(
+        warnings.ends_with(&format!("/{uncompared}/ manually")),
         "{warnings}"
     );
     let archive = folder.archive();

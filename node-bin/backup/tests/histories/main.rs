@@ -1,8 +1,8 @@
 //! A real store and a sender write histories to a folder, and the tests read them back.
 
 mod comparisons;
-mod crash_loop;
 mod damage;
+mod deltas;
 mod fixture;
 mod prune;
 mod replay;

@@ -1,10 +1,11 @@
 //! A store with a sender, on a clock that the test sets.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     convert::Infallible,
     fs,
     path::{Path, PathBuf},
+    rc::Rc,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -23,8 +24,8 @@ use kvstore::{
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use node_backup::{
-    Archive, BackupError, Destination, History, Identities, Info, Queue, Sender, SenderOptions,
-    Target,
+    Archive, BackupError, Destination, History, Identities, Info, Progress, Queue, Sender,
+    SenderOptions, Target,
 };
 use prost::Message;
 use tempfile::TempDir;
@@ -101,12 +102,33 @@ pub(crate) fn archive(folder: &Path, key: &Path) -> Archive {
     archive
 }
 
+/// Collects the warnings that `archive` reports from now on.
+pub(crate) fn collect_warnings(archive: &mut Archive) -> Rc<RefCell<String>> {
+    let warnings = Rc::<RefCell<String>>::default();
+    let collected = warnings.clone();
+    archive.progress = Box::new(move |progress| {
+        if let Progress::Warning(text) = progress {
+            collected.borrow_mut().push_str(text);
+        }
+    });
+    warnings
+}
+
 /// The index and the [`state`] of an exported file.
 pub(crate) fn export(
     archive: &Archive,
     history: &History,
     target: Target,
 ) -> Result<(u64, String), BackupError> {
+    let store = exported_store(archive, history, target)?;
+    Ok((store.applied().0, state(&store.reader())))
+}
+
+fn exported_store(
+    archive: &Archive,
+    history: &History,
+    target: Target,
+) -> Result<Store, BackupError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     let exported = archive.export(history, target, &path);
@@ -119,7 +141,7 @@ pub(crate) fn export(
     file.truncate(file.len() - 32);
     let store = open(MemoryDisk::new(file), StoreConfig::new("exported"));
     assert_eq!(store.applied().0, index);
-    Ok((index, state(&store.reader())))
+    Ok(store)
 }
 
 fn open(disk: MemoryDisk, config: StoreConfig) -> Store {
@@ -167,14 +189,13 @@ fn state(reader: &Reader) -> String {
 pub(crate) struct Member {
     pub store: Store,
     id: u64,
+    cluster_id: u64,
     rules: ApplyRules,
     store_metrics: PrometheusHandle,
     /// The state after each entry that was recorded, by index.
     pub states: Vec<(u64, String)>,
     /// Divides the intervals of its sender.
     pub speed: u32,
-    /// Whether its sender finds the records of earlier senders for the same folder, and can therefore upload deltas.
-    pub keeps_records: bool,
     applied: Arc<AtomicU64>,
     sending: Option<Sending>,
 }
@@ -184,7 +205,6 @@ struct Sending {
     metrics: PrometheusHandle,
     stop: CancellationToken,
     task: JoinHandle<()>,
-    _records: TempDir,
 }
 
 impl Member {
@@ -207,13 +227,23 @@ impl Member {
         Member {
             store: open(MemoryDisk::default(), config),
             id,
+            cluster_id: 7,
             rules,
             store_metrics,
             states: Vec::new(),
             speed: 2000,
-            keeps_records: false,
             applied: Arc::default(),
             sending: None,
+        }
+    }
+
+    /// The member that wrote `history`, with the state at the end of it.
+    pub(crate) fn resuming(archive: &Archive, history: &History) -> Member {
+        let info = archive.info(history).unwrap();
+        Member {
+            store: exported_store(archive, history, Target::End).unwrap(),
+            cluster_id: info.cluster_id,
+            ..Member::blank(info.member_id, RULES, 0)
         }
     }
 
@@ -230,15 +260,13 @@ impl Member {
         self.store.flush().unwrap();
         let recorder = PrometheusBuilder::new().build_recorder();
         let metrics = recorder.handle();
-        let fresh = tempfile::tempdir().unwrap();
-        let records = if self.keeps_records {
-            scratch
-        } else {
-            fresh.path()
-        };
         let options = SenderOptions {
-            records: records.into(),
-            info: Info::new(ClusterId(7), MemberId(self.id), "m", self.rules),
+            info: Info::new(
+                ClusterId(self.cluster_id),
+                MemberId(self.id),
+                "m",
+                self.rules,
+            ),
             scratch: scratch.into(),
             speed: self.speed,
             clock: || SystemTime::UNIX_EPOCH + Duration::from_millis(NOW_MS.get()),
@@ -257,7 +285,6 @@ impl Member {
             metrics,
             stop,
             task,
-            _records: fresh,
         });
     }
 
