@@ -156,7 +156,7 @@ impl Archive {
         for _ in 0..RESTARTS_MAX {
             match &outcome {
                 Err(error) if error.is_gone() => {
-                    self.warn("an object is gone, perhaps by a `prune`; listing again")
+                    self.warn("an object has disappeared, possibly because `prune` is running; listing the backup again")
                 }
                 _ => break,
             }

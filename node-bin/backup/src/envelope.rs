@@ -176,7 +176,7 @@ pub fn unseal(
             BackupError::NoIdentity(name.to_string())
         }
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity(name.to_string()),
-        _ => BackupError::damaged(name, "it begins with no valid header of gzip or age"),
+        _ => BackupError::damaged(name, "it does not start with a valid gzip or age header"),
     };
     // The limit prevents an unterminated header from exhausting memory.
     let mut limited = object.take(KEY_FILE_BYTES_MAX);
@@ -203,7 +203,7 @@ fn decompress(
     if own != Some(name.to_string().as_bytes()) {
         return Err(BackupError::damaged(
             name,
-            "it was written under another name",
+            "it was renamed after it was uploaded",
         ));
     }
     while bytes > 0 {
@@ -213,6 +213,9 @@ fn decompress(
     // Reading to the end of the input also makes `age` authenticate its last chunk.
     match gzip.into_inner().fill_buf().map_err(damaged)? {
         [] => Ok(()),
-        _ => Err(BackupError::damaged(name, "bytes follow its end")),
+        _ => Err(BackupError::damaged(
+            name,
+            "it has unexpected trailing data",
+        )),
     }
 }

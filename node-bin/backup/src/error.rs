@@ -9,32 +9,34 @@ use kvstore::{FatalError, offline::OfflineError};
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum BackupError {
-    #[error("the URL must be s3://bucket/path or file:///path, without a password or a query")]
+    #[error(
+        "the backup URL must be s3://bucket/path or file:///path, without a password or a query"
+    )]
     Url,
     #[error(
-        "S3 needs AWS_ENDPOINT_URL, such as https://s3.eu-west-1.amazonaws.com; there is no default"
+        "no S3 endpoint is configured; set AWS_ENDPOINT_URL, for example to https://s3.eu-west-1.amazonaws.com"
     )]
     NoEndpoint,
     #[error("{0} {1}")]
     Variable(&'static str, &'static str),
     #[error(
-        "S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_SHARED_CREDENTIALS_FILE, or the variables of a web \
-         identity or a container's role; an instance's role needs AWS_EC2_METADATA_DISABLED=false"
+        "no S3 credentials are configured; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (an EC2 instance role is used \
+         only with AWS_EC2_METADATA_DISABLED=false)"
     )]
     NoKeys,
-    #[error("{0} has characters that cannot be sent in a header")]
+    #[error("{0} contains characters that are not allowed in an HTTP header")]
     Unprintable(&'static str),
     #[error("cannot read keys from {}: {source}", path.display())]
     KeyFile { path: PathBuf, source: io::Error },
-    #[error("cannot set up the client for S3: {0}")]
+    #[error("cannot set up the S3 client: {0}")]
     Client(io::Error),
     /// The value is omitted from the message, because it may be a private key.
     #[error(
-        "recipient number {0} is no public key of age; age-keygen prints one that begins with age1"
+        "invalid --backup-recipient (value {0}): expected an age public key, which starts with `age1`"
     )]
     Recipient(usize),
     #[error(
-        "age cannot combine these recipients; either all or none must be post-quantum keys (age1pq)"
+        "invalid --backup-recipient: post-quantum keys (age1pq) cannot be combined with other keys"
     )]
     MixedRecipients,
     #[error("cannot {doing} {object}: {source}{}", advice(.source))]
@@ -48,64 +50,71 @@ pub enum BackupError {
          (backup.md)"
     )]
     TooMany(usize),
-    #[error("{0} is encrypted; give the private key with --identity FILE")]
+    #[error("{0} is encrypted; pass the private key with --identity FILE")]
     NoIdentity(String),
-    #[error("no key of --identity opens {0}; use the key of a --backup-recipient")]
+    #[error(
+        "cannot decrypt {0} with the keys in --identity; pass the private key that matches the member's --backup-recipient"
+    )]
     WrongIdentity(String),
     #[error("{object} is damaged: {reason}")]
     Damaged { object: String, reason: String },
-    #[error("version {0} has written this history; use that version or a newer one")]
+    #[error("this history was written by node-bin {0}; read it with that version or a newer one")]
     Newer(String),
-    #[error("there is no history {0}; `backup list` shows those that exist")]
+    #[error("the backup has no history {0}; run `etcdutl backup list` to see its histories")]
     NoHistory(String),
-    #[error("{0} has no history; check the URL")]
+    #[error("no backup found at {0}; check the URL")]
     Empty(String),
-    #[error("history {0} has no base; use another history")]
+    #[error(
+        "history {0} has no base snapshot to restore from; choose another history from `etcdutl backup list`"
+    )]
     NoBase(String),
     #[error(
-        "history {0} begins after that time; use an earlier one. If the member was down then, it has applied those entries \
-         later; find them with `backup log`, and use --before"
+        "history {0} starts after the requested time; find the change that you want to undo with `etcdutl backup log`, \
+         and export its history with --before INDEX"
     )]
     TooEarly(String),
-    #[error("history {history} ends before that time; use history {later}")]
+    #[error("history {history} ends before the requested time; use history {later}")]
     TooLate { history: String, later: String },
     #[error(
-        "that state comes before the first base of history {history}, and nothing proves that an earlier history leads \
-         to it: {source}"
+        "the requested state is older than the first base snapshot of history {history}, and cannot be rebuilt from an \
+         earlier history: {source}"
     )]
     Unproven {
         history: String,
         source: Box<BackupError>,
     },
-    #[error("history {history} has only the states from {first} to {last}")]
+    #[error(
+        "the requested state is not in history {history}, which can be exported from {first} to {last}"
+    )]
     OutOfRange {
         history: String,
         first: String,
         last: String,
     },
-    #[error("the segment with entry {0} is missing")]
+    #[error("the log segment that contains entry {0} is missing")]
     Gap(u64),
-    #[error("the replay of entry {index} differs from what the member has recorded: {difference}")]
+    #[error("the replay of entry {index} differs from the original: {difference}")]
     Diverged { index: u64, difference: String },
     #[error(
-        "the replay differs from {base} in its {part}; the member's data may have been damaged"
+        "the snapshot {base} does not match the log entries before it (difference: {part}), so the member's data may be \
+         corrupt; check the cluster with `etcdctl doctor --hash`"
     )]
     Differs { base: String, part: &'static str },
-    #[error("{source}; the last entry of history {history} that can be reached is {reached}, with --before {}", .reached + 1)]
+    #[error("{source}; history {history} is usable up to entry {reached}, which you can export with --before {}", .reached + 1)]
     Stopped {
         history: String,
         reached: u64,
         source: Box<BackupError>,
     },
     #[error(
-        "cannot keep a copy of the database in {}: {source}; verify and prune need a writable directory with enough \
-         space in TMPDIR, and export uses the directory of its output file",
+        "cannot write a temporary copy of the database in {}: {source}; choose a writable directory with enough space \
+         (verify and prune use TMPDIR, and export uses the directory of its output file)",
         dir.display()
     )]
     Scratch { dir: PathBuf, source: io::Error },
-    #[error("the replay has failed: {0}")]
+    #[error("cannot replay the backup: {0}")]
     Replay(#[from] FatalError),
-    #[error("{} exists; name a new file", .0.display())]
+    #[error("{} already exists; choose another file name", .0.display())]
     Exists(PathBuf),
     #[error(transparent)]
     Save(#[from] OfflineError),
@@ -165,11 +174,15 @@ impl BackupError {
 
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::PermissionDenied => "; check the keys, their rights and the region",
-        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
-            "; check the URL, and that a folder's volume is mounted"
+        io::ErrorKind::PermissionDenied => {
+            "; check the credentials, their permissions and the region"
         }
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "; run `backup prune`",
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+            "; check that the bucket or directory exists and its volume is mounted"
+        }
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "; free up space with `etcdutl backup prune`"
+        }
         _ => "",
     }
 }

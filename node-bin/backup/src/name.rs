@@ -26,8 +26,9 @@ impl FromStr for HistoryId {
 
     fn from_str(text: &str) -> Result<HistoryId, Self::Err> {
         let id = u64::from_str_radix(text, 16).ok().map(HistoryId);
-        id.filter(|id| id.to_string() == text)
-            .ok_or("a history has 16 hexadecimal digits; `backup list` shows them")
+        id.filter(|id| id.to_string() == text).ok_or(
+            "expected a history ID of 16 hexadecimal digits, as shown by `etcdutl backup list`",
+        )
     }
 }
 

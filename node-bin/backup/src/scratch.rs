@@ -30,7 +30,7 @@ impl Scratch {
 
     fn file(&self) -> io::Result<&File> {
         match self.abort.is_cancelled() {
-            true => Err(io::Error::other("the member stops")),
+            true => Err(io::Error::other("the member is shutting down")),
             false => Ok(&self.file),
         }
     }
@@ -64,7 +64,7 @@ impl Read for CheckedReader<'_> {
         self.at += bytes as u64;
         self.sum.update(&buffer[..bytes]);
         if bytes == 0 && !buffer.is_empty() && self.sum.clone().finish().as_ref() != self.expected {
-            let reason = "the copy of the database has a wrong checksum";
+            let reason = "the copy of the database does not match its checksum";
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         Ok(bytes)

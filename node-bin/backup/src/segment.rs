@@ -89,9 +89,9 @@ pub fn records(
         let damaged = |reason| BackupError::damaged(Name::Segment(history, name), reason);
         let record = Record::decode_length_delimited(&mut content);
         let record = record.ok().filter(|record| record.entry.index == index);
-        let record = record.ok_or_else(|| damaged(format!("it lacks entry {index}")))?;
+        let record = record.ok_or_else(|| damaged(format!("entry {index} is missing from it")))?;
         if index == name.last && (record.revision != name.revision || !content.is_empty()) {
-            return Err(damaged("it does not end as its name says".into()));
+            return Err(damaged("its last entry does not match its name".into()));
         }
         Ok(record)
     })

@@ -145,7 +145,9 @@ impl Destination {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the earlier objects of this history are gone, so a new one begins")]
+#[error(
+    "earlier uploads have disappeared from the bucket; restarting the backup from a new snapshot"
+)]
 struct Lost;
 
 fn is_lost(error: &io::Error) -> bool {
@@ -236,14 +238,14 @@ impl Sender {
             );
             if segments.is_err() {
                 tracing::warn!(
-                    "the backup lacks the last entries; the bucket did not take them before the stop"
+                    "the most recent writes are missing from the backup, because their upload did not finish before shutdown"
                 );
             }
         }
         self.destination.abort.cancel();
         self.threads.close();
         if timeout(JOIN_DEADLINE, self.threads.wait()).await.is_err() {
-            tracing::warn!("a thread of the backup still waits for a disk");
+            tracing::warn!("a backup thread is still blocked on disk I/O at shutdown");
         }
     }
 
@@ -263,7 +265,7 @@ impl Sender {
                 Ok(Err(error)) => self.failures.report(Reason::Quorum, &error),
                 Err(_) => (self.failures).report(
                     Reason::Quorum,
-                    &"no leader confirms that this member is up to date",
+                    &"timed out waiting for the leader to confirm that this member is up to date",
                 ),
             }
             self.queue.make_due();
@@ -355,7 +357,7 @@ impl Sender {
                     Err(_) => self.upload_failed(
                         run,
                         name,
-                        io::Error::new(ErrorKind::TimedOut, "it does not answer"),
+                        io::Error::new(ErrorKind::TimedOut, "the request timed out"),
                     ),
                 }
             };

@@ -208,8 +208,8 @@ fn the_state_before_a_deletion_is_found_and_restored() {
     let keys = restored.etcdctl("--user=root:secret get / --prefix --keys-only");
     assert_eq!(keys, "/config/\u{1b}[2J\n\n\n/config/a\n\n/other\n\n");
     for (words, reason) in [
-        ("out.db --end", "out.db exists"),
-        ("new.db", "give one of --before"),
+        ("out.db --end", "out.db already exists"),
+        ("new.db", "exactly one of --before"),
     ] {
         let error = backup
             .run("backup export", &format!("{history} {words}"))
@@ -323,6 +323,11 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     verify.args(["backup", "verify", "--identity=key"]);
     let ended = verify.arg(&backup.url).output().unwrap();
     assert!(ended.status.success(), "{ended:?}");
+    let report = String::from_utf8(ended.stdout).unwrap();
+    assert!(
+        report.contains("is intact") && !report.contains(" not "),
+        "{report}"
+    );
     let notes = String::from_utf8(ended.stderr).unwrap();
     assert!(notes.contains("Verification passed: no errors"), "{notes}");
     backup.run("backup prune", "--keep 0 --yes").unwrap();
@@ -480,13 +485,13 @@ fn a_start_with_incomplete_settings_fails_without_a_connection() {
     let s3 = "s3://bucket/path";
     #[rustfmt::skip]
     let cases: [(_, _, &[_], _); 7] = [
-        (s3, "none", &[id, secret], "S3 needs AWS_ENDPOINT_URL"),
+        (s3, "none", &[id, secret], "set AWS_ENDPOINT_URL"),
         (s3, "none", &[id, secret, ("AWS_ENDPOINT_URL", "127.0.0.1:1")], "must be http://"),
-        (s3, "none", &[endpoint], "S3 needs AWS_ACCESS_KEY_ID"),
-        (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "")], "S3 needs AWS_ACCESS_KEY_ID"),
-        (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "a\nb")], "cannot be sent in a header"),
-        (s3, private.expose_secret(), &[endpoint, id, secret], "recipient number 1 is no public key"),
-        ("s3://id:hidden@bucket", "none", &[endpoint, id, secret], "the URL must be"),
+        (s3, "none", &[endpoint], "set AWS_ACCESS_KEY_ID"),
+        (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "")], "set AWS_ACCESS_KEY_ID"),
+        (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "a\nb")], "not allowed in an HTTP header"),
+        (s3, private.expose_secret(), &[endpoint, id, secret], "invalid --backup-recipient (value 1)"),
+        ("s3://id:hidden@bucket", "none", &[endpoint, id, secret], "the backup URL must be"),
     ];
     let data = dir.path().join("data");
     for (url, recipient, variables, expected) in cases {

@@ -86,13 +86,15 @@ enum ToolError {
     #[error(transparent)]
     Backup(#[from] node_backup::BackupError),
     /// An export must select exactly one state.
-    #[error("give one of --before INDEX, --revision REVISION, --at TIME and --end")]
+    #[error("specify exactly one of --before INDEX, --revision REVISION, --at TIME or --end")]
     NoState,
     /// This many histories in a backup had errors. The errors have already been printed.
     #[error("{0} of the histories failed")]
     Histories(usize),
     /// No history of a backup can be exported.
-    #[error("no history has a base; the log of the member says why")]
+    #[error(
+        "the backup has no base snapshot, so nothing can be restored; check the member's log for the cause"
+    )]
     NoBase,
     /// Standard output is closed or full.
     #[error("cannot print: {0}")]

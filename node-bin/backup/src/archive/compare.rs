@@ -105,7 +105,7 @@ impl Pair<'_> {
             // Use the underlying error, because the advice in the `Stopped` message applies only to exports.
             BackupError::Stopped { source, .. } => self.failed(*source),
             BackupError::Diverged { index, difference } => {
-                Ok(self.mismatch(index, format!("the replay gives {difference}")))
+                Ok(self.mismatch(index, format!("when it is replayed, {difference}")))
             }
             error if error.concerns_one_history() => Ok(Agreement::Unknown(error.to_string())),
             error => Err(error),
@@ -275,7 +275,7 @@ impl Archive {
             Agreement::SameKeys(end.revision)
         } else if later.records.is_empty() {
             Agreement::Unknown(format!(
-                "no history has entry {missing}, and all keys were changed and compacted in between"
+                "entry {missing} is not in the backup, and every key was changed and compacted between the two histories"
             ))
         } else {
             Agreement::SameUnchangedKeys(later.records.len())

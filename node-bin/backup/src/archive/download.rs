@@ -79,7 +79,10 @@ impl Downloads<'_> {
         let mut content = Vec::new();
         self.unseal(name, bytes, &mut |piece| {
             if content.len() + piece.len() > bytes_max {
-                return Err(BackupError::damaged(name, "it is too long"));
+                return Err(BackupError::damaged(
+                    name,
+                    "it exceeds the maximum size for this kind of object",
+                ));
             }
             content.extend_from_slice(piece);
             Ok(())

@@ -55,8 +55,9 @@ impl Archive {
             for (_, begin, history) in cluster {
                 if reached < *begin && history.first_time_ms() >= since_ms {
                     self.warn(&format!(
-                        "the entries {} to {begin} are in no history. An export of history {} has their revisions unless \
-                         they were compacted; `etcdctl undelete --from FILE --rev REVISION` reads those",
+                        "entries {} to {begin} are not in the backup's log, which is expected after a crash or a snapshot from \
+                         the leader. An export of history {} includes their changes, and `etcdctl undelete --from FILE \
+                         --rev REVISION` can read their revisions unless they were compacted",
                         reached + 1,
                         history.id
                     ));

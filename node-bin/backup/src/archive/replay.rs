@@ -6,7 +6,7 @@ use std::io;
 
 use kvstore::{
     bolt::disk::Disk,
-    salvage::{ApplyRules, Rebuilt},
+    salvage::{ApplyRules, EntryOutcome, Rebuilt},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -64,7 +64,7 @@ impl Archive {
         for (at, base) in bases.iter().enumerate().rev() {
             match self.open_base(history.id, rules, *base) {
                 Err(error @ BackupError::Damaged { .. }) if at > 0 => {
-                    self.warn(&format!("{error}; trying an older base"))
+                    self.warn(&format!("{error}; trying an older base snapshot"))
                 }
                 outcome => return outcome,
             }
@@ -89,7 +89,8 @@ impl Archive {
         let length = length
             .checked_sub(checksum.len() as u64)
             .filter(|length| *length > 0);
-        let length = length.ok_or_else(|| BackupError::damaged(name, "it is no snapshot file"))?;
+        let length =
+            length.ok_or_else(|| BackupError::damaged(name, "it is not a snapshot file"))?;
         file.read(length, &mut checksum).map_err(local)?;
         file.truncate(length).map_err(local)?;
         let checked = io::copy(&mut file.checked(checksum), &mut io::sink());
@@ -98,7 +99,7 @@ impl Archive {
         if (state.index(), state.store.reader().revision()) != (base.index, base.revision) {
             return Err(BackupError::damaged(
                 name,
-                "it has another state than its name says",
+                "its index or revision does not match its name",
             ));
         }
         Ok(state)
@@ -161,7 +162,7 @@ impl Archive {
                     }
                     let replayed = store.step(&record.entry)?;
                     if *replayed != recorded {
-                        let difference = format!("{replayed:?} instead of {recorded:?}");
+                        let difference = describe_difference(replayed, &recorded);
                         return Err(BackupError::Diverged { index, difference });
                     }
                     reached = index;
@@ -184,5 +185,31 @@ impl Archive {
             false => error,
         })?;
         Ok(store.publish()?)
+    }
+}
+
+/// Describes how the outcome of a replayed entry differs from the one that the member recorded.
+fn describe_difference(replayed: &EntryOutcome, recorded: &EntryOutcome) -> String {
+    if replayed.is_refused != recorded.is_refused {
+        let [now, then] = [replayed, recorded].map(|own| {
+            if own.is_refused {
+                "rejected"
+            } else {
+                "accepted"
+            }
+        });
+        format!("the request is {now} instead of {then}")
+    } else if replayed.revision != recorded.revision {
+        format!(
+            "the revision is {} instead of {}",
+            replayed.revision, recorded.revision
+        )
+    } else if replayed.deleted != recorded.deleted {
+        format!(
+            "the number of deleted keys is {} instead of {}",
+            replayed.deleted, recorded.deleted
+        )
+    } else {
+        "a transaction takes a different branch".into()
     }
 }

@@ -90,7 +90,7 @@ impl Archive {
             if is_refused || error.is_gone() || left.is_zero() {
                 return Err(error);
             }
-            self.warn(&format!("{error}; trying again for {left:.0?}"));
+            self.warn(&format!("{error}; retrying for up to {left:.0?}"));
             thread::sleep(pause);
             pause = (2 * pause).min(self.retry_deadline / PAUSE_DIVISORS[1]);
             answer = self.attempt(&call);
@@ -104,12 +104,12 @@ impl Archive {
                 Ok(outcome) => return outcome,
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => self.warn(&format!(
-                    "waiting for {object} since {:.0?}",
+                    "still waiting for {object} after {:.0?}",
                     began.elapsed()
                 )),
             }
         }
-        Err(io::Error::new(ErrorKind::TimedOut, "it does not answer"))
+        Err(io::Error::new(ErrorKind::TimedOut, "the request timed out"))
     }
 
     pub(super) fn first_pause(&self) -> Duration {

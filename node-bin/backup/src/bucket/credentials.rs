@@ -73,7 +73,7 @@ impl Credentials {
 fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Builder, BackupError> {
     let builder = AmazonS3Builder::new();
     let needed = |variable| {
-        let missing = BackupError::Variable(variable, "must be set too for this kind of role");
+        let missing = BackupError::Variable(variable, "must be set to use the configured IAM role");
         environment(variable).ok_or(missing)
     };
     if let Some(file) = environment("AWS_WEB_IDENTITY_TOKEN_FILE") {
@@ -150,8 +150,11 @@ async fn of_role(role: &AwsCredentialProvider) -> io::Result<Arc<AwsCredential>>
             false => io::Error::new(ErrorKind::PermissionDenied, classified(error)),
         })?;
     let token = keys.token.as_deref().unwrap_or_default();
-    printable("the key or its token", format!("{}{token}", keys.key_id))
-        .map_err(io::Error::other)?;
+    printable(
+        "the access key or session token",
+        format!("{}{token}", keys.key_id),
+    )
+    .map_err(io::Error::other)?;
     Ok(keys)
 }
 
@@ -170,7 +173,10 @@ impl CredentialProvider for Credentials {
                     true => ErrorKind::PermissionDenied,
                     false => ErrorKind::Other,
                 };
-                io::Error::new(kind, format!("cannot get the keys of the role: {error}"))
+                io::Error::new(
+                    kind,
+                    format!("cannot get credentials for the IAM role: {error}"),
+                )
             }),
         };
         keys.map_err(|error| Error::Generic {

@@ -30,8 +30,8 @@ pub(super) fn classified(error: Error) -> io::Error {
         // The rest of the S3 response only echoes the request, possibly including its token.
         let [code, message] = ["Code", "Message"].map(|tag| element(body.unwrap_or(""), tag));
         let text = match code {
-            "" => format!("the service answers {status}"),
-            _ => format!("the service answers {} {code}: {message}", status.as_u16()),
+            "" => format!("the server returned {status}"),
+            _ => format!("the server returned {} {code}: {message}", status.as_u16()),
         };
         (kind_of(status.as_u16(), code), text)
     } else if let Some(failed) = cause::<HttpError>(&error) {

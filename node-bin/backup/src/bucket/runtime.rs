@@ -27,7 +27,7 @@ impl Runtime {
         let request = self.abort.run_until_cancelled(request);
         match self.inner.as_ref().and_then(|own| own.block_on(request)) {
             Some(outcome) => outcome.map_err(classified),
-            None => Err(io::Error::other("the member stops")),
+            None => Err(io::Error::other("the member is shutting down")),
         }
     }
 }

@@ -103,8 +103,8 @@ impl S3 {
         if let Some(root) = settings.shifted_root.clone() {
             tracing::warn!(
                 %root,
-                "AWS_ENDPOINT_URL begins with the name of the bucket; if that host selects the bucket, the backup lies \
-                 below this root in it; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST to true if it does, or else to false"
+                "the host in AWS_ENDPOINT_URL starts with the bucket name, so the backup may be stored under an extra \
+                 prefix; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST to true if the host selects the bucket, and to false if not"
             );
             let store = retrying(RETRIES_MAX).with_virtual_hosted_style_request(true);
             shifted = Some((build(store)?, root));
@@ -195,7 +195,7 @@ impl Sink for S3 {
                 %refusal,
                 if_none_match = headers.is_conditional,
                 checksum = headers.has_checksum,
-                "the backup's uploads leave out a header that the service refuses"
+                "the S3 service rejected an optional header; backup uploads will omit it"
             );
             return Ok(is_new);
         }

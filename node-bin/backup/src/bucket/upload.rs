@@ -53,7 +53,9 @@ struct Upload<'a> {
 impl Upload<'_> {
     fn send_part(&mut self) -> io::Result<()> {
         if mem::replace(&mut self.has_failed, true) {
-            return Err(io::Error::other("an earlier part has failed"));
+            return Err(io::Error::other(
+                "an earlier part of the multipart upload failed",
+            ));
         }
         let parts = match &mut self.parts {
             Some(parts) => parts,

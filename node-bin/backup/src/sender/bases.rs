@@ -170,8 +170,10 @@ impl Sender {
                     };
                 }
                 Err((reason, error)) => {
-                    self.failures
-                        .report(reason, &format!("the next base waits: {error}"));
+                    self.failures.report(
+                        reason,
+                        &format!("cannot take a snapshot for the backup: {error}"),
+                    );
                     self.retry_displaced(schedule).await;
                     sleep(self.scaled(INTERVAL)).await;
                 }
@@ -260,7 +262,7 @@ impl Sender {
                     pause: INTERVAL,
                 };
                 if let Some(Displaced { sent, .. }) = schedule.displaced.replace(displaced) {
-                    tracing::warn!(history = %sent.history, "gave up on the first base of a backup history, which cannot be exported");
+                    tracing::warn!(history = %sent.history, "gave up uploading the first snapshot of a backup history; that history cannot be exported");
                 }
             }
             Upload::Displaced(_) | Upload::Hopeless => {}
@@ -289,7 +291,7 @@ impl Sender {
     /// that the most entries follow it. A later one includes all published entries.
     async fn image(&self, run: Run, is_first: bool) -> Result<Image, (Reason, String)> {
         if is_corrupt(&self.reader) {
-            return Err((Reason::Database, "the alarm CORRUPT is on".into()));
+            return Err((Reason::Database, "the CORRUPT alarm is active".into()));
         }
         let room = self.check_room().await;
         room.map_err(|error| (Reason::Disk, error.to_string()))?;
@@ -313,7 +315,7 @@ impl Sender {
             }
         });
         let image = committed.await;
-        let image = image.unwrap_or_else(|_| Err("the database does not commit".into()));
+        let image = image.unwrap_or_else(|_| Err("timed out waiting for a database commit".into()));
         image.map_err(|error| (Reason::Database, error))
     }
 

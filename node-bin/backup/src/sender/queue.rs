@@ -86,7 +86,7 @@ impl Queue {
         debug_assert_eq!(entry.index, state.last + 1);
         if state.bytes + record.encoded_len() + PREFIX_BYTES_MAX > BYTES_MAX {
             self.begin_run(state, entry.index);
-            let error = "entries come faster than the bucket takes them; they are dropped, and a new history begins";
+            let error = "the upload queue is full; dropping the queued entries and restarting the backup from a new snapshot";
             return self.failures.report(Reason::Overflow, &error);
         }
         if state.last == 0 {

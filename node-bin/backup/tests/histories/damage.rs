@@ -109,7 +109,7 @@ async fn an_older_base_replaces_a_damaged_one_but_nothing_replaces_a_segment() {
                 .unwrap_err()
                 .to_string(),
             format!(
-                "the segment with entry 4 is missing; the last entry of history {} that can be reached is 3, with --before 4",
+                "the log segment that contains entry 4 is missing; history {} is usable up to entry 3, which you can export with --before 4",
                 whole.id
             )
         );

@@ -143,7 +143,7 @@ async fn histories_do_not_join_over_a_gap_another_member_or_other_data() {
         let (all, counted) = (archive.histories().unwrap(), gaps.clone());
         archive.progress = Box::new(move |news| {
             let is_gap =
-                matches!(news, Progress::Warning(text) if text.starts_with("the entries 4 to 4 "));
+                matches!(news, Progress::Warning(text) if text.starts_with("entries 4 to 4 "));
             counted.set(counted.get() + usize::from(is_gap));
         });
         archive.warn_of_gaps(&all, 0).unwrap();

@@ -42,7 +42,7 @@ fn writes_go_on_while_the_bucket_hangs_and_a_new_history_follows() {
     fs::rename(minio.keys_for(&["s3:PutObject"]), &keys).unwrap();
     wait_covered(&member);
     let error = backup.run("backup list", "").unwrap_err();
-    assert!(error.contains("check the keys"), "{error}");
+    assert!(error.contains("check the credentials"), "{error}");
 
     minio.signal(Signal::STOP);
     // They do not compress, so the next base has two parts.

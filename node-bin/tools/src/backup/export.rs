@@ -65,14 +65,14 @@ impl Export {
         if self.at > Some(end.time_ms) {
             let end = shown(end.time_ms);
             warnings.push(format!(
-                "The history ends at {end}. If there were later writes, the file lacks them."
+                "The history ends at {end}. Any later writes are not in the file."
             ));
         }
         for alarm in &state.alarms {
             let kind =
                 AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
             warnings.push(format!(
-                "The alarm {kind} is on, and a restore keeps it; `etcdctl alarm disarm` clears it."
+                "The {kind} alarm is active in this snapshot. After a restore, clear it with `etcdctl alarm disarm`."
             ));
         }
         // Always suggest the same revision bump. A bump computed from the histories would change between exports, and
@@ -84,8 +84,8 @@ impl Export {
         if ahead > BUMP / 2 {
             let bump = (ahead / BUMP + 2) * BUMP;
             warnings.push(format!(
-                "A history has reached revision {seen}. If your clients have seen that, restore all members with \
-                 --bump-revision {bump} instead."
+                "The backup reaches revision {seen}. If clients have seen that revision, restore all members with \
+                 --bump-revision {bump} instead of the value in the suggested command."
             ));
         }
         let mut text = format!(
@@ -103,10 +103,11 @@ impl Export {
             ago(Duration::ZERO),
         );
         text += &format!(
-            "To get back deleted keys while the cluster runs:\n  etcdctl undelete --prefix PREFIX --from {file}\n\
-             To set the whole cluster back, stop all members, and keep their directories. Use one file, one token and one \
-             bump for all: copy this file, and do not export again. Run this for each new member, with its own --name and \
-             --initial-advertise-peer-urls, and with --initial-cluster:\n  {restore}\n"
+            "\nTo recover deleted keys while the cluster keeps running:\n  etcdctl undelete --prefix PREFIX --from {file}\n\n\
+             To roll back the whole cluster, which discards all later writes:\n\
+             1. Stop all members, and keep their data directories.\n\
+             2. Copy this file to every member. Do not export again: all members need the same file, token and revision bump.\n\
+             3. Run this on each member, adding its --name, --initial-advertise-peer-urls and --initial-cluster:\n  {restore}\n"
         );
         let json = json!({
             "file": self.filename.to_string_lossy(), "history": self.history.to_string(), "index": state.index,

@@ -28,7 +28,7 @@ impl Report {
 pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
     let mut histories = archive.histories()?;
     if histories.is_empty() {
-        (archive.progress)(Progress::Warning("there is no history; check the URL"));
+        (archive.progress)(Progress::Warning("no backup found; check the URL"));
     }
     histories.sort_by_key(|history| history.end().time_ms);
     let row = |history: &History| {
@@ -82,7 +82,8 @@ pub(super) fn verified(
             let (end, bases, segments) = (whole.end, whole.bases, whole.segments);
             let (index, revision, time) = (end.index, end.revision, shown(end.time_ms));
             let mut text = format!(
-                "History {id} is whole up to entry {index}, revision {revision}, {time}. Bases: {bases}. Segments: {segments}.\n"
+                "History {id} is intact and can be restored up to revision {revision} (entry {index}, {time}).\n  \
+                 Base snapshots checked: {bases}. Log segments checked: {segments}.\n"
             );
             // A base snapshot also counts as checked if replaying an earlier history up to it produced the same state.
             let is_matched = |base: &Name| {
@@ -94,11 +95,18 @@ pub(super) fn verified(
                 })
             };
             let uncompared = whole.uncompared.iter().filter(|base| !is_matched(base));
-            let uncompared: Vec<_> = uncompared.map(ToString::to_string).collect();
-            for base in &uncompared {
-                text +=
-                    &format!("No replay leads to {base}, so it was checked but not compared.\n");
+            // A history's first base has no entries before it, so only the later ones are worth a remark.
+            for base in whole
+                .uncompared
+                .iter()
+                .skip(1)
+                .filter(|base| !is_matched(base))
+            {
+                text += &format!(
+                    "  Snapshot {base} is intact. It is ahead of the uploaded log, so it was not compared with the log.\n"
+                );
             }
+            let uncompared: Vec<_> = uncompared.map(ToString::to_string).collect();
             let json = json!({
                 "history": history, "status": "whole", "index": index, "revision": revision, "time": time,
                 "bases": bases, "segments": segments, "uncompared": uncompared,
@@ -106,11 +114,14 @@ pub(super) fn verified(
             (text, json)
         }
         Ok(Verdict::WithoutBase) => (
-            format!("History {id} has no base, so it was not replayed.\n"),
+            format!(
+                "History {id} was skipped, because it has no base snapshot. This is expected if its member has just \
+                 started, or stopped before the first upload finished.\n"
+            ),
             json!({"history": history, "status": "no base"}),
         ),
         Err(error) => (
-            format!("History {id} fails: {error}\n"),
+            format!("History {id} FAILED verification: {error}\n"),
             json!({"history": history, "status": "failed", "error": error.to_string()}),
         ),
     };
@@ -133,30 +144,30 @@ fn compared(id: HistoryId, comparison: &Comparison) -> Report {
                 .map(|index| format!("entry {index}"))
                 .collect();
             (
-                format!("It matches history {other} at {}.\n", shown.join(" and ")),
+                format!("  It matches history {other} at {}.\n", shown.join(" and ")),
                 json!({"result": "same state", "entries": entries}),
             )
         }
         Agreement::SameKeys(revision) => (
             format!(
-                "Its keys match history {other} at revision {revision}. Entries are missing between the two, so nothing \
-                 else was compared.\n"
+                "  Its keys match history {other} at revision {revision}. Only keys can be compared, because the log \
+                 has a gap between the two, as it does after a crash.\n"
             ),
             json!({"result": "same keys", "revision": revision}),
         ),
         Agreement::SameUnchangedKeys(keys) => (
             format!(
-                "Its unchanged keys ({keys}) match history {other}. Entries are missing between the two and include a \
-                 compaction, so nothing else was compared.\n"
+                "  Its unchanged keys ({keys}) match history {other}. Only those can be compared, because the log has a \
+                 gap between the two that includes a compaction.\n"
             ),
             json!({"result": "same unchanged keys", "keys": keys}),
         ),
         Agreement::Mismatch(error) => (
-            format!("In addition, {error}.\n"),
+            format!("  In addition, {error}.\n"),
             json!({"result": "mismatch", "reason": error.to_string()}),
         ),
         Agreement::Unknown(reason) => (
-            format!("It could not be compared with history {other}: {reason}.\n"),
+            format!("  It could not be compared with history {other}: {reason}.\n"),
             json!({"result": "not compared", "reason": reason}),
         ),
     };
@@ -169,7 +180,7 @@ pub(super) fn pruned(removals: &[Removal], is_done: bool) -> Report {
         let (history, objects) = (removal.history.to_string(), removal.objects.len());
         let bytes = removal.objects.iter().map(|(_, bytes)| bytes).sum();
         let verb = if is_done { "Deleted" } else { "Would delete" };
-        let part = if removal.is_whole { "all" } else { "the old part" };
+        let part = if removal.is_whole { "all" } else { "the expired part" };
         let size = output::bytes(bytes);
         Report {
             text: format!("{verb} {part} of history {history}: {objects} objects, {size}.\n"),

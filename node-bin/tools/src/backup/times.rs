@@ -8,7 +8,8 @@ use node_go::duration;
 
 /// Parses a duration.
 pub(super) fn span(text: &str) -> Result<Duration, &'static str> {
-    duration::parse(text).ok_or("give a time such as 30m or 168h; hours are the largest unit")
+    duration::parse(text)
+        .ok_or("expected a duration such as 30m or 168h; hours are the largest unit")
 }
 
 /// Parses a time in the past, given as a timestamp or as an age.
@@ -20,14 +21,12 @@ pub(super) fn past(text: &str) -> Result<u64, String> {
     // The member, the bucket and the operator may all be in different time zones, so the zone must be explicit.
     let time: Timestamp = text.parse().map_err(|_| {
         let now = shown(now_ms);
-        format!(
-            "give a time with Z or an offset, such as {now}, or how long ago it was, such as 30m"
-        )
+        format!("expected a timestamp with Z or an offset, such as {now}, or an age, such as 30m")
     })?;
     match time.as_millisecond().max(0) as u64 {
         time_ms if time_ms <= now_ms => Ok(time_ms),
         _ => Err(format!(
-            "that is in the future; now it is {}",
+            "this time is in the future; the current time is {}",
             shown(now_ms)
         )),
     }

@@ -103,7 +103,7 @@ async fn errors_are_outlasted_and_never_lead_to_the_advice_of_an_older_state() {
         (request.path.contains(&middle)).then(|| refusal(500, "InternalError"))
     });
     let error = before_the_base(&archive).unwrap_err().to_string();
-    assert!(error.ends_with("answers 500 InternalError: no"), "{error}");
+    assert!(error.ends_with("returned 500 InternalError: no"), "{error}");
 }
 
 #[test]

@@ -86,7 +86,7 @@ async fn a_token_that_is_missing_or_refused_is_reported_until_the_right_one_come
     until("refused", || service.requests.lock().len() > 1).await;
     let error = service.archive(&web).histories().err().unwrap().to_string();
     assert!(
-        error.contains("keys of the role") && !error.contains("hidden"),
+        error.contains("credentials for the IAM role") && !error.contains("hidden"),
         "{error}"
     );
     fs::write(&file, TOKEN).unwrap();
