@@ -1,4 +1,4 @@
-# backup.md. Revisions, indexes and the history in the page are examples, so they are replaced like placeholders.
+# backup.md and undelete.md. Their revisions, indexes and history are examples, so they are replaced like placeholders.
 [[ ${SCRATCH-} == /trial ]] || { echo "this changes system paths; use cargo xtask compare settings" >&2 && exit 1; }
 url=file:///mnt/backup/etcd
 mkdir -p /mnt/backup/etcd
