@@ -80,18 +80,38 @@ impl Trouble {
             Trouble::Damaged => "damaged",
         }
     }
+}
 
-    /// Encodes a fault for storage in an atomic variable. 0 means no fault.
-    pub(crate) fn encode(trouble: Option<Trouble>) -> u8 {
-        let place = Trouble::ALL.iter().position(|any| Some(*any) == trouble);
-        place.map_or(0, |place| place as u8 + 1)
-    }
+/// Derives both directions of the encoding from one table. A variant that is missing from the table does not compile.
+macro_rules! trouble_codes {
+    ($($variant:ident = $code:literal,)*) => {
+        impl Trouble {
+            /// Encodes a fault for storage in an atomic variable. 0 means no fault.
+            pub(crate) fn encode(trouble: Option<Trouble>) -> u8 {
+                match trouble {
+                    None => 0,
+                    $(Some(Trouble::$variant) => $code,)*
+                }
+            }
 
-    pub(crate) fn decode(number: u8) -> Option<Trouble> {
-        Trouble::ALL
-            .get(usize::from(number).checked_sub(1)?)
-            .copied()
-    }
+            pub(crate) fn decode(code: u8) -> Option<Trouble> {
+                match code {
+                    $($code => Some(Trouble::$variant),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+trouble_codes! {
+    DiskFull = 1,
+    DiskStalled = 2,
+    Stuck = 3,
+    NoCommits = 4,
+    Damaged = 5,
+    Ended = 6,
+    Diverged = 7,
 }
 
 impl fmt::Display for Trouble {
@@ -105,5 +125,20 @@ impl fmt::Display for Trouble {
             Trouble::Diverged => "the state of this member differs from that of others",
             Trouble::Damaged => "the database of this member is damaged",
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_fault_survives_encoding() {
+        let faults = Trouble::ALL
+            .iter()
+            .chain(&[Trouble::Ended, Trouble::Diverged]);
+        for fault in faults.copied().map(Some).chain([None]) {
+            assert_eq!(Trouble::decode(Trouble::encode(fault)), fault);
+        }
     }
 }
