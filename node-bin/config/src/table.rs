@@ -317,7 +317,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("snapshot-catchup-entries", Uint, "", Used,
             "Number of entries to retain after a snapshot so that slow followers can catch up. Defaults to 5000.").otherwise("5000").logged(),
         flag("announced-server-version", Text, "", Used,
-            "The etcd version to report to peers and clients. Defaults to 3.6.18, or to 3.7.5 in a 3.7 cluster."),
+            "The etcd version to report to peers and clients. Defaults to the one that --version prints, or to a 3.7 release\nin a 3.7 cluster."),
         gate("experimental-initial-corrupt-check", "false", "InitialCorruptCheck"),
         gate("experimental-compact-hash-check-enabled", "false", "CompactHashCheck"),
         gate("experimental-enable-lease-checkpoint", "false", "LeaseCheckpoint"),

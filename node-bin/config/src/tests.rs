@@ -311,7 +311,10 @@ fn the_printed_version_is_the_announced_one() {
         };
         text.lines().next().unwrap().to_owned()
     };
-    assert_eq!(printed("--version", &[]), "etcd Version: 3.6.18");
+    assert_eq!(
+        printed("--version", &[]),
+        format!("etcd Version: {}", version::ANNOUNCED)
+    );
     assert_eq!(printed("--version", &[variable]), "etcd Version: 3.7.3");
     let flag = "--announced-server-version=3.5.35 --version";
     assert_eq!(printed(flag, &[variable]), "etcd Version: 3.5.35");

@@ -3,6 +3,7 @@
 use kvstore::pb::etcdserverpb::{
     DowngradeRequest, StatusRequest, downgrade_request::DowngradeAction,
 };
+use node_config::version::ANNOUNCED;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -61,7 +62,7 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
     use DowngradeAction::{Cancel, Enable, Validate};
     let cluster = Cluster::new(3, &[CHECKS, "--backend-batch-interval=1h"]);
     let mut members = cluster.start();
-    wait_for_versions(&cluster, ["3.6.18", "3.6.0", "3.6.0"]);
+    wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
     leader_first(&mut members);
 
     // The cluster version stays while a member does not respond.
@@ -87,9 +88,9 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
         let lines = member.until("The server is ready to downgrade");
         let last = lines.last().unwrap();
         assert_eq!(last["target-version"], "3.5.0");
-        assert_eq!(last["server-version"], "3.6.18");
+        assert_eq!(last["server-version"], ANNOUNCED.to_string());
     }
-    wait_for_versions(&cluster, ["3.6.18", "3.5.0", "3.5.0"]);
+    wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.5.0", "3.5.0"]);
     for member in &mut members {
         assert_eq!(member.terminate().code(), Some(0));
         *member = start_older(&cluster, cluster.position(member.ports));
@@ -107,7 +108,7 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
         member.end();
     }
     let members = cluster.start();
-    wait_for_versions(&cluster, ["3.6.18", "3.6.0", "3.6.0"]);
+    wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
     members[0].put("key", "value").unwrap();
 }
 
@@ -115,7 +116,7 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
 fn a_member_cannot_go_back_before_its_cluster() {
     let cluster = Cluster::new(3, &[CHECKS]);
     let mut members = cluster.start();
-    wait_for_versions(&cluster, ["3.6.18", "3.6.0", "3.6.0"]);
+    wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
     let mut early = members.pop().unwrap();
     let at = cluster.position(early.ports);
     assert_eq!(early.terminate().code(), Some(0));
@@ -133,5 +134,5 @@ fn a_member_cannot_go_back_before_its_cluster() {
     members.push(cluster.restart(at));
     members.iter().for_each(MemberProcess::wait_healthy);
     assert!(members.iter().all(|member| target(member).is_empty()));
-    wait_for_versions(&cluster, ["3.6.18", "3.6.0", "3.6.0"]);
+    wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
 }

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use node_config::version::ANNOUNCED;
 use serde_json::Value;
 use testkit::{
     request,
@@ -61,7 +62,10 @@ fn a_member_serves_health_and_metrics_and_stops_cleanly() {
     }
     let (status, versions) = get(ports.client, "/version");
     let versions: Value = serde_json::from_str(&versions).unwrap();
-    assert_eq!((status, &versions["etcdserver"]), (200, &"3.6.18".into()));
+    assert_eq!(
+        (status, &versions["etcdserver"]),
+        (200, &ANNOUNCED.to_string().into())
+    );
     assert_eq!(get(ports.metrics, "/version").0, 404);
 
     let response = member.put("key", "value").unwrap();

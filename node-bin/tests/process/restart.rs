@@ -115,7 +115,7 @@ fn a_member_announces_3_7_if_it_restarts_in_or_joins_a_cluster_of_that_version()
     let announcing = |at: usize| {
         let member = MemberProcess::serving(grown(&cluster, at), cluster.ports[at]);
         let (_, versions) = get(member.ports.client, "/version");
-        assert!(versions.contains(r#""etcdserver":"3.7.5""#), "{versions}");
+        assert!(versions.contains(r#""etcdserver":"3.7."#), "{versions}");
         member
     };
     let (flag, ports) = (["--announced-server-version=3.7.5"], &cluster.ports);

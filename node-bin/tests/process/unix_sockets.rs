@@ -8,6 +8,7 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::MemberListRequest;
+use node_config::version::ANNOUNCED;
 use rustix::process::Signal;
 
 use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, program};
@@ -45,7 +46,8 @@ fn clients_connect_through_unix_sockets() {
         member
     };
     let member = start();
-    assert!(get(&path("client.sock"), "/version").contains("\"etcdserver\":\"3.6.18\""));
+    let version = format!(r#""etcdserver":"{ANNOUNCED}""#);
+    assert!(get(&path("client.sock"), "/version").contains(&version));
     assert!(get(&path("metrics.sock"), "/health").contains("\"health\":\"true\""));
     member.signal(Signal::KILL);
     drop(member);

@@ -476,13 +476,12 @@ mod tests {
 
     #[tokio::test]
     async fn other_requests_get_etcd_s_responses() {
+        let versions = format!(
+            r#"{{"etcdserver":"{}","etcdcluster":"not_decided","storage":"unknown"}}"#,
+            version::ANNOUNCED
+        );
         let cases = [
-            (
-                "GET",
-                "/version",
-                200,
-                "{\"etcdserver\":\"3.6.18\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}",
-            ),
+            ("GET", "/version", 200, versions.as_str()),
             ("GET", "/downgrade/enabled", 200, "false"),
             ("GET", "/", 404, "404 page not found\n"),
             ("GET", "/health", 404, "404 page not found\n"),

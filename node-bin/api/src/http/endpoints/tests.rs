@@ -269,7 +269,10 @@ async fn version_and_metrics_have_their_types() {
     .await;
     assert_eq!(
         response.body,
-        "{\"etcdserver\":\"3.6.18\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}"
+        format!(
+            r#"{{"etcdserver":"{}","etcdcluster":"not_decided","storage":"unknown"}}"#,
+            version::ANNOUNCED
+        )
     );
     assert_eq!(response.header("content-type"), "application/json");
     let response = send(

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use node_config::version::ANNOUNCED;
 
 use crate::{
     process::{Process, eventually},
@@ -22,7 +23,7 @@ const RELEASE: &str = "bookworm";
 /// Longest time until the services run, and until the machine ends.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Commands in the machine, and what they print. `PACKAGE` is the file.
+/// Commands in the machine, and what they print. `PACKAGE` is the file, and `ANNOUNCED` is its etcd version.
 const STEPS: &[(&str, &str)] = &[
     // Debian's server, with settings of its own.
     ("systemctl stop etcd && rm -r /var/lib/etcd/default", ""),
@@ -44,7 +45,7 @@ const STEPS: &[(&str, &str)] = &[
         "tr '\\0' ' ' </proc/$(systemctl show -P MainPID etcd)/cmdline",
         "/usr/bin/etcd --max-txn-ops 7",
     ),
-    ("etcdctl version | head -n 1", "etcdctl version: 3.6.18"),
+    ("etcdctl version | head -n 1", "etcdctl version: ANNOUNCED"),
     ("dpkg --list etcd-client | tail -n 1 | cut -c 1-2", "un"),
     ("stat --format '%U %a' /var/lib/etcd", "etcd 700"),
     (
@@ -128,7 +129,8 @@ pub fn run(package: &Path) -> Result<()> {
     let mut machine = Machine::boot(&root, package)?;
     for (command, printed) in STEPS {
         let found = machine.run(command)?;
-        if found != *printed {
+        let printed = printed.replace("ANNOUNCED", &ANNOUNCED.to_string());
+        if found != printed {
             bail!("`{command}` prints {found:?}, not {printed:?}");
         }
     }
