@@ -82,6 +82,10 @@ mod events;
 #[cfg(any(doc, doctest))]
 #[doc = include_str!("../GUIDE.md")]
 pub mod guide {}
+// Runs the example in the repository's README as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+mod repository_readme {}
 pub mod net;
 mod observe;
 #[cfg(feature = "test-util")]

@@ -1,5 +1,5 @@
 //! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix on one commit and writes them, along
-//! with the chart and the headline figures of the performance page and the README.
+//! with the performance page's chart and the README's headline figures.
 //!
 //! The figures of each part stay in `target/bench/COMMIT/`, so a later call measures only what is missing. A part that has
 //! failed a check keeps its figures: to repeat it until it passes would put the luckiest run on the page.
@@ -44,22 +44,15 @@ const PARTS: [(&str, Layout); 18] = [
     ),
 ];
 
-/// The rows of the performance page: the title, and the part, case and figure in the appendix.
+/// The rows of the README: the title, and the part, case and figure in the appendix.
 #[rustfmt::skip]
-const HEADLINES: [[&str; 4]; 10] = [
+const HEADLINES: [[&str; 4]; 5] = [
     ["CPU usage of three members serving Kubernetes with 1000 nodes (millicores)", "bench kubernetes", "Kubernetes", "CPU usage (millicores)"],
-    ["Mean latency of an update, as seen by the Kubernetes API server (µs)", "bench kubernetes", "Kubernetes", "mean storage update latency (µs)"],
     ["Write throughput with 1000 clients (puts per second)", "bench", "put, 1000 clients", "operations per second"],
-    ["Linearizable read throughput with 1000 clients (reads per second)", "bench", "linearizable range, 1000 clients", "operations per second"],
     ["Median write latency with one client (µs)", "bench", "put, 1 client", "median latency (µs)"],
-    ["Watch throughput with 1000 watchers on one key (events per second)", "bench watch", "1000 watchers of one key", "events per second"],
     ["Peak memory while loading a million keys (MB)", "bench store", "load", "peak memory (MB)"],
-    ["Restart time after a crash, with a million keys (s)", "bench store", "restart after kill -9", "time (s)"],
-    ["p99 write latency during defragmentation (ms)", "bench store", "defragmentation during puts", "p99 put latency (ms)"],
     ["**Where etcd is ahead:** median write latency while a follower serves 100 MiB reads (ms)", "bench ranges", "linearizable reads from a follower", "median put latency (ms)"],
 ];
-/// The indexes of the rows that the README repeats.
-const README_ROWS: [usize; 5] = [0, 2, 4, 6, 9];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
 pub fn bench(text: &str) -> Result<()> {
@@ -91,7 +84,7 @@ pub fn bench(text: &str) -> Result<()> {
         for ((name, layout), cells) in PARTS.into_iter().zip(tables) {
             page::replace(&mut page, name, &page::render(&cells, layout))?;
         }
-        copy_headlines(&page, &mut overview, &mut readme)?;
+        page::replace(&mut readme, "bench all", &headlines(&page)?)?;
         workspace::write(&chart::path(), chart::draw(&page)?)?;
         workspace::write(&page::path(), page)?;
         workspace::write(&page::overview_path(), overview)?;
@@ -131,17 +124,10 @@ fn machine() -> Result<String> {
     ))
 }
 
-/// Copies the headline figures from the appendix to the performance page and the README.
-fn copy_headlines(page: &str, overview: &mut String, readme: &mut String) -> Result<()> {
-    page::replace(overview, "bench all", &headlines(page, &HEADLINES)?)?;
-    let rows = README_ROWS.map(|row| HEADLINES[row]);
-    page::replace(readme, "bench all", &headlines(page, &rows)?)
-}
-
-/// A table of these rows, with a column for each server and one for the ratio.
-fn headlines(page: &str, rows: &[[&str; 4]]) -> Result<String> {
+/// The table of headline figures, with a column for each server and one for the ratio.
+fn headlines(page: &str) -> Result<String> {
     let mut table = String::from("| Measurement | `node-bin` | etcd | Ratio |\n|---|--:|--:|--:|");
-    for &[title, part, case, figure] in rows {
+    for [title, part, case, figure] in HEADLINES {
         let cell = page::cell(page, [part, case, figure])?;
         let columns = cell.text.replace(" / ", " | ").replace(" = ", " | ");
         table += &format!("\n| {title} | {columns} |");
@@ -157,15 +143,13 @@ mod tests {
     fn the_page_and_the_readme_are_as_the_command_writes_them() {
         let page = workspace::read(&page::path()).unwrap();
         let readme = workspace::read(&workspace::root().join("README.md")).unwrap();
-        let overview = workspace::read(&page::overview_path()).unwrap();
-        let mut new_overview = overview.clone();
+        let mut overview = workspace::read(&page::overview_path()).unwrap();
         let (mut new_page, mut new_readme) = (page.clone(), readme.clone());
         for (name, layout) in PARTS {
             let table = page::render(&page::read(&page, name).unwrap(), layout);
             page::replace(&mut new_page, name, &table).unwrap();
         }
-        copy_headlines(&page, &mut new_overview, &mut new_readme).unwrap();
-        assert_eq!(new_overview, overview);
+        page::replace(&mut new_readme, "bench all", &headlines(&page).unwrap()).unwrap();
         assert_eq!((&new_page, new_readme), (&page, readme));
         assert_eq!(
             chart::draw(&page).unwrap(),
@@ -173,6 +157,6 @@ mod tests {
         );
         // The page names the release that was measured.
         assert!(overview.contains(method("", "").split_once(MEASURED).unwrap().1));
-        page::replace(&mut new_overview, "method", "two cores").unwrap();
+        page::replace(&mut overview, "method", "two cores").unwrap();
     }
 }

@@ -46,7 +46,7 @@ pub fn path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance-appendix.md")
 }
 
-/// The performance page, which has the headline figures and the method.
+/// The performance page, which has the chart and the method.
 pub fn overview_path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance.md")
 }
