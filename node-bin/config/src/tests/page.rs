@@ -15,8 +15,9 @@ fn page() -> String {
         "# Server flags\n\n\
          This page lists the flags of the `node-bin` server, in the same order as `node-bin --help`. They include every flag of\n\
          etcd 3.6 and 3.7. Flags that are deprecated, have no effect or are not supported are listed at the end.\n\n\
-         You can also set a flag through its environment variable. Setting both is an error. If you use `--config-file`, all\n\
-         other flags and variables are ignored.\n\n\
+         You can also set any flag except `--version` through an environment variable: `--data-dir` becomes `ETCD_DATA_DIR`, and so\n\
+         on. Setting both is an error. If you use a [configuration file](operations.md#example-configuration-file), all other flags\n\
+         and variables are ignored. A flag that shows no default is not set by default.\n\n\
          This page is generated from the code by `{UPDATE}`.\n"
     );
     for (heading, flags) in groups() {
@@ -44,18 +45,10 @@ fn section(flag: &Flag) -> String {
         }
     };
     let default = match flag.unshown.unwrap_or(flag.default) {
-        "" => "not set".to_owned(),
-        value => format!("`{value}`"),
+        "" => String::new(),
+        value => format!("\nDefault: `{value}`\n"),
     };
-    let (name, variable) = (flag.name, flag.variable());
-    // `ETCD_VERSION` is reserved for container images, and does not set `--version`.
-    let variable = match name {
-        "version" => "none".to_owned(),
-        _ => format!("`{variable}`"),
-    };
-    format!(
-        "\n### `--{name}`\n\n{description}\n\n- Default: {default}\n- Environment variable: {variable}\n"
-    )
+    format!("\n### `--{}`\n\n{description}\n{default}", flag.name)
 }
 
 /// Converts plain text to Markdown.
