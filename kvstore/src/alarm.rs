@@ -29,7 +29,7 @@ impl Alarms {
             // start.
             match AlarmMember::decode(key) {
                 Ok(alarm) => drop(alarms.active.insert((alarm.alarm, alarm.member_id))),
-                Err(error) => tracing::warn!(?key, %error, "ignoring a damaged alarm row"),
+                Err(error) => tracing::warn!(?key, %error, "ignoring a corrupt alarm record"),
             }
             ControlFlow::Continue(())
         })?;

@@ -56,7 +56,7 @@ impl AuthStore {
             enabled: view.get(Bucket::Auth, ENABLED)?.as_deref() == Some(&[1]),
             revision: match view.get(Bucket::Auth, REVISION)? {
                 Some(row) => u64::from_be_bytes(row.as_slice().try_into().map_err(|_| {
-                    BackendError::Damaged(format!("the auth revision is {row:02x?}"))
+                    BackendError::Damaged(format!("invalid auth revision {row:02x?}"))
                 })?),
                 None => 0,
             },

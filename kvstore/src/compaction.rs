@@ -113,8 +113,8 @@ impl Background {
                     polls += 1;
                     if polls % POLLS_PER_WARNING == ROOM_POLLS_QUIET {
                         tracing::warn!(
-                            "the compaction waits for a backup or a snapshot that is being read, because the file would \
-                             pass the quota; end that transfer, or raise --quota-backend-bytes"
+                            "compaction is waiting for a snapshot transfer, because continuing would grow the \
+                             database beyond its quota; to continue now, cancel that transfer"
                         );
                     }
                     self.pause(ROOM_POLL)?;

@@ -233,7 +233,7 @@ pub enum FatalError {
         reason: String,
     },
     /// The entry's request contradicts the replicated state.
-    #[error("entry {index} contradicts the replicated state: {reason}")]
+    #[error("Raft entry {index} is inconsistent with the replicated state: {reason}")]
     Impossible {
         /// Index of the entry.
         index: u64,
@@ -262,22 +262,22 @@ pub enum FatalError {
 /// The reason that an entry's payload is not a valid request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
-    #[error("it is not a protobuf message")]
+    #[error("the entry is not a valid protobuf message")]
     NotProtobuf,
     #[error(transparent)]
     Decode(#[from] prost::DecodeError),
     /// Neither prost nor the decoder for deeply nested transactions could decode the payload.
     #[error("{0} ({1})")]
     Nested(prost::DecodeError, Box<EntryError>),
-    #[error("it has more than {0} levels of transactions")]
+    #[error("the request nests more than {0} levels of transactions")]
     TooDeep(usize),
     #[error("its transaction is malformed")]
     MalformedTxn,
     #[error("its v2 request is malformed")]
     MalformedV2,
-    #[error("it has neither id nor header")]
+    #[error("the request has neither an ID nor a header")]
     NoId,
-    #[error("it holds no request this version knows")]
+    #[error("the request type is unknown to this version")]
     UnknownRequest,
     #[error("attributes of member {0:x}: {1}")]
     Attributes(u64, serde_json::Error),
@@ -287,7 +287,7 @@ pub(crate) enum EntryError {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The backend cannot be opened or read.
-    #[error("opening the store at {path}: {source}")]
+    #[error("cannot open the database {path}: {source}")]
     Backend {
         /// The database file.
         path: PathBuf,
@@ -295,7 +295,7 @@ pub enum OpenError {
         source: BackendError,
     },
     /// A row is malformed.
-    #[error("the store holds a damaged row in bucket {bucket}: {reason}")]
+    #[error("the database has a corrupt record in bucket {bucket}: {reason}")]
     Damaged {
         /// Name of the bucket.
         bucket: &'static str,
@@ -303,7 +303,7 @@ pub enum OpenError {
         reason: String,
     },
     /// The database's consistent index does not match the snapshot that it came with.
-    #[error("the database is at index {found}, its snapshot at {expected}")]
+    #[error("the database is at index {found}, but its Raft snapshot is at index {expected}")]
     IndexMismatch {
         /// The index in the snapshot's metadata.
         expected: u64,
@@ -322,7 +322,7 @@ pub enum OpenError {
     #[error(transparent)]
     Fatal(#[from] FatalError),
     /// A background thread could not be started.
-    #[error("starting the {0} thread: {1}")]
+    #[error("cannot start the {0} thread: {1}")]
     Thread(&'static str, std::io::Error),
 }
 
@@ -330,13 +330,13 @@ pub enum OpenError {
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// No entry has been committed to the backend yet.
-    #[error("the backend holds no entry yet")]
+    #[error("the database has not applied any Raft entry yet")]
     Empty,
     /// The backend could not be read.
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// A row is malformed.
-    #[error("the backend holds a damaged row: {0}")]
+    #[error("the database has a corrupt record: {0}")]
     Damaged(String),
 }
 

@@ -67,7 +67,7 @@ pub enum OfflineError {
         source: BackendError,
     },
     /// A row is malformed.
-    #[error("{} has a damaged row: {reason}", path.display())]
+    #[error("{} has a corrupt record: {reason}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -89,7 +89,7 @@ pub enum OfflineError {
     #[error(transparent)]
     Hash(ApplyError),
     /// Bumping the revision would overflow.
-    #[error("revision {latest} cannot be raised by {bump}")]
+    #[error("cannot bump revision {latest} by {bump}: the result would overflow")]
     Revision {
         /// The newest revision in the file.
         latest: i64,

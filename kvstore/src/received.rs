@@ -29,10 +29,10 @@ pub enum ReceivedError {
     #[error("cannot use the received database: {0}")]
     Backend(#[from] BackendError),
     /// A row is malformed.
-    #[error("the received database has a damaged row: {0}")]
+    #[error("the received database has a corrupt record: {0}")]
     Damaged(String),
     /// The database's consistent index does not match the snapshot.
-    #[error("the database is at index {found}, its snapshot at {expected}")]
+    #[error("the database is at index {found}, but its Raft snapshot is at index {expected}")]
     IndexMismatch {
         /// Index of the snapshot.
         expected: u64,
@@ -106,7 +106,7 @@ fn read_document(document: &[u8]) -> Result<Option<Membership>, V2StoreError> {
         return Ok(None);
     }
     if v2store::holds_client_keys(document)? {
-        tracing::warn!("the snapshot contains data of the v2 API; it is dropped");
+        tracing::warn!("discarding the v2 API data in the snapshot, because the v2 API is not supported");
     }
     v2store::parse(document).map(Some)
 }

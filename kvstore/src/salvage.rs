@@ -300,7 +300,8 @@ impl fmt::Display for Flaw {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Flaw::Unnamed => f.write_str(
-                "no meta page leads to a state; the newest one among the pages may be old or half written",
+                "no meta page is usable; the data was found by scanning the file, and may be outdated or partly \
+                 written",
             ),
             Flaw::Missing(gap) if gap.page == u64::MAX => write!(f, "missing: {}", rows_in(gap)),
             Flaw::Missing(gap) => {
@@ -308,7 +309,7 @@ impl fmt::Display for Flaw {
             }
             Flaw::Doubtful(gap) => write!(
                 f,
-                "page {} has no checksum, and {}; perhaps changed: {}",
+                "page {} has no checksum, and {}; possibly corrupt: {}",
                 gap.page,
                 gap.reason,
                 rows_in(gap)
@@ -318,7 +319,7 @@ impl fmt::Display for Flaw {
             }
             Flaw::Malformed(rows, after) => write!(
                 f,
-                "missing: {rows} malformed row(s) of keys, the first after revision {after}"
+                "missing: {rows} malformed key-value record(s), the first after revision {after}"
             ),
             Flaw::Absent(bucket) => {
                 write!(f, "there is no bucket `{}`; missing: {}", bucket.name(), content(*bucket))
@@ -343,7 +344,7 @@ fn revisions_in(gap: &Gap) -> (i64, Option<i64>) {
 
 fn rows_in(gap: &Gap) -> String {
     let Some(name) = &gap.bucket else {
-        return "the list of buckets, with leases, members, users, roles, and whether auth is on"
+        return "the bucket list, and with it the leases, members, users, roles and auth status"
             .into();
     };
     match (Bucket::from_name(name), revisions_in(gap)) {
@@ -357,20 +358,20 @@ fn rows_in(gap: &Gap) -> String {
             let (from, to) = (bound(&gap.from, "the first"), bound(&gap.to, "the end"));
             format!("{}, from {from} to {to}", content(bucket))
         }
-        (None, _) => format!("rows of bucket \"{}\"", name.escape_ascii()),
+        (None, _) => format!("records in bucket \"{}\"", name.escape_ascii()),
     }
 }
 
 fn content(bucket: Bucket) -> &'static str {
     match bucket {
         Bucket::Alarm => "alarms",
-        Bucket::Auth => "whether auth is on (it will be off)",
+        Bucket::Auth => "the auth status (authentication will be disabled)",
         Bucket::AuthRoles => "roles",
         Bucket::AuthUsers => "users",
         Bucket::Cluster => "the cluster version",
         Bucket::Key => "keys",
         Bucket::Lease => "leases (their keys will not expire)",
         Bucket::Members | Bucket::MembersRemoved => "members",
-        Bucket::Meta => "the place in the log, and the last compaction",
+        Bucket::Meta => "the applied Raft index and the compaction revision",
     }
 }

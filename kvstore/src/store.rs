@@ -245,7 +245,7 @@ impl Store {
         }
         Err(FatalError::Impossible {
             index,
-            reason: format!("the store is at entry {}", self.position.index),
+            reason: format!("the last applied entry is {}", self.position.index),
         })
     }
 

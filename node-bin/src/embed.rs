@@ -102,7 +102,8 @@ impl MemberBuilder {
         let mut notes = Vec::new();
         let config = node_config::embedded(&flags, &mut notes)?;
         if config.healing.is_some() {
-            let reason = "--self-heal and --members-file restart a member within its process, which an embedded member cannot do";
+            let reason = "--self-heal and --members-file are not supported for an embedded member, because they need \
+                to restart it";
             return Err(LoadError::Invalid(reason.into()).into());
         }
         log::announce(&notes, &flags);

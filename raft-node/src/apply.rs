@@ -62,11 +62,11 @@ struct PendingConfChange<R> {
 /// A failure to apply an entry or a snapshot. It is fatal to the node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
-    #[error("committed entry {index} is of kind {kind}, which no member of etcd can apply")]
+    #[error("committed entry {index} has the unsupported type {kind}")]
     Kind { index: u64, kind: i32 },
-    #[error("committed entry {index} holds no configuration change")]
+    #[error("committed entry {index} is not a valid configuration change")]
     ConfChange { index: u64 },
-    #[error("committed entry {index} follows {last}")]
+    #[error("committed entries are not consecutive: entry {index} follows {last}")]
     Order { index: u64, last: u64 },
     #[error("installing the snapshot at index {index}: {source}")]
     Install {
@@ -282,7 +282,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         let (snapshot, image) = match self.machine.image() {
             Ok(taken) => taken,
             Err(error) => {
-                tracing::warn!(remote_peer_id = %to, %error, "failed to take a snapshot image");
+                tracing::warn!(remote_peer_id = %to, %error, "failed to create a snapshot to send to a follower");
                 return false;
             }
         };
@@ -294,7 +294,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         if index < wanted || !knows {
             // Warn only once, because raft retries several times per second.
             if self.too_old.replace((index, to)) != Some((index, to)) {
-                tracing::warn!(remote_peer_id = %to, index, wanted, knows, "the snapshot image is too old to be sent");
+                tracing::warn!(remote_peer_id = %to, index, wanted, knows, "the state machine's snapshot is too old to send to a follower");
             }
             return false;
         }

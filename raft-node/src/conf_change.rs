@@ -38,7 +38,7 @@ pub(crate) fn may_append(raft: &Raft<Log>, data: &Bytes) -> bool {
 pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfState, String> {
     let refused =
         |reason: &dyn Display| format!("applying {change:?} to the raft configuration: {reason}");
-    let theirs = conf_change_to_raft(change).ok_or_else(|| refused(&"unknown kind of change"))?;
+    let theirs = conf_change_to_raft(change).ok_or_else(|| refused(&"unknown change type"))?;
     let current = raw.raft.prs().conf().to_conf_state();
     let state = if theirs.node_id == 0 {
         // Node ID 0 means that the change has no effect. raft-rs would skip it too, but would return an error if the

@@ -90,7 +90,7 @@ pub enum DurableLogError {
     Snap(#[from] SnapError),
     /// The snapshot that the log starts from cannot be read, and no older snapshot can be used instead.
     #[error(
-        "{} is needed to start, and it cannot be read: {reason} ({source}); put the file back; or, {WAY_OUT}",
+        "cannot read {}, which is needed to start: {reason} ({source}); {WAY_OUT}",
         path.display()
     )]
     SnapshotLost {
@@ -103,8 +103,8 @@ pub enum DurableLogError {
     },
     /// The log and the state machine's database come from different histories, or one of them has lost data.
     #[error(
-        "the log in {} and the database do not belong together: {reason}. If one of them was replaced or moved, use \
-         the one that belongs to the other. If one is damaged: {WAY_OUT}", dir.display()
+        "the WAL in {} and the database do not belong together: {reason}. Check whether one of them was moved or \
+         replaced", dir.display()
     )]
     Unrelated {
         /// The log's directory.
@@ -119,14 +119,13 @@ pub enum DurableLogError {
     /// The log is missing, but a rescue backup exists. A member saves such a backup when its files are deleted while it
     /// is running.
     #[error(
-        "the files of this member were deleted or moved, and it founds no new cluster while {} exists. If they were \
-         moved, stop this service, and move the folder `member` back beside that file. If the other members have a \
-         quorum, remove this member from the cluster and add it again. Otherwise stop this service, move the data \
-         directory away, and restore a backup; that file is one if it ends in .db", .0.display()
+        "refusing to bootstrap a new cluster, because {} shows that this member's files were deleted or moved while \
+         it ran. Stop the service and keep that file: if its name ends in .db, it is a snapshot of the member's \
+         data. Runbook: node-bin/docs/runbooks/deleted-files.md", .0.display()
     )]
     Rescued(PathBuf),
     /// [`DurableLog::bootstrap`] was called on a log that is not empty.
-    #[error("the log of member {0} is not empty")]
+    #[error("cannot bootstrap member {0}: its Raft log is not empty")]
     NotEmpty(MemberId),
 }
 

@@ -32,13 +32,13 @@ pub enum ProposeError {
     #[error("the last voter cannot be removed")]
     LastVoter,
     /// This member is not the leader in the requested term. The entry was never proposed.
-    #[error("not the leader of that term any more")]
+    #[error("this member is no longer the leader of the requested term")]
     TermOver,
     /// A new leader has replaced the entry. It will never be applied.
-    #[error("superseded by another leader's entry")]
+    #[error("the proposal was overwritten by a new leader's entry")]
     Superseded,
     /// The entry was forwarded to a leader that has since been replaced. It may still be applied.
-    #[error("forwarded to a leader that was lost")]
+    #[error("the leader was lost after the proposal was forwarded to it")]
     LeaderLost,
     /// This member was removed from the cluster. The entry was never proposed.
     #[error("this member was removed from the cluster")]
@@ -65,7 +65,7 @@ impl From<Trouble> for ProposeError {
 #[non_exhaustive]
 pub enum ChangeError<R> {
     /// The change was committed, but the state machine rejected it with this response, so it has no effect.
-    #[error("the state machine refused the change of members")]
+    #[error("the state machine rejected the membership change")]
     Refused(R),
     /// The proposal failed without a response from the state machine.
     #[error(transparent)]
@@ -102,7 +102,7 @@ pub enum StepError {
     NotForUs(MemberId),
     /// The inbox is full. Only [`try_step`](crate::Node::try_step) and [`step_now`](crate::Node::step_now) return
     /// this.
-    #[error("the inbox is full")]
+    #[error("the queue of incoming Raft messages is full")]
     Full,
     /// The node stopped.
     #[error("the node is stopped")]
@@ -144,6 +144,6 @@ impl SnapshotError {
     }
 
     pub(crate) fn unsupported(action: &str) -> Self {
-        SnapshotError::new(action, "this state machine has no snapshots")
+        SnapshotError::new(action, "this state machine does not support snapshots")
     }
 }

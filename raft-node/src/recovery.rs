@@ -18,14 +18,14 @@ use crate::{
 #[non_exhaustive]
 pub enum StartError {
     /// [`Node::start`](crate::Node::start) was called outside of a tokio runtime.
-    #[error("not inside a tokio runtime")]
+    #[error("the Raft node must be started inside a tokio runtime")]
     NoRuntime,
     /// raft-rs rejected the configuration.
     #[error("invalid configuration: {0}")]
     Config(String),
     /// The log belongs to another member or cluster.
     #[error(
-        "the log belongs to member {} of cluster {}, not to member {} of cluster {}",
+        "the WAL belongs to member {} of cluster {}, not to member {} of cluster {}",
         found.node_id, found.cluster_id, expected.node_id, expected.cluster_id
     )]
     WrongMember {
@@ -36,7 +36,7 @@ pub enum StartError {
     },
     /// The log ends before the last committed or applied entry.
     #[error(
-        "the log ends at index {last}, but index {needed} was already {what}: its tail was lost; {WAY_OUT}"
+        "the WAL is truncated: it ends at index {last}, but index {needed} was already {what}; {WAY_OUT}"
     )]
     LogLost {
         /// Last index of the log.
@@ -48,7 +48,7 @@ pub enum StartError {
     },
     /// The log and the state machine come from different histories.
     #[error(
-        "the state machine has applied index {index} in term {applied}, the log has term {logged} there; \
+        "the state machine has applied index {index} in term {applied}, but the WAL has term {logged} there; \
          {WAY_OUT}"
     )]
     Mismatch {
@@ -60,7 +60,7 @@ pub enum StartError {
         logged: u64,
     },
     /// The entries have a gap, or the snapshot is invalid.
-    #[error("the log cannot be used: {0}")]
+    #[error("the WAL cannot be used: {0}")]
     Damaged(String),
     /// The state machine could not install the snapshot that the log starts from.
     #[error("{0}")]
@@ -77,7 +77,7 @@ pub enum StartError {
     #[error(transparent)]
     Storage(#[from] DurableLogError),
     /// A thread could not be started.
-    #[error("starting a thread: {0}")]
+    #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn recover<S: StateMachine>(
         installed.map_err(|error| StartError::of_snapshot(error, machine.install_damage()))?;
         let reached = machine.applied().0;
         if reached < base.0 {
-            let text = format!("installing it only reached index {reached}");
+            let text = format!("the state machine only reached index {reached} after installing it");
             let action = format!("the snapshot at index {}", base.0);
             return Err(SnapshotError::new(action, text).into());
         }

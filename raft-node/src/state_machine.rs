@@ -129,7 +129,7 @@ pub trait StateMachine: Send + 'static {
     /// the image that the transport sends with it, which must be at the same index. The default implementation returns
     /// an error.
     fn image(&mut self) -> Result<(Snapshot, Self::Image), SnapshotError> {
-        Err(SnapshotError::unsupported("taking an image"))
+        Err(SnapshotError::unsupported("creating a snapshot to send"))
     }
 
     /// Takes a snapshot for the `.snap` file, of either the applied state or the durable state. Returns `None` if

@@ -118,7 +118,7 @@ impl<R> WalLoop<R> {
         let log_is_full = &self.shared.numbers.log_is_full;
         log_is_full.store(is_full, Ordering::Relaxed);
         if !is_full {
-            tracing::info!("the disk has free space again; log writes continue");
+            tracing::info!("the disk has free space again; resuming WAL writes");
             self.tries = 0;
             return;
         }
@@ -127,7 +127,7 @@ impl<R> WalLoop<R> {
         self.shared.inbox.event(Event::GiveBackSpace);
         if self.tries.is_multiple_of(TRIES_PER_REPORT) {
             tracing::error!(
-                "no space left on the disk for the log; this member refuses writes until there is free space"
+                "no space left on the disk for the WAL; this member rejects writes until there is free space"
             );
         }
         self.tries += 1;

@@ -47,7 +47,7 @@ pub enum FrameError {
     #[error("unexpected EOF")]
     Truncated,
     /// The block expected at this database offset has the wrong offset, length or checksum.
-    #[error("the block at byte {0} is damaged or out of place")]
+    #[error("the snapshot block at byte {0} is corrupt or out of order")]
     Block(u64),
 }
 
@@ -59,7 +59,7 @@ pub enum EncodeError {
     #[error("message of {0} bytes exceeds the frame limit")]
     TooLong(usize),
     /// The message has more than [`ENTRIES_MAX`] entries.
-    #[error("{0} entries are more than a message may have")]
+    #[error("a message has too many entries ({0})")]
     TooManyEntries(usize),
     /// The message is neither an append nor a link heartbeat, the only types that the `msgappv2` framing carries.
     #[error("message type {0} does not belong on the append stream")]

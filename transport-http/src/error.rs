@@ -13,7 +13,7 @@ pub enum StartError {
     #[error("start the transport inside a tokio runtime: {0}")]
     NoRuntime(#[from] tokio::runtime::TryCurrentError),
     /// The local member ID is 0, which means "no member" in Raft.
-    #[error("the local member id is 0")]
+    #[error("the local member ID must not be 0")]
     NoMemberId,
     /// The named setting is zero.
     #[error("{0} must be greater than zero")]
@@ -28,7 +28,7 @@ pub enum StartError {
 #[non_exhaustive]
 pub enum CriticalError {
     /// A peer responded that this member has been removed from the cluster.
-    #[error("the member has been permanently removed from the cluster (said by {by})")]
+    #[error("the member has been permanently removed from the cluster (reported by {by})")]
     Removed {
         /// The peer that reported the removal.
         by: MemberId,
@@ -85,7 +85,7 @@ pub enum ClientError {
         source: HttpError,
     },
     /// The response body exceeds the caller's size limit.
-    #[error("{url}: the answer exceeds {limit} bytes")]
+    #[error("{url}: the response exceeds {limit} bytes")]
     TooLong {
         /// The member's URL.
         url: String,
@@ -106,8 +106,8 @@ pub enum ClientError {
 /// the client has finished its handshake, and may reject it without sending an alert.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{0}; the connection ended right after the TLS handshake. Unless the other side has just stopped, it probably refuses \
-     this member's certificate. That must be valid for clients and name the address that this member connects from; the \
-     other side's log has the reason"
+    "{0}; the connection was closed right after the TLS handshake, so the peer probably rejected this member's \
+     certificate. The certificate must allow client authentication and list the address that this member connects \
+     from; check the peer's log for the reason"
 )]
 pub(crate) struct EndedAfterHandshake(pub(crate) io::Error);

@@ -62,9 +62,9 @@ enum ProbeError {
     Client(#[from] ClientError),
     #[error("unexpected status {0}")]
     Status(StatusCode),
-    #[error("unreadable answer: {0}")]
+    #[error("invalid probe response: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("unreadable time: {0}")]
+    #[error("invalid time in the probe response: {0}")]
     Time(#[from] jiff::Error),
     #[error("the peer says it is not healthy")]
     NotOk,

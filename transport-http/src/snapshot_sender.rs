@@ -69,7 +69,8 @@ impl SnapshotSender {
     fn begin(&self, message: &Message) -> Result<(SnapshotSlot, CancellationToken), &'static str> {
         if message.is_wrapped() {
             return Err(
-                "the message has a field that etcd lacks; move it into the snapshot's data, or use `send`",
+                "the message has a field that etcd's wire format does not support; move it into the snapshot's data, \
+                 or use `send`",
             );
         }
         let term = message.term;
@@ -86,7 +87,7 @@ impl SnapshotSender {
                 // fails for now, but Raft soon retries it.
                 last.1.cancel();
             }
-            return Err("a snapshot is already on its way");
+            return Err("a snapshot is already being sent to this peer");
         };
         let cancel = self.peer.cancel.child_token();
         *last = (term, cancel.clone());

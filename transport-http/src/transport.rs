@@ -353,7 +353,7 @@ impl<R: Raft> Transport<R> {
             ),
             Some(false) => {
                 if let Some(held_back) = self.0.refused_remotes.open() {
-                    tracing::warn!("remote-peer-id" = %id, "held-back" = held_back, "refused a remote: there are too many");
+                    tracing::warn!("remote-peer-id" = %id, "held-back" = held_back, "ignored an unknown remote peer, because too many are already connected");
                 }
             }
             None => {}

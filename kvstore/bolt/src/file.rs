@@ -240,7 +240,7 @@ impl<'f> Leaves<'f> {
             if branches.len() == DEPTH_MAX || page.len() == 0 {
                 return Err(damaged(
                     page.number,
-                    "the tree is too deep, or ends in a branch",
+                    "the B+tree is too deep, or ends in a branch page",
                 ));
             }
             let place = from.map_or(0, |key| page.child_of(key));
@@ -275,7 +275,7 @@ impl<'f> Leaves<'f> {
                 let child = self.file.page(branch.child(*next), self.high_water)?;
                 *next += 1;
                 if child.is_leaf {
-                    return Err(damaged(child.number, "a leaf in place of a branch"));
+                    return Err(damaged(child.number, "expected a branch page, found a leaf page"));
                 }
                 self.branches.push((child, 0));
                 continue;
@@ -286,7 +286,7 @@ impl<'f> Leaves<'f> {
             let leaves = file.fetch_children(branch, *next, rest, self.ahead, self.high_water)?;
             *next += leaves.len();
             if let Some(page) = leaves.iter().map(Fetched::keys).find(|page| !page.is_leaf) {
-                return Err(damaged(page.number, "a branch in place of a leaf"));
+                return Err(damaged(page.number, "expected a leaf page, found a branch page"));
             }
             self.ready = leaves;
             return Ok(self.ready.pop_front());

@@ -97,14 +97,14 @@ impl Image {
                 None => self.load(file, state, number, from + len > end)?,
             };
             if Start::of(&page) != *start {
-                let reason = "its first key differs from the one in its branch";
+                let reason = "the page's first key does not match its parent page";
                 return Err(damaged(number, reason));
             }
             let place = from.saturating_sub(at) as usize;
             let free = buffer.get_mut(checked..place);
-            free.ok_or(damaged(number, "it is used twice"))?.fill(0);
+            free.ok_or(damaged(number, "the page is referenced twice"))?.fill(0);
             let bytes = page.as_ref().get(at.saturating_sub(from) as usize..);
-            let bytes = bytes.ok_or(damaged(number, "it has changed"))?;
+            let bytes = bytes.ok_or(damaged(number, "the page changed on disk unexpectedly"))?;
             checked = buffer.len().min(place + bytes.len());
             if !is_in_place {
                 // Return the bytes that were validated, not those from the first read.
@@ -158,7 +158,7 @@ fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
                 let branch = load(starts[place])?;
                 let is_endless = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
                 if branch.is_leaf || branch.len() == 0 || is_endless {
-                    return Err(damaged(branch.number, "it does not belong at its depth"));
+                    return Err(damaged(branch.number, "the page is at the wrong depth in the B+tree"));
                 }
                 for place in 0..branch.len() {
                     let child = branch.child(place);

@@ -34,7 +34,7 @@ impl Lookup<'_, '_> {
             return self.branch(page, keys, depth);
         }
         if *self.height.get_or_insert(depth) != depth {
-            return Err(damaged(page.number, "a leaf in place of a branch"));
+            return Err(damaged(page.number, "expected a branch page, found a leaf page"));
         }
         let mut found = places_of(page, self.keys, keys);
         Ok(match node {
@@ -57,10 +57,10 @@ impl Lookup<'_, '_> {
         depth: usize,
     ) -> Result<ControlFlow<()>, BoltError> {
         if self.height == Some(depth) {
-            return Err(damaged(branch.number, "a branch in place of a leaf"));
+            return Err(damaged(branch.number, "expected a leaf page, found a branch page"));
         }
         if depth == DEPTH_MAX || branch.len() == 0 {
-            let reason = "the tree is too deep, or ends in a branch";
+            let reason = "the B+tree is too deep, or ends in a branch page";
             return Err(damaged(branch.number, reason));
         }
         let groups = self.by_child(branch, keys);

@@ -40,7 +40,7 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
         if !space.occupy(newest.freelist, pages) {
-            return Err(damaged(newest.freelist, "it is used twice"));
+            return Err(damaged(newest.freelist, "the page is referenced twice"));
         }
         pending.push((newest.txid, (newest.freelist, pages)));
     }
@@ -88,7 +88,7 @@ fn freelist_pages(file: &PageFile, meta: &Meta) -> Result<u64, BoltError> {
         && pages <= meta.high_water - number;
     is_list
         .then_some(pages)
-        .ok_or(damaged(number, "it is not a freelist"))
+        .ok_or(damaged(number, "expected a freelist page"))
 }
 
 /// Validates all B+ trees that are reachable from one meta page.
@@ -154,7 +154,7 @@ impl<'f> Walk<'f> {
         // Check for overlap before reading the page. Otherwise, a corrupt file could have many overlapping pages that
         // each span the entire file.
         if number < self.high_water && !self.space.is_free(number) {
-            return Err(damaged(number, "it is used twice"));
+            return Err(damaged(number, "the page is referenced twice"));
         }
         self.file.load(number, self.high_water)
     }
@@ -170,7 +170,7 @@ impl<'f> Walk<'f> {
         let wrong = |reason| Err(damaged(page.number, reason));
         let pages = page.pages(self.file.page_size);
         if !self.space.occupy(page.number, pages) {
-            return wrong("it is used twice");
+            return wrong("the page is referenced twice");
         }
         if tree.list.is_some() {
             self.list.push((page.number, pages));
@@ -179,11 +179,11 @@ impl<'f> Walk<'f> {
             // Only the root of a bucket without rows may be empty.
             return match (page.is_leaf, depth) {
                 (true, 0) => Ok(()),
-                _ => wrong("it is empty"),
+                _ => wrong("the page is empty"),
             };
         };
         if end.is_some_and(|end| page.key(last) >= end) {
-            return wrong("its keys exceed the range of its branch");
+            return wrong("the page has keys outside the range that its parent page allows");
         }
         if page.is_leaf {
             if *tree.height.get_or_insert(depth) != depth {
@@ -208,7 +208,7 @@ impl<'f> Walk<'f> {
                 if child.len() == 0 || child.key(0) != page.key(place) {
                     return Err(damaged(
                         child.number,
-                        "its first key differs from the one in its branch",
+                        "the page's first key does not match its parent page",
                     ));
                 }
                 place += 1;
@@ -229,10 +229,10 @@ fn rows_of(page: &Page, tree: &mut Tree) -> Result<(), BoltError> {
     let wrong = |reason| Err(damaged(page.number, reason));
     for (place, row) in page.elements().enumerate() {
         match (row.kind, &mut tree.list) {
-            (Kind::Child(_), _) => return wrong("it is not a leaf"),
+            (Kind::Child(_), _) => return wrong("expected a leaf page"),
             (Kind::Row, None) => {}
-            (Kind::Row, Some(_)) => return wrong("a row outside of a bucket"),
-            (Kind::Bucket, None) => return wrong("a bucket within a bucket"),
+            (Kind::Row, Some(_)) => return wrong("a record is not inside any bucket"),
+            (Kind::Bucket, None) => return wrong("nested buckets are not supported"),
             (Kind::Bucket, Some(list)) if list.len() == BUCKETS_MAX => {
                 return wrong("too many buckets");
             }
@@ -284,7 +284,7 @@ impl OlderPages<'_> {
         let page = self.file.load(number, self.high_water)?;
         let pages = page.pages(self.file.page_size);
         if depth > DEPTH_MAX || !self.space.occupy(number, pages) {
-            return Err(damaged(number, "it is used twice"));
+            return Err(damaged(number, "the page is referenced twice"));
         }
         self.found.push((number, pages));
         if page.is_leaf {

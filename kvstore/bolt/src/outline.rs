@@ -75,7 +75,7 @@ impl Outline {
             let leaf = load()?;
             let is_same = |place: &usize| leaf.key(*place) == self.index.key(*place);
             if !leaf.is_leaf || leaf.len() != self.index.len() || !places.iter().all(is_same) {
-                return Err(damaged(number, "it has changed"));
+                return Err(damaged(number, "the page changed on disk unexpectedly"));
             }
             let values = places.iter().map(|place| leaf.shared_value(*place));
             return Ok(values.collect());

@@ -49,20 +49,20 @@ impl Header {
             u16_at(first, 10),
             u32_at(first, 12),
         ) else {
-            return Err(damaged(number, "it is truncated"));
+            return Err(damaged(number, "the page is truncated"));
         };
         if id != number {
-            return Err(damaged(number, "it has the number of another page"));
+            return Err(damaged(number, "the page header has the wrong page number"));
         }
         if kind != LEAF && kind != BRANCH {
-            return Err(damaged(number, "it is neither branch nor leaf"));
+            return Err(damaged(number, "the page is neither a branch nor a leaf"));
         }
         let pages = 1 + u64::from(overflow);
         if pages > high_water.saturating_sub(number) {
-            return Err(damaged(number, "it exceeds the file"));
+            return Err(damaged(number, "the page extends past the end of the file"));
         }
         if pages * page_size as u64 > BYTES_MAX {
-            return Err(damaged(number, "it is too long"));
+            return Err(damaged(number, "the page exceeds the maximum size"));
         }
         Ok(Header {
             is_leaf: kind == LEAF,
@@ -125,25 +125,25 @@ impl Page {
         let wrong = |reason| Err(damaged(self.number, reason));
         let mut end = PAGE_HEADER + self.count * ELEMENT;
         if end > self.bytes.len() {
-            return wrong("its elements exceed the page");
+            return wrong("the element list extends past the end of the page");
         }
         let mut before: &[u8] = &[];
         for place in 0..self.count {
             let (from, key_len, value_len) = self.extent(place);
             // Reject overlapping rows, which could make a small page appear to hold gigabytes of data.
             if from < end {
-                return wrong("its rows overlap");
+                return wrong("records in the page overlap");
             }
             if key_len == 0 || key_len > KEY_BYTES_MAX || value_len > VALUE_BYTES_MAX {
-                return wrong("a key is empty, or a row is too long");
+                return wrong("a key is empty, or a record is too long");
             }
             end = from + key_len + value_len;
             if end > self.bytes.len() {
-                return wrong("a row exceeds the page");
+                return wrong("a record extends past the end of the page");
             }
             let key = &self.bytes[from..from + key_len];
             if key <= before {
-                return wrong("its keys do not ascend");
+                return wrong("the page's keys are out of order");
             }
             before = key;
         }

@@ -251,7 +251,7 @@ impl Walk {
             check(tree, &page, &bounds, depth).map_err(|reason| damaged(number, reason))?;
             match self.unreached.occupy(number, page.pages(page_size)) {
                 true => Ok(page),
-                false => Err(damaged(number, "it is used twice")),
+                false => Err(damaged(number, "the page is referenced twice")),
             }
         });
         let page = match page {
@@ -288,15 +288,15 @@ impl Walk {
     fn load(&mut self, number: u64) -> Result<Page, BoltError> {
         let Remains { file, pages, .. } = &self.remains;
         if number >= *pages {
-            return Err(damaged(number, "the file ends before it"));
+            return Err(damaged(number, "the page is past the end of the file"));
         }
         if !self.unreached.is_free(number) {
-            return Err(damaged(number, "it is used twice"));
+            return Err(damaged(number, "the page is referenced twice"));
         }
         let (at, mut bytes) = (number * file.page_size as u64, vec![0; file.page_size]);
         file.disk.read(at, &mut bytes)?;
         if bytes[..PAGE_HEADER] == [0; PAGE_HEADER] {
-            return Err(damaged(number, "it begins with zeros"));
+            return Err(damaged(number, "the page header is zeroed"));
         }
         let header = Header::parse(number, &bytes, file.page_size, *pages)?;
         let left = self.overflow_left.checked_sub(header.pages - 1);
@@ -313,13 +313,13 @@ impl Walk {
 fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<(), &'static str> {
     let Some(last) = page.len().checked_sub(1) else {
         let is_root = page.is_leaf && depth == 0;
-        return is_root.then_some(()).ok_or("it is empty");
+        return is_root.then_some(()).ok_or("the page is empty");
     };
     if from.as_ref().is_some_and(|from| page.key(0) != from) {
-        return Err("its first key differs from the one in its branch");
+        return Err("the page's first key does not match its parent page");
     }
     if to.as_ref().is_some_and(|to| page.key(last) >= &to[..]) {
-        return Err("its keys exceed the range of its branch");
+        return Err("the page has keys outside the range that its parent page allows");
     }
     if !page.is_leaf {
         let fits = depth < tree.height.unwrap_or(DEPTH_MAX);
@@ -336,7 +336,7 @@ fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<
         Some(_) => holds_only(page, Kind::Row),
         None => holds_only(page, Kind::Bucket) && buckets_of(page).all(is_sound),
     };
-    fits.then_some(()).ok_or("it belongs to another tree")
+    fits.then_some(()).ok_or("the page belongs to a different B+tree")
 }
 
 fn holds_only(page: &Page, kind: Kind) -> bool {

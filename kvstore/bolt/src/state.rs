@@ -52,7 +52,7 @@ impl Bucket {
     /// Parses a row of the bucket list. `number` is the page containing the row, and is used in error messages.
     pub(crate) fn parse(number: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
         let (Some(root), Some(sequence)) = (u64_at(&value, 0), u64_at(&value, 8)) else {
-            return Err(damaged(number, "a bucket without a root"));
+            return Err(damaged(number, "a bucket has no root page"));
         };
         let root = match root {
             0 => Root::Inline(Page::inline(number, value.slice(BUCKET_HEADER..))?),

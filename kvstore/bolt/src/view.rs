@@ -157,7 +157,7 @@ impl FileView {
                 return Ok(node);
             }
             if page.len() == 0 {
-                return Err(damaged(number, "it is empty"));
+                return Err(damaged(number, "the page is empty"));
             }
             number = page.child(page.child_of(key));
         }

@@ -184,7 +184,7 @@ impl Machine {
                 })),
                 Err(error) => Err(FatalError::Impossible {
                     index,
-                    reason: format!("a transaction failed after it was checked: {error}"),
+                    reason: format!("a transaction failed after it had passed validation: {error}"),
                 }),
             }
         })?;

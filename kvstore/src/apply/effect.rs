@@ -133,8 +133,8 @@ impl Machine {
                 tracing::error!(
                     index,
                     path = %String::from_utf8_lossy(&path),
-                    "a client of another member writes v2 data, which this member does not keep; \
-                     members that receive its snapshots lose the data"
+                    "a client is writing v2 API data through another member; this member does not store v2 data, so \
+                     members that receive a snapshot from it will lose that data"
                 );
             }
             Effect::ClientData(_) | Effect::Nothing => {}

@@ -90,7 +90,7 @@ impl AnswerPins {
                 remote = pinned.client.map(tracing::field::display),
                 revision = pinned.at,
                 paused = ?now.saturating_duration_since(pinned.advanced),
-                "a client reads a list too slowly; breaking the answer off, so that the compaction can free space"
+                "aborting a range response that the client is reading too slowly, so that compaction can free space"
             );
         }
     }

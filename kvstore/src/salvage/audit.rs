@@ -54,27 +54,28 @@ pub struct Audit {
 #[non_exhaustive]
 pub enum Mismatch {
     /// The key history differs from what an entry writes. Holds the entry's index and the revision.
-    #[error("its keys at revision {1} are not the result of entry {0} of the log")]
+    #[error("the keys at revision {1} do not match WAL entry {0}")]
     Keys(u64, i64),
     /// The last write is missing, and the log cannot show whether it was rejected.
     #[error(
-        "it lacks the write of entry {0} of the log; it may be sound, if auth or an alarm has refused that entry"
+        "the write in WAL entry {0} is missing from the database; this is harmless if the write was rejected by a \
+         permission check or an alarm"
     )]
     Doubtful(u64),
     /// A lease or one of its keys is inconsistent with an entry. Holds the entry's index and the lease ID.
-    #[error("its lease {1:016x} is not as entry {0} of the log has left it")]
+    #[error("lease {1:016x} does not match WAL entry {0}")]
     Lease(u64, i64),
     /// The last auth change, made by the entry with this index, is missing.
-    #[error("its users or roles lack entry {0} of the log")]
+    #[error("the user or role change in WAL entry {0} is missing from the database")]
     Auth(u64),
     /// A finished compaction should have removed this revision, so its page is stale.
-    #[error("it has a row of revision {0}, which a compaction has removed")]
+    #[error("the database has a record at revision {0}, which compaction should have removed")]
     Uncompacted(i64),
     /// A row at this revision must have been written by an entry in the log, but no entry matches its content.
-    #[error("it has a row of revision {0} that no entry of the log has written")]
+    #[error("the database has a record at revision {0}, which no WAL entry wrote")]
     Unwritten(i64),
     /// A row cannot be read.
-    #[error("it cannot be checked against the log: {0}")]
+    #[error("the database cannot be verified against the WAL: {0}")]
     Unreadable(#[from] ApplyError),
 }
 

@@ -141,7 +141,7 @@ impl Rebuilt {
             |(id, times): (i64, LeaseTimes)| format!("{id} {}", times.granted_s.max(TTL_MIN_S));
         let leases: BTreeSet<String> = leases.read().iter().map(lease).collect();
         Ok([
-            ("whether auth is on", vec![auth.enabled().to_string()]),
+            ("the auth status", vec![auth.enabled().to_string()]),
             ("users", described(Bucket::AuthUsers, &user)?),
             (PASSWORDS, described(Bucket::AuthUsers, &password)?),
             ("roles", described(Bucket::AuthRoles, &role)?),

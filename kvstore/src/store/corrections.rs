@@ -65,7 +65,7 @@ impl Store {
         tracing::warn!(
             stored = ?members(stored), corrected = ?members(&corrected),
             ?stored_conf_state, ?conf_state,
-            "the members in the database differ from those in the log; corrected them"
+            "corrected the member list in the database, which differed from the one in the WAL"
         );
         stored.write_difference(&corrected, &mut self.machine.batch);
         self.machine.state.membership = corrected.into();

@@ -31,12 +31,12 @@ fn fatal(data: &[u8]) -> String {
 #[test]
 fn an_entry_that_cannot_be_applied_is_fatal() {
     let header = internal!(header = request::header(9));
-    assert!(fatal(&header.encode_to_vec()).contains("no request this version knows"));
+    assert!(fatal(&header.encode_to_vec()).contains("unknown to this version"));
     // A request of a newer member, in the unknown field 777.
     let unknown = [&header.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
-    assert!(fatal(&unknown).contains("no request this version knows"));
+    assert!(fatal(&unknown).contains("unknown to this version"));
     let bare = internal!(put = PutRequest::default());
-    assert!(fatal(&bare.encode_to_vec()).contains("neither id nor header"));
+    assert!(fatal(&bare.encode_to_vec()).contains("neither an ID nor a header"));
     assert!(fatal(b"\xff\xff\xff").contains("entry 1"));
 }
 

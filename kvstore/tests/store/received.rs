@@ -112,7 +112,7 @@ fn a_received_database_that_no_store_opens_on_is_refused() {
     let error = prepare_received(&path, &snapshot_at(8)).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the database is at index 7, its snapshot at 8"
+        "the database is at index 7, but its Raft snapshot is at index 8"
     );
     prepare_received(&path, &snapshot_at(7)).unwrap();
 }

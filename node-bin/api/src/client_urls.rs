@@ -120,20 +120,20 @@ impl ClientUrls {
             gate.open_early().await;
         };
         tokio::select! {
-                    published = &mut publishing => {
-                        published?;
-                        if gate.obstacle().is_some() {
-        // The member was stopped before its admission.
-        return Ok(());
-        }
-                        self.open(clients, http_only);
-                    }
-                    () = isolated => {
-                        tracing::warn!("this member is not ready; answering only status, backups and serializable reads");
-                        self.open(clients, http_only);
-                        publishing.await?;
-                    }
+            published = &mut publishing => {
+                published?;
+                if gate.obstacle().is_some() {
+                    // The member was stopped before its admission.
+                    return Ok(());
                 }
+                self.open(clients, http_only);
+            }
+            () = isolated => {
+                tracing::warn!("this member is not ready; serving only status requests, snapshots and serializable reads");
+                self.open(clients, http_only);
+                publishing.await?;
+            }
+        }
         while gate.awaits_promotion(&self.member) && !self.stop.is_cancelled() {
             sleep(PROMOTION_POLL).await;
         }

@@ -205,7 +205,7 @@ impl<'a> Notes<'a> {
             (Some(_), _) => format!("{name} does not respond"),
             (_, Some(_)) if member.now.is_none() => format!("{name} cannot be reached from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
-            _ => format!("there is not enough data for {name}"),
+            _ => format!("too little activity or too few metrics to evaluate {name}"),
         });
     }
 

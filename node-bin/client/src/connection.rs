@@ -88,7 +88,7 @@ impl Connection {
     ) -> Result<Connection> {
         let limit = config.dial_timeout;
         let dialled = timeout(limit, Connection::greet(connector, url, config)).await;
-        let dialled = dialled.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
+        let dialled = dialled.unwrap_or_else(|_| Err(format!("no response within {limit:?}")));
         dialled.map_err(|reason| Error::Connect {
             endpoint: url.as_str().into(),
             reason,
@@ -116,12 +116,12 @@ impl Connection {
             .enable_push(false)
             .handshake(io);
         let (requests, mut frames) = handshake.await.map_err(|error| error.to_string())?;
-        let mut pings = frames.ping_pong().ok_or("no pings")?;
+        let mut pings = frames.ping_pong().ok_or("cannot send HTTP/2 pings")?;
         let mut closed = Box::pin(async {
             let ended = frames.await;
             ended.map_or_else(
                 |error| error.to_string(),
-                |()| "closed by the member".into(),
+                |()| "closed by the server".into(),
             )
         });
         // Wait for a ping response, because the kernel accepts connections even for a hung process.
@@ -137,7 +137,7 @@ impl Connection {
             let reason = tokio::select! {
                 reason = &mut closed => reason,
                 () = silence(pings, &of_driver, times) => {
-                    format!("no answer to a ping within {:?}", times.1)
+                    format!("no response to a keepalive ping within {:?}", times.1)
                 }
             };
             of_driver.ended.get_or_init(|| reason);

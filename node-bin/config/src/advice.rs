@@ -46,9 +46,9 @@ pub(crate) fn expected(flag: &Flag) -> &'static str {
         Kind::Bool => "true or false",
         Kind::Uint | Kind::Uint32 => "a whole number, 0 or more",
         Kind::Int => "a whole number",
-        Kind::Duration => "a time with its unit, such as 10s or 1h30m",
-        Kind::Text => "a text",
-        Kind::List | Kind::Set => "a list of texts",
+        Kind::Duration => "a duration with a unit, such as 10s or 1h30m",
+        Kind::Text => "a string",
+        Kind::List | Kind::Set => "a list of strings",
         Kind::Urls | Kind::Origins => "a list of URLs, such as http://127.0.0.1:2379",
         Kind::OneOf(_) | Kind::SomeOf(_) | Kind::Gates | Kind::Anything => "",
     }
@@ -145,7 +145,7 @@ pub(crate) fn instead_of(name: &str) -> String {
         return format!("; {instead}");
     }
     if name.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
-        return "; it has a no-break space, so replace that with a plain one".into();
+        return "; it contains a non-breaking space, which must be replaced with a regular space".into();
     }
     let plain = name.to_ascii_lowercase().replace('_', "-");
     let known = flags().filter(|flag| !matches!(flag.effect, Effect::Alias(_) | Effect::Gate(_)));

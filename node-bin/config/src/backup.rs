@@ -21,12 +21,13 @@ pub(super) fn read(settings: &Settings) -> Result<Option<BackupConfig>, LoadErro
         ("", _) => return invalid("--backup-recipient needs --backup-url"),
         (_, []) => {
             return invalid(
-                "--backup-url needs --backup-recipient: a public key from age-keygen, or none for plain text",
+                "--backup-url needs --backup-recipient; pass a public key from age-keygen, or `none` for an \
+                 unencrypted backup",
             );
         }
         (_, [only]) if only == "none" => recipients.clear(),
         (_, several) if several.iter().any(|one| one == "none") => {
-            return invalid("--backup-recipient is either none or public keys, not both");
+            return invalid("--backup-recipient cannot combine `none` with public keys");
         }
         _ => {}
     }

@@ -120,7 +120,7 @@ fn discovery(settings: &Settings, flag: &'static str) -> Result<Discovery, LoadE
                 "" => None,
                 text => Some(text.parse().map_err(|_| {
                     LoadError::Invalid(format!(
-                        "--discovery-srv-server {text:?} must be address:port, as 127.0.0.1:53"
+                        "--discovery-srv-server {text:?} must be address:port, such as 127.0.0.1:53"
                     ))
                 })?),
             };

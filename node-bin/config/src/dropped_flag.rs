@@ -60,7 +60,7 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         ("data", earlier.data_dir, current.data_dir)
     } else if has_moved(&earlier.wal_dir(), &current.wal_dir()) {
         // The database has advanced together with the WAL in the earlier location, so no other WAL matches it.
-        switch = format!("first move the log's files there, and then {switch}");
+        switch = format!("first move the WAL files there, and then {switch}");
         ("write-ahead log", earlier.wal_dir(), current.wal_dir())
     } else {
         return Ok(());
@@ -156,7 +156,7 @@ mod tests {
         let shared = error(&root, "--data-dir=@/a/etcd --wal-dir=@/wal", &in_old).unwrap();
         assert!(shared.contains("first move the stray `member`"), "{shared}");
         let wal = error(&root, "--wal-dir=@/a/etcd", &in_old).unwrap();
-        assert!(wal.contains("first move the log's files"), "{wal}");
+        assert!(wal.contains("first move the WAL files"), "{wal}");
     }
 
     #[test]

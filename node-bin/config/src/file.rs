@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
             let objection = placement::objection(&placed, has_ca, flag, json);
             let effect = match objection {
                 Some(reason) => format!("it has no effect here, because {reason}"),
-                None => "it takes effect, but Go's server ignores it here".into(),
+                None => "it takes effect, but upstream etcd ignores it here".into(),
             };
             let warning = format!("{}: {key} belongs {home}; {effect}", self.place(&key));
             self.file.warnings.push(warning);
@@ -193,7 +193,7 @@ impl<'a> Reader<'a> {
                 (Some(_), _) => {
                     let place = self.place(&inner);
                     return invalid(format!(
-                        "{place}: invalid {key}; it must have keys of its own"
+                        "{place}: invalid {key}; expected a section with nested keys"
                     ));
                 }
                 (None, Json::Object(map)) if prefix == DISCOVERY => {
@@ -322,7 +322,7 @@ fn wrong_type(flag: &Flag, json: &Json) -> String {
             format!("{reason}; put quotes around it")
         }
         _ => match advice::expected(flag) {
-            "" => format!("{reason}; it must be a text"),
+            "" => format!("{reason}; it must be a string"),
             expected => format!("{reason}; it must be {expected}"),
         },
     }
@@ -357,8 +357,8 @@ mod tests {
         assert_eq!(
             warnings("name: a\nname: b\n---\nbackup-url: x\n"),
             [
-                "f.yml, line 1: name has no effect, because line 2 has this key again",
-                "f.yml, line 3: a second document begins; it has no effect, so remove the line ---"
+                "f.yml, line 1: name has no effect, because it is set again on line 2",
+                "f.yml, line 3: a second YAML document starts here and is ignored; remove the `---` line"
             ]
         );
         for text in ["---\nname: a\n---\n", "x: &x {name: a}\n<<: *x\nname: b"] {
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_no_break_space_is_named() {
-        let cause = "f.yml, line 2: it has a no-break space or the like (U+00A0)";
+        let cause = "f.yml, line 2: the line contains a special space character (U+00A0)";
         for line in ["max-wals:\u{a0}5", "max-wals: \u{a0}5"] {
             let error = read_text(&format!("name: a\n{line}")).unwrap_err();
             assert!(error.to_string().contains(cause), "{error}");

@@ -85,7 +85,7 @@ fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Ite
     let given = settings.filter(move |flag| line.is_given(flag.name) || is_set(flag.variable()));
     given.map(|flag| Note::Ignored {
         name: flag.name,
-        reason: "--config-file replaces all flags and variables",
+        reason: "flags and environment variables are ignored when --config-file is set",
     })
 }
 

@@ -134,7 +134,7 @@ fn rotation(
         notes.push(Note::Ignored { name, reason });
     }
     if limits.localtime {
-        let reason = "old log files are named by the time in UTC";
+        let reason = "rotated log files are always named using UTC";
         notes.push(Note::Ignored { name, reason });
     }
     // A negative value means no limit, as in etcd.

@@ -152,7 +152,7 @@ impl Settings {
         };
         let named = self.places.iter().filter(|(name, _)| is_named(name));
         let places: Vec<String> = named
-            .map(|(name, place)| format!("--{name} is from {place}"))
+            .map(|(name, place)| format!("--{name} was set in {place}"))
             .collect();
         if places.is_empty() {
             return message;

@@ -43,7 +43,7 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
             Some(kept) => CompactionAtQuota::After(kept),
             None => {
                 return invalid(format!(
-                    "--auto-compaction-at-quota must be auto, off, or a time such as 10m, not {given:?}"
+                    "--auto-compaction-at-quota must be auto, off, or a duration such as 10m, not {given:?}"
                 ));
             }
         },
@@ -52,7 +52,8 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
     for given in settings.list("quota-prefix") {
         let Some((prefix, bytes)) = limit(&given) else {
             return invalid(format!(
-                "--quota-prefix must be PREFIX=SIZE, such as /registry/events/=500MB, with commas between several, not {given:?}"
+                "invalid --quota-prefix {given:?}: expected a comma-separated list of PREFIX=SIZE, such as \
+                 /registry/events/=500MB"
             ));
         };
         if prefixes.iter().any(|(known, _)| known == prefix) {

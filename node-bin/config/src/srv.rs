@@ -31,7 +31,7 @@ pub enum SrvError {
     /// No record resolves to this member.
     #[error(
         "error setting up initial cluster: cannot find local etcd member {name:?} in SRV records {found}; one of them \
-         must lead to an address in --initial-advertise-peer-urls={advertised}{reason}"
+         must resolve to an address in --initial-advertise-peer-urls={advertised}{reason}"
     )]
     LocalMissing {
         /// The name of this member.

@@ -137,13 +137,13 @@ fn check_restrictions(tls: &TlsConfig, [own, clients]: [&str; 2]) -> Result<(), 
     };
     if tls.auto {
         return invalid(format!(
-            "{flag} would keep nobody out, because --{own}auto-tls verifies no certificate; give --{own}cert-file and \
-             --{own}key-file instead, or remove {flag}"
+            "{flag} cannot be enforced, because --{own}auto-tls does not verify certificates; use --{own}cert-file \
+             and --{own}key-file instead"
         ));
     }
     if !tls.demands_certificates() {
         return invalid(format!(
-            "{flag} would keep nobody out, because callers need no certificate; add --{own}trusted-ca-file, or remove {flag}"
+            "{flag} cannot be enforced, because client certificates are not required; add --{own}trusted-ca-file"
         ));
     }
     Ok(())
@@ -215,7 +215,7 @@ fn checked(
     tls.check().map_err(|error| {
         let names = match &error {
             TlsError::Suite(_) => {
-                "; --cipher-suites has names such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, without spaces"
+                "; --cipher-suites takes names such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, without spaces"
             }
             _ => "",
         };

@@ -25,7 +25,7 @@ fn lack(name: &str, config: &Config) -> Option<&'static str> {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
     let verifies = |tls: &TlsConfig| tls.demands_certificates() && !tls.auto;
     let (is_met, reason) = match name {
-        "client-crl-file" => (verifies(clients), "no client is asked for a certificate"),
+        "client-crl-file" => (verifies(clients), "client certificates are not required"),
         "cert-file"
         | "key-file"
         | "auto-tls"
@@ -34,22 +34,22 @@ fn lack(name: &str, config: &Config) -> Option<&'static str> {
         | "client-cert-file"
         | "client-key-file"
         | "client-cert-allowed-cn"
-        | "client-cert-allowed-hostname" => (clients.is_wanted(), "no client URL has TLS"),
-        "peer-crl-file" if peers.auto => (false, "--peer-auto-tls verifies no certificate"),
+        | "client-cert-allowed-hostname" => (clients.is_wanted(), "no client URL uses TLS"),
+        "peer-crl-file" if peers.auto => (false, "--peer-auto-tls does not verify certificates"),
         "peer-trusted-ca-file"
         | "peer-crl-file"
         | "peer-cert-allowed-cn"
         | "peer-cert-allowed-hostname" => (
             config.listen_peer_urls.iter().any(Url::is_secure),
-            "no peer URL of this member has TLS, so its callers are not verified",
+            "none of this member's peer URLs uses TLS, so incoming connections are not verified",
         ),
         "cipher-suites" | "tls-min-version" | "tls-max-version" => {
-            (clients.is_wanted() || peers.is_wanted(), "no URL has TLS")
+            (clients.is_wanted() || peers.is_wanted(), "no URL uses TLS")
         }
         "self-signed-cert-validity" => (clients.auto || peers.auto, "no certificate is generated"),
         "auth-token-ttl" => (
             config.auth_token == AuthToken::Simple,
-            "it is for simple tokens; JWT has the option ttl in --auth-token",
+            "it applies only to simple tokens; for JWT, set the ttl option in --auth-token",
         ),
         "auto-compaction-mode" => (
             config.auto_compaction != AutoCompaction::Off,
@@ -65,11 +65,11 @@ fn lack(name: &str, config: &Config) -> Option<&'static str> {
         ),
         _ if name.starts_with("discovery-srv") => (
             matches!(config.discovery, Some(Discovery::Dns(_))),
-            "it needs --discovery-srv, and no --initial-cluster",
+            "it applies only with --discovery-srv and without --initial-cluster",
         ),
         _ if name.starts_with("discovery-") => (
             matches!(config.discovery, Some(Discovery::Service(_))),
-            "it needs --discovery-endpoints, and no --initial-cluster",
+            "it applies only with --discovery-endpoints and without --initial-cluster",
         ),
         _ if name.starts_with("distributed-tracing-") => (
             config.tracing.is_some(),

@@ -268,13 +268,13 @@ fn check_bind(flag: &str, urls: &[Url]) -> Result<(), LoadError> {
 fn check_socket(flag: &str, url: &Url) -> Result<(), LoadError> {
     if url.address().is_empty() {
         return invalid(format!(
-            "--{flag}: {url} names no file; write unix:///run/etcd.sock"
+            "--{flag}: {url} has no socket path; expected a URL such as unix:///run/etcd.sock"
         ));
     }
     if flag.contains("peer") && PeerUrl::parse(&url.to_string()).is_err() {
         return invalid(format!(
-            "--{flag}: members cannot connect to {url}; write unix://localhost:2380 for a socket of this name in the \
-             working directory, which must be the same for all members"
+            "--{flag}: members cannot connect to {url}; use the form unix://localhost:2380, which names a socket in a \
+             working directory that all members share"
         ));
     }
     Ok(())
@@ -344,8 +344,8 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, LoadError> {
         Some(period) if is_periodic => Ok(AutoCompaction::Periodic(period)),
         Some(revisions) => Ok(AutoCompaction::Revisions(revisions.as_nanos() as u64)),
         None => invalid(format!(
-            "error parsing CompactionRetention: time: invalid duration {text:?}; --auto-compaction-retention must be a \
-             number, or a time such as 8h"
+            "error parsing CompactionRetention: time: invalid duration {text:?}; --auto-compaction-retention must be \
+             a number, or a duration such as 8h"
         )),
     }
 }

@@ -40,7 +40,7 @@ pub(crate) type Doubt = (usize, String);
 pub(crate) enum YamlError {
     #[error("line {0}: {1}")]
     Syntax(usize, String),
-    #[error("the file is no valid UTF-16")]
+    #[error("the file is not valid UTF-16")]
     Utf16,
     #[error("nested too deeply")]
     TooDeep,
@@ -93,7 +93,7 @@ fn unusual_space((number, line): (usize, &str)) -> Option<Doubt> {
     let space = before_comment.find(|c| c.is_whitespace() && !c.is_ascii())?;
     let code = u32::from(space);
     let doubt = format!(
-        "it has a no-break space or the like (U+{code:04X}); replace that with a plain space"
+        "the line contains a special space character (U+{code:04X}); replace it with a regular space"
     );
     Some((number, doubt))
 }
@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
         }
         let line = self.line;
         if !matches!(self.next(), Ok(Event::Scalar(text, ..)) if plain(&text).is_null()) {
-            let doubt = "a second document begins; it has no effect, so remove the line ---";
+            let doubt = "a second YAML document starts here and is ignored; remove the `---` line";
             self.doubts.push((line, doubt.into()));
         }
     }
@@ -238,7 +238,7 @@ impl<'a> Reader<'a> {
             let (key, is_plain) = match self.next()? {
                 Event::MappingEnd => return Ok(Value::Object(map)),
                 Event::Scalar(text, style, ..) => (text.into_owned(), style == ScalarStyle::Plain),
-                _ => return Err(at(self.line, "a key is not a text")),
+                _ => return Err(at(self.line, "a key is not a string")),
             };
             if is_plain && plain(&key).is_null() {
                 return Err(at(self.line, "a key is missing"));
@@ -250,7 +250,7 @@ impl<'a> Reader<'a> {
                 && key != "<<"
             {
                 let line = self.line;
-                let doubt = format!("{key} has no effect, because line {line} has this key again");
+                let doubt = format!("{key} has no effect, because it is set again on line {line}");
                 self.doubts.push((earlier, doubt));
             }
             let event = self.next()?;

@@ -168,7 +168,7 @@ impl Collector {
         let report = if listed.id == self.member.id() {
             self.own.report().await
         } else if position >= MEMBERS_MAX {
-            Err(format!("only {MEMBERS_MAX} members are asked"))
+            Err(format!("the console queries at most {MEMBERS_MAX} members"))
         } else {
             self.report_of(&listed, known, &mut seen).await
         };
@@ -254,7 +254,7 @@ impl Collector {
         let parse = move || {
             let text = String::from_utf8_lossy(&body);
             let reading =
-                Reading::from_metrics(&text, at).ok_or("its metrics are not those of etcd")?;
+                Reading::from_metrics(&text, at).ok_or("the endpoint does not serve etcd metrics")?;
             Ok((reading, Extras::from_metrics(&text)))
         };
         let scraped = parsed(url, status, parse).await?;
@@ -268,7 +268,7 @@ where
     F: Future<Output = Result<T, Failure>>,
 {
     if urls.is_empty() {
-        return Err(Failure::new(None, "it has no URL"));
+        return Err(Failure::new(None, "the member has no URL"));
     }
     let attempts: Vec<_> = urls
         .iter()
@@ -301,7 +301,7 @@ fn check_id(url: &str, reading: &Reading, id: &str) -> Result<(), Failure> {
         true => Ok(()),
         false => Err(Failure::new(
             None,
-            format!("another member answers at {url}"),
+            format!("a different member responds at {url}"),
         )),
     }
 }

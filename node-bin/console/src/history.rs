@@ -258,11 +258,11 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
 impl Report {
     /// Parses another member's report, bounds its size, and makes its strings [printable].
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
-        let malformed = |error| format!("its reading is malformed: {error}");
+        let malformed = |error| format!("the member's console data is malformed: {error}");
         let mut report: Report = serde_json::from_slice(json).map_err(malformed)?;
         if report.format != FORMAT {
             return Err(format!(
-                "its reading has the unknown format {}",
+                "the member's console data has the unknown format {}",
                 report.format
             ));
         }

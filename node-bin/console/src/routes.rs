@@ -71,7 +71,7 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
         if is_from_other_site(&request) {
             return error(
                 StatusCode::FORBIDDEN,
-                "only the page /console of this member may read its data",
+                "this data is available only to this member's /console page",
             );
         }
         let (head, _) = request.into_parts();

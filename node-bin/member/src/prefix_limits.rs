@@ -50,7 +50,8 @@ impl PrefixLimits {
             tracing::warn!(
                 prefix,
                 limit_bytes = bytes_max,
-                "limiting a prefix; the limit does not hold for writes through members of Go, or those without the flag"
+                "enforcing a prefix quota; it does not apply to writes through upstream etcd members or members \
+                 without --quota-prefix"
             );
             chores::show_prefix_limit(recorder, prefix, *bytes_max);
             let (gauge, refusals) = chores::of_prefix(recorder, prefix);

@@ -170,7 +170,7 @@ impl KvStateMachine {
 
     fn follow_up(&self, followup: Followup) {
         if self.followups.try_send(followup).is_err() {
-            tracing::warn!("the queue of follow-ups is full; dropped one");
+            tracing::warn!("dropped a background task triggered by an applied entry, because the task queue is full");
         }
     }
 
@@ -288,7 +288,7 @@ impl StateMachine for KvStateMachine {
             // Other members may have handled this entry differently. etcd also stops here.
             Err(error @ MembershipError::Malformed(_)) => stop_applying(error),
             Err(error) => {
-                tracing::warn!(%error, index = entry.index, "refused a configuration change")
+                tracing::warn!(%error, index = entry.index, "rejected a membership change")
             }
         }
         self.observe(entry, is_repeated);
@@ -325,7 +325,7 @@ impl StateMachine for KvStateMachine {
         let image = self
             .store
             .image()
-            .map_err(|error| SnapshotError::new("taking an image of the store", error))?;
+            .map_err(|error| SnapshotError::new("taking a snapshot of the database", error))?;
         Ok((image.snapshot().clone(), image))
     }
 

@@ -41,29 +41,29 @@ const MISSING: [(&str, &str, Unsupported); 6] = [
     (
         "max-send-bytes",
         "1572864",
-        Ignored("the members limit the size of requests"),
+        Ignored("the request size limit is enforced by the members"),
     ),
     (
         "permit-without-stream",
         "false",
-        Ignored("a member is pinged only during calls"),
+        Ignored("keepalive pings are sent only while a request is in progress"),
     ),
     (
         "enable-pprof",
         "false",
-        Ignored("the proxy has no profiles"),
+        Ignored("the proxy does not support profiling"),
     ),
     (
         "experimental-enable-grpc-logging",
         "false",
-        Ignored("the proxy logs no calls"),
+        Ignored("the proxy does not log requests"),
     ),
     (
         "experimental-leasing-prefix",
         "",
         Refused(
-            "writes through this proxy would not revoke what other proxies have cached, so those would serve stale reads; \
-             remove the flag from all proxies of the cluster first",
+            "writes through this proxy would not invalidate what other proxies have cached, so those would serve \
+             stale reads; remove the flag from all proxies of the cluster first",
         ),
     ),
     (
@@ -101,8 +101,8 @@ impl MemberFlags {
         let is_authority =
             |(name, file): &(_, String)| *name == "trusted-ca-file" && !file.is_empty();
         if self.shared.iter().any(is_authority) && !self.has_certificate() {
-            let text = "--trusted-ca-file would keep nobody out without a certificate for the proxy; add --cert-file \
-                        and --key-file. It is --cacert that verifies the members";
+            let text = "--trusted-ca-file cannot be enforced, because the proxy has no server certificate; add \
+                --cert-file and --key-file (to verify the members instead, use --cacert)";
             return refuse(text.into());
         }
         let shared = (self.shared.iter()).map(|(name, value)| format!("--{name}={value}"));

@@ -57,7 +57,7 @@ impl Gateway {
     pub async fn serve(self) -> Result<(), ProxyError> {
         if (self.trusted_ca_file.as_ref()).is_some_and(|file| !file.is_empty()) {
             let reason =
-                "TLS goes through the gateway; only members and clients verify certificates";
+                "the gateway passes TLS through without verifying certificates";
             ignore("trusted-ca-file", reason);
         }
         let mut members = Vec::new();

@@ -147,7 +147,7 @@ impl GrpcProxy {
         if (1..REQUEST_BYTES_MIN).contains(&self.max_recv_bytes) {
             ignore(
                 "max-recv-bytes",
-                "the proxy always takes requests of 32 MiB",
+                "the proxy always accepts requests of up to 32 MiB",
             );
         }
         if self.resolver_ttl != 0 && self.resolver_prefix.is_empty() {

@@ -35,8 +35,7 @@ pub enum StartError {
     Store(#[from] kvstore::OpenError),
     /// The log starts from a snapshot, but the database that holds the snapshot's state is missing.
     #[error(
-        "database file ({}) of the backend is missing; put it back, or remove this member from the cluster and add it \
-         again", .0.display()
+        "database file ({}) of the backend is missing", .0.display()
     )]
     DatabaseMissing(PathBuf),
     /// The store of an earlier release cannot be converted.
@@ -59,8 +58,8 @@ pub enum StartError {
     Node(#[from] raft_node::StartError),
     /// The database exists, but its WAL is missing.
     #[error(
-        "the database contains all entries up to index {index}, but there is no log in {}; if it is elsewhere, set \
-         --wal-dir",
+        "the database has applied entries up to index {index}, but there is no WAL in {}; if the WAL is stored \
+         elsewhere, set --wal-dir",
         wal_dir.display()
     )]
     LogLost {

@@ -149,7 +149,7 @@ pub(super) fn services(
     in_flight.patience = config.request_timeout();
     tracing::info!(
         max_in_flight_bytes = in_flight.bytes,
-        "limiting the memory of requests and answers"
+        "limiting the memory for in-flight requests and responses"
     );
     Services::budgeted(
         member.clone(),

@@ -29,6 +29,6 @@ pub(super) async fn fitted(
     }
     let mut config = Config::clone(&config);
     config.server_version = config.highest_version();
-    tracing::info!(server_version = %config.server_version, "announcing the version of the cluster");
+    tracing::info!(server_version = %config.server_version, "reporting the cluster version as this member's server version");
     Arc::new(config)
 }

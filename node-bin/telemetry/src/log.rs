@@ -44,7 +44,7 @@ pub enum InitError {
         source: io::Error,
     },
     /// Logging is already initialised in this process.
-    #[error("the log of this process is already set up")]
+    #[error("logging is already initialized in this process")]
     Twice,
 }
 
@@ -63,7 +63,7 @@ pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
         QueuedError::Init(error) => error,
         // Report this as `Open`, because adding a variant to `InitError` would be a breaking change.
         QueuedError::Thread(source) => InitError::Open {
-            path: "the thread of the log".into(),
+            path: "the logging thread".into(),
             source,
         },
     })
@@ -78,7 +78,7 @@ pub enum QueuedError {
     #[error(transparent)]
     Init(#[from] InitError),
     /// An output's writer thread could not be spawned.
-    #[error("cannot start a thread for the log: {0}")]
+    #[error("cannot start the logging thread: {0}")]
     Thread(#[source] io::Error),
 }
 

@@ -27,7 +27,7 @@ fn a_sole_member_whose_directory_is_deleted_saves_its_data_and_founds_no_new_clu
     let root = tempfile::tempdir().unwrap();
     let (data, restored) = (root.path().join("m"), root.path().join("restored"));
     let (revision, reason) = end_after(&data, &[], || fs::remove_dir_all(&data).unwrap());
-    let (_, backup) = reason.split_once("as the backup ").expect(&reason);
+    let (_, backup) = reason.split_once("to the snapshot file ").expect(&reason);
     assert!(refusal(command("m", &data, Ports::free())).contains(backup));
 
     let to = restored.to_str().unwrap();
@@ -61,7 +61,7 @@ fn a_member_whose_database_is_replaced_by_a_copy_ends() {
         fs::copy(&database, &copy).unwrap();
         fs::rename(&copy, &database).unwrap();
     });
-    assert!(reason.contains("has saved its data"), "{reason}");
+    assert!(reason.contains("saved its data"), "{reason}");
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
     patiently("refused", || run(ports, "doctor --restart=n9").0 == 2);
     let (status, text) = run(cluster.ports[2], "doctor");
     assert!(
-        status == 1 && text.contains("no member could be asked"),
+        status == 1 && text.contains("cannot query any member"),
         "{text}"
     );
     for tool in ["doctor", "etcdctl doctor"] {
@@ -191,7 +191,7 @@ fn with_auth_and_without_a_majority_it_reads_the_metrics() {
     for user in ["", " --user=root:secret"] {
         expect(ports, &format!("--only=leader,quorum{user}"), 4, |json| {
             let why = json["unlisted"].as_str().unwrap_or_default();
-            findings(json) == json!([["leader", null]]) && why.contains("login needs a leader")
+            findings(json) == json!([["leader", null]]) && why.contains("authentication needs a leader")
         });
     }
     expect(ports, "--restart=n0", 1, |json| json["answer"] == "unknown");

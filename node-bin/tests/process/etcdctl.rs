@@ -249,7 +249,7 @@ fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
     let mut holder = Background::start(tool.stderr(Stdio::null())).unwrap();
     let key = holder.line_within(DEADLINE).unwrap();
     let late = error_of(&words(&["lock", "--timeout=1s", "job", "true"]));
-    assert_eq!(late, "the lock was not free within --timeout=1s");
+    assert_eq!(late, "could not acquire the lock within --timeout=1s");
     let keys = output_of(&words(&[
         "get",
         "--stream",

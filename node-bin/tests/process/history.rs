@@ -129,7 +129,7 @@ fn a_log_that_ends_before_the_database_is_not_repaired() {
     split.is_refused("but the database has applied index");
     fs::remove_dir_all(split.path("wal")).unwrap();
     fs::create_dir(split.path("wal")).unwrap();
-    split.is_refused("there is no log");
+    split.is_refused("there is no WAL");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn an_old_log_with_snapshots_is_not_applied_to_a_restored_database() {
     let split = Split::used(&[]);
     take_snapshots(split.start(&OFTEN), &split.path("data"));
     split.restore("new");
-    split.is_refused("before the log's snapshot");
+    split.is_refused("before the WAL's snapshot");
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn the_log_of_another_cluster_is_refused() {
     put_keys(&other.start(&[]), 0..5);
     fs::remove_dir_all(split.path("wal")).unwrap();
     fs::rename(other.path("wal"), split.path("wal")).unwrap();
-    split.is_refused("knows no member of the log's cluster");
+    split.is_refused("contains none of that cluster's members");
 }
 
 const OFTEN: [&str; 2] = ["--snapshot-count=5", "--backend-batch-interval=1ms"];

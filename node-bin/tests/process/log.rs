@@ -187,7 +187,7 @@ fn questionable_settings_get_the_warnings_of_etcd() {
     let logged = problems(&MemberProcess::spawn(command, ports).until(SERVING));
     for start in [
         "warn: it isn't recommended to use default name, please set a value for --name. Note that",
-        "warn: the member has the default name",
+        "warn: this member has the default name",
         "warn: quota exceeds the maximum value",
         "warn: exceeded recommended request limit",
         "warn: Detected that checkpointing is enabled without persistence.",

@@ -213,9 +213,9 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
         (
             "grpc-proxy",
             "--insecure-transport=false",
-            "would not protect",
+            "does not secure",
         ),
-        ("gateway", "--cacert=ca.pem", "would not protect"),
+        ("gateway", "--cacert=ca.pem", "does not secure"),
         (
             "grpc-proxy",
             "--cert-file=nosuch.pem",

@@ -97,7 +97,7 @@ fn whole_up_to(source: &Files, model: &Model, case: &str) -> Option<i64> {
         model.beside.contains(&beside) && revision <= model.committed,
         "{case}: {report}"
     );
-    let claim = format!("The data is whole up to revision {revision},");
+    let claim = format!("intact up to revision {revision},");
     assert!(report.contains(&claim), "{case}: {report}");
     assert!(
         model.history.get(revision as usize) == Some(&keys),
@@ -238,7 +238,7 @@ fn salvage_finds_the_leaves_of_lost_branches_and_lists_what_is_missing() {
         assert!(output.is_none() && report.contains("--salvage"), "{report}");
         let (report, output) = repair(&files, &["--salvage"]);
         assert!(
-            report.contains(words) && report.contains("NOT whole"),
+            report.contains(words) && report.contains("NOT verified"),
             "{report}"
         );
         // Deleted keys may be back, and then a transaction of the log leaves them as they are.
@@ -260,7 +260,7 @@ fn a_lost_last_page_of_a_long_value_is_not_taken_for_data() {
     let of_go = doubts::unchecked(&sound, |_| {});
     for (files, words) in [
         (&sound, "its checksum is missing"),
-        (&of_go, "perhaps changed: revisions"),
+        (&of_go, "possibly corrupt: revisions"),
     ] {
         let (report, output) = repair(&with_zeros(files, last_pages.clone()), &[]);
         assert!(output.is_none() && report.contains(words), "{report}");
@@ -286,7 +286,7 @@ fn the_log_shows_a_changed_value_in_pages_without_checksums() {
         }
     }
     let (report, output) = repair(&files, &[]);
-    assert!(report.contains("are not the result of entry"), "{report}");
+    assert!(report.contains("do not match WAL entry"), "{report}");
     assert!(
         output.unwrap().1 == *model.history.last().unwrap(),
         "{report}"
@@ -313,14 +313,14 @@ fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     assert!(fatal["help"].as_str().unwrap().contains("etcdutl repair"));
 
     let inside = path("data/saved.db");
-    assert!(error_of(&with(&inside)).starts_with("--output is within"));
+    assert!(error_of(&with(&inside)).starts_with("--output must be outside"));
     let report = output_of(&with(&saved));
     assert!(
-        report.contains("whole up to revision 21, with 20 key(s)"),
+        report.contains("intact up to revision 21, with 20 key(s)"),
         "{report}"
     );
     assert!(report.contains("\"m\" at http://127.0.0.1:"), "{report}");
-    assert!(error_of(&with(&saved)).ends_with("exists; name a new file"));
+    assert!(error_of(&with(&saved)).ends_with("exists; choose a different --output"));
     let restore = report.lines().last().unwrap().replace("NEW_DIR", &new);
     output_of(&restore.split_whitespace().collect::<Vec<_>>());
     let member = MemberProcess::serving(command("m", new.as_ref(), ports), ports);

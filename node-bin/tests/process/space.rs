@@ -82,7 +82,7 @@ fn only_kubernetes_loses_history_by_default() {
         let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
         if key == "other" {
             let line =
-                "history fills the quota, and nobody compacts it; set --auto-compaction-retention";
+                "key history fills the quota and is not being compacted; set --auto-compaction-retention";
             // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
             member.until(line);
             member.until(line);
@@ -112,7 +112,7 @@ fn kubernetes_loses_no_history_that_the_retention_keeps() {
         fill(&member, |_| "key".into());
         // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
         for _ in 0..2 {
-            member.until("history fills the quota, and is too young to be compacted");
+            member.until("key history fills the quota, but is too recent to be compacted automatically");
         }
         assert!(has_revision(&member, 2), "{retention:?}");
     }
@@ -199,7 +199,7 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
         let raise = request::alarm(AlarmAction::Activate, member_id, alarm);
         member.call(raise).unwrap();
     }
-    member.until("a space alarm stays while the alarm CORRUPT is on");
+    member.until("not clearing the NOSPACE alarm while a CORRUPT alarm is active");
     assert_eq!(alarmed(&member).len(), 2);
 }
 
@@ -215,7 +215,7 @@ fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
     }
     // It comes long after the time at which an own alarm would end.
     member.until(
-        "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl alarm disarm`",
+        "another member's NOSPACE alarm is still active; if that member runs upstream etcd, run `etcdctl defrag` on it, then `etcdctl alarm disarm`",
     );
     assert_eq!(alarmed(&member).len(), 2);
     member.call(MemberRemoveRequest { id }).unwrap();

@@ -118,7 +118,7 @@ fn peers_with_the_wrong_scheme_are_logged() {
         assert_eq!(line["cause"], "scheme_mismatch", "{line}");
         let error = line["error"].as_str().unwrap();
         assert!(
-            error.contains(&format!("its URL of this member says {text},")),
+            error.contains(&format!("the peer connected with {text},")),
             "{error}"
         );
         assert_eq!(

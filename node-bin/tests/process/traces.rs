@@ -238,7 +238,7 @@ fn a_collector_that_is_missing_stops_neither_calls_nor_the_end() {
     };
     let mut member = member(&nobody, &data, 1_000_000);
     member.put("key", "value").unwrap();
-    member.until("traces cannot be sent");
+    member.until("failed to export traces");
     member.put("key", "value").unwrap();
     assert!(member.terminate().success());
 }

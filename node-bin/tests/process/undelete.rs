@@ -190,7 +190,7 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
     shell
         .args(["-c", commands[0]])
         .env("ETCDCTL_PASSWORD", "secret");
-    assert_fails(&shell.output().unwrap(), "all other keys of their leases");
+    assert_fails(&shell.output().unwrap(), "all other keys attached to their leases");
     let refused = run(&member, "--prefix b --user alice:secret");
     assert_fails(&refused, "permission denied");
     let refused = run(&member, "--kubernetes-namespace shop --user alice:secret");
@@ -379,7 +379,7 @@ fn a_file_must_be_whole_and_its_leases_must_be_the_clusters() {
     );
     assert_fails(
         &run(&member, &format!("{line} --rev 9")),
-        "only the revisions 1 to 3",
+        "covers revisions 1 to 3",
     );
     let mut bytes = fs::read(&file).unwrap();
     let value = bytes.windows(OLD.len()).position(|it| it == OLD.as_bytes());

@@ -130,7 +130,7 @@ fn a_follower_with_a_full_disk_sends_its_clients_away_and_comes_back() {
     full.read(true).unwrap();
     assert_eq!(full.probes(), [false; 3]);
     assert_eq!(full.status().errors, [NO_SPACE]);
-    full.until("this member cannot follow the cluster; it sends clients away");
+    full.until("this member cannot keep up with the cluster; rejecting client requests");
 
     fs::remove_file(full.fill(&cluster.path(2))).unwrap();
     eventually("well", || full.probes() == [true; 3]);
@@ -201,7 +201,7 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
 
     let mut last = cluster.spawn(2);
     let log = last
-        .until("this member is not ready; answering only status, backups and serializable reads");
+        .until("this member is not ready; serving only status requests, snapshots and serializable reads");
     assert!(
         log.iter()
             .all(|line| line["msg"] != "ready to serve client requests")

@@ -43,7 +43,7 @@ pub(crate) enum ClientError {
     #[error("cannot read the password: {0}")]
     Prompt(io::Error),
     /// The command timed out.
-    #[error("not finished within --command-timeout={}", duration::format(*.0))]
+    #[error("the command did not finish within --command-timeout={}", duration::format(*.0))]
     Timeout(Duration),
     /// The member stopped sending data.
     #[error("the member has sent nothing for {0:?}")]
@@ -306,7 +306,7 @@ impl Connection {
         let (user, secret) = (text(&self.user), text(&self.password));
         if user.is_empty() || self.token().is_some() {
             if !user.is_empty() {
-                warn::no_effect("user", "--auth-jwt-token takes its place");
+                warn::no_effect("user", "--auth-jwt-token takes precedence");
             } else if !secret.is_empty() {
                 warn::no_effect("password", "it needs --user");
             }

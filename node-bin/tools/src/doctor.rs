@@ -150,7 +150,7 @@ fn sample(given: &str) -> Result<Duration, String> {
     let usable = Duration::from_secs(1)..=Duration::from_secs(3600);
     Some(sample)
         .filter(|sample| usable.contains(sample))
-        .ok_or_else(|| "it must be from 1s to 1h".into())
+        .ok_or_else(|| "must be between 1s and 1h".into())
 }
 
 impl Doctor {

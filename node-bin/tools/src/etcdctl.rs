@@ -277,7 +277,7 @@ impl Context {
             }
             Format::Fields => message::fields(path, &bytes(), self.is_hex).map(Into::into),
         };
-        print(output.ok_or_else(|| Failure::new(1, "the answer cannot be decoded"))?)
+        print(output.ok_or_else(|| Failure::new(1, "cannot decode the server's response"))?)
     }
 }
 

@@ -97,7 +97,7 @@ enum ToolError {
     )]
     NoBase,
     /// Standard output is closed or full.
-    #[error("cannot print: {0}")]
+    #[error("cannot write the output: {0}")]
     Print(io::Error),
     /// A request to a member failed.
     #[error(transparent)]

@@ -39,13 +39,14 @@ use super::{path, progress};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepairError {
     /// The directory contains no member files.
-    #[error("{} has neither a database nor a log; --data-dir is the directory that contains `member`", .0.display())]
+    #[error("{} contains neither a database nor a WAL; set --data-dir to the directory that contains `member`", .0.display())]
     NoMember(PathBuf),
     /// A running member is using the directory.
     #[error("{} is in use; stop the member first", .0.display())]
     Running(PathBuf),
     /// `--wal-dir` contains the WAL of another cluster.
-    #[error("the database knows no member of the log in {}; correct --wal-dir. To use this log alone, give an empty --data-dir", .0.display())]
+    #[error("the WAL in {} belongs to a different cluster than the database; correct --wal-dir (to recover from this \
+        WAL alone, pass an empty directory as --data-dir)", .0.display())]
     OtherLog(PathBuf),
     /// A file cannot be opened, or the output directory cannot be found.
     #[error("cannot open {}: {source}", path.display())]
@@ -59,19 +60,19 @@ pub(crate) enum RepairError {
     #[error(transparent)]
     Log(#[from] WalError),
     /// The output would overwrite an existing file.
-    #[error("{} exists; name a new file", .0.display())]
+    #[error("{} already exists; choose a different --output", .0.display())]
     Exists(PathBuf),
     /// The output would be inside the member's directories.
-    #[error("--output is within {}, which must stay as it is; name another place", .0.display())]
+    #[error("--output must be outside {}, because repair never modifies the member's directories", .0.display())]
     Within(PathBuf),
     /// Only incomplete or unverified data can be recovered.
-    #[error("no state can be proved whole; --salvage takes what can be read")]
+    #[error("cannot recover a verified copy of the data; add --salvage to accept data that may be incomplete")]
     NotWhole,
     /// Not even individual records can be recovered.
     #[error("no data can be read; restore a backup")]
     Nothing,
     /// The WAL cannot be replayed onto the recovered database.
-    #[error("cannot build the state: {0}")]
+    #[error("cannot rebuild the database: {0}")]
     Build(#[from] OpenError),
     /// Standard output is closed or full. The snapshot file is still written.
     #[error("cannot print the report: {0}")]

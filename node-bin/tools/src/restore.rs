@@ -183,7 +183,7 @@ pub fn restore_for_server(
         let _ = fs::remove_dir_all(target.unfinished().join("snap"));
         match error {
             RestoreError::Unsigned(_) => {
-                "it has no checksum, so it is truncated or was not made by `etcdctl snapshot save`"
+                "the file has no checksum; create it with `etcdctl snapshot save`"
                     .into()
             }
             error => error.into(),

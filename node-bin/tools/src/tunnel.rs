@@ -64,7 +64,7 @@ impl Tunnel {
             let answer = sender.send_request(request.body(String::new())?).await?;
             match answer.status() {
                 StatusCode::OK => Ok(upgrade::on(answer).await?),
-                status => Err(format!("it answers {status}").into()),
+                status => Err(format!("the proxy responded with {status}").into()),
             }
         };
         let connection = async { connection.with_upgrades().await.map_err(Cause::from) };
@@ -87,7 +87,7 @@ impl Connector for Tunnel {
             self.open(url, user_timeout).await.map_err(|error| {
                 let way_out = format!("to connect directly, add {} to NO_PROXY", url.host());
                 io::Error::other(format!(
-                    "the proxy of HTTPS_PROXY fails: {error}; {way_out}"
+                    "cannot connect through the proxy in HTTPS_PROXY: {error}; {way_out}"
                 ))
             })
         })

@@ -81,8 +81,8 @@ pub(crate) fn check_proxy(matches: &ArgMatches) -> Result<(), String> {
     for name in given(matches) {
         if !HARMLESS.contains(&name) {
             return Err(format!(
-                "--{name} is an option of etcdctl, and would not protect the connections of this proxy; remove it. \
-                 Clients bring their own credentials, and only grpc-proxy has TLS, with --cacert or https endpoints"
+                "--{name} is an etcdctl option and does not secure this proxy's connections; remove it. Clients send \
+                 their own credentials, and only grpc-proxy supports TLS, with --cacert or https endpoints"
             ));
         }
         let reason = "this proxy does not use it";

@@ -90,7 +90,8 @@ fn sorted(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
         // An option has consumed the subcommand as its value, as in `auth --user $EMPTY enable`.
         (true, []) if options.iter().any(is_command) => {
             let text = format!(
-                "{} needs a command, but an option has taken it as its value\n",
+                "{} needs a subcommand, but it was consumed as an option's value; check for an option whose value is \
+                 missing\n",
                 command.get_name()
             );
             return Err(clap::Error::raw(ErrorKind::MissingSubcommand, text));

@@ -88,7 +88,7 @@ pub(crate) async fn place(
         (Origin::Join(urls), Some(cluster)) => boot.restart(cluster, urls).await,
         (Origin::Restart, Some(cluster)) => boot.restart(cluster, &[]).await,
         (Origin::Restart, None) => Err(StartError::Settings(format!(
-            "{} has no log; a first start needs `bootstrap` or `join`",
+            "{} contains no Raft log; call `bootstrap` or `join` for a member's first start",
             settings.dir.display()
         ))),
     }
@@ -98,8 +98,8 @@ pub(crate) async fn place(
 /// log.
 pub(crate) fn not_continued(settings: &Settings) -> StartError {
     StartError::Mismatch(format!(
-        "{} has the log of another cluster than the settings found; to go on with it, use the settings of its first start; to \
-         found a new one, use an empty directory and a new `cluster_name`",
+        "{} belongs to a different cluster than the one that these settings bootstrap; use the settings of its first \
+         start (a new cluster needs an empty directory and a new `cluster_name`)",
         settings.dir.display()
     ))
 }
@@ -109,8 +109,9 @@ pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Resu
     let replaces = |report: &&Report| report.membership.beginning.replaced.contains(&cluster.0);
     match reports.iter().find(replaces) {
         Some(other) => Err(StartError::Replaced(format!(
-            "this member's cluster had lost its majority, and member {} has recovered it as a new one; add a learner there, \
-             and let it join with another directory; keep this one, which may have commands that the new cluster lacks",
+            "this member's cluster lost its quorum, and member {} has recovered it as a new cluster; join that \
+             cluster as a learner with a new directory, and keep this directory, which may hold commands that the \
+             new cluster is missing",
             other.id
         ))),
         None => Ok(()),
@@ -125,15 +126,17 @@ pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<
             continue;
         } else if own.fingerprint != other.fingerprint {
             return Err(StartError::Mismatch(format!(
-                "the first state of this member differs from that of member {}; give all first members the same state or backup, \
-                 or found the cluster with one member and add learners; begin with empty directories, and for an `OnDisk` state with \
-                 `adopt_state` and a new `cluster_name`; if equal states have different snapshots, implement `state_hash`",
+                "this member's initial state differs from that of member {}; bootstrap again with empty directories \
+                 and the same state or backup on all initial members. An `OnDisk` state also needs `adopt_state` \
+                 and a new `cluster_name`. If equal states can produce different snapshots, implement \
+                 `state_hash`",
                 report.id
             )));
         } else if own.checksum != other.checksum {
             tracing::warn!(
                 remote_peer_id = %MemberId(report.id),
-                "the first snapshots of two members have their bytes in another order; implement `state_hash` to be sure that the states are equal"
+                "the initial snapshots of two members contain the same bytes in a different order; implement \
+                 `state_hash` to verify that the states are equal"
             );
         }
     }
@@ -234,8 +237,9 @@ pub(crate) fn compare(
         .find(|report| report.history != past.history)
     {
         Some(other) => Err(StartError::Mismatch(format!(
-            "{} and the directory of member {} are of two clusters that were founded with the same settings; stop the \
-             members of the wrong one, remove them from the right one, and add learners with new ids and empty directories",
+            "{} and the directory of member {} belong to two different clusters that were bootstrapped with the same \
+             settings; stop the members of the unwanted cluster, and replace them with learners that have new IDs \
+             and empty directories",
             settings.dir.display(),
             other.id
         ))),
@@ -270,7 +274,7 @@ pub(crate) async fn ask_on<S: Application>(
     urls.sort_unstable();
     urls.dedup();
     if past.is_blank {
-        tracing::info!(local_member_id = %settings.id, "waiting for an answer of another member");
+        tracing::info!(local_member_id = %settings.id, "waiting for another member to respond before starting with an empty log");
     }
     loop {
         let (mut reports, _) = boot.ask(&urls).await;
@@ -296,7 +300,7 @@ fn check_new(settings: &Settings, report: &Report) -> Result<(), StartError> {
         || members.member(*id).is_some_and(|member| member.has_started)
     {
         return Err(StartError::LostData(format!(
-            "member {} has lost data: it has run in this cluster, but {} does not have its log",
+            "member {} has lost data: it has run in this cluster before, but {} does not contain its Raft log",
             id.0,
             dir.display()
         )));
@@ -315,15 +319,16 @@ impl Boot<'_> {
         let (id, cluster) = (self.settings.id, self.cluster_of(members));
         if !members.contains(&(id, self.url.into())) {
             return Err(StartError::Settings(format!(
-                "`bootstrap` does not list member {} at {}; a later member uses `join`, and `bind` sets another address \
-                 to listen on",
+                "`bootstrap` does not list member {} at {}; use `join` for a member that is added later, or `bind` to \
+                 listen on a different address",
                 id.0, self.url
             )));
         }
         let (reports, _) = self.ask(&self.others(members)).await;
         check_not_replaced(cluster, &reports)?;
         let advice =
-            "give all first members the same list and name, and let a later member use `join`";
+            "give all initial members the same member list and cluster name, and use `join` for members that are \
+             added later";
         let reports = of_cluster(reports, cluster, advice)?;
         for report in &reports {
             check_new(self.settings, report)?;
@@ -359,7 +364,7 @@ impl Boot<'_> {
                 }
                 Some((url, _)) => {
                     let text = format!(
-                        "the cluster has member {} at {url}, but it listens at {}",
+                        "the cluster lists member {} at {url}, but it listens at {}",
                         id.0, self.url
                     );
                     return Err(StartError::Settings(text));
@@ -426,7 +431,7 @@ impl Boot<'_> {
             }
         }
         if others.is_empty() {
-            errors.push("`join` has no URL of another member".into());
+            errors.push("`join` needs the URL of at least one other member".into());
         }
         (reports, errors)
     }
@@ -443,7 +448,7 @@ fn of_cluster(
         .last();
     match stranger {
         Some(other) if reports.is_empty() => Err(StartError::Mismatch(format!(
-            "this member is of cluster {cluster}, but member {} runs in cluster {:x}; {advice}",
+            "this member belongs to cluster {cluster}, but member {} belongs to cluster {:x}; {advice}",
             other.id, other.cluster
         ))),
         _ => Ok(reports),

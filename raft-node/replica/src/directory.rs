@@ -59,7 +59,8 @@ pub(crate) fn open(
 
 pub(crate) fn no_log(settings: &Settings) -> StartError {
     StartError::Damaged(format!(
-        "member {} has a saved state, but no log in {} (to found a new cluster with an `OnDisk` state, see `adopt_state`)",
+        "member {} has a saved state, but no Raft log in {} (to bootstrap a new cluster with an `OnDisk` state, see \
+         `adopt_state`)",
         settings.id.0,
         settings.dir.display()
     ))
@@ -105,17 +106,17 @@ pub(crate) fn without_advice(error: impl ToString) -> String {
 pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, StartError> {
     let bytes = state
         .stored_bookmark()
-        .map_err(StartError::io("read the bookmark of the state"))?;
+        .map_err(StartError::io("read the state machine's `Bookmark`"))?;
     let bookmark = bytes.map(|bytes| Bookmark::from_bytes(&bytes)).transpose();
     bookmark
-        .map_err(|error| StartError::Damaged(format!("the state's own disk is damaged: {error}")))
+        .map_err(|error| StartError::Damaged(format!("the state machine's storage is corrupt: {error}")))
 }
 
 /// Returns the index of the last command that the application made durable itself, without a commit from the replica.
 pub(crate) fn applied_index<S: Application>(state: &S) -> Result<u64, StartError> {
     state
         .stored_index()
-        .map_err(StartError::io("read the applied index of the state"))
+        .map_err(StartError::io("read the state machine's applied index"))
 }
 
 /// Restores the state from the snapshot that the log starts from, unless the application's storage is already at or
@@ -133,7 +134,7 @@ pub(crate) fn load<S: Application>(
     });
     if bookmark.cluster != cluster {
         return Err(StartError::Mismatch(format!(
-            "the state's own disk is of cluster {:x}, but the log is of cluster {cluster:x}; use the two that belong together",
+            "the state machine's storage belongs to cluster {:x}, but the Raft log belongs to cluster {cluster:x}",
             bookmark.cluster
         )));
     }
@@ -146,7 +147,8 @@ pub(crate) fn load<S: Application>(
     let opened = snapshots.open(snapshot).map_err(|error| {
         let reason = match error.kind() {
             io::ErrorKind::NotFound if S::HAS_DISK => format!(
-                "the state's own disk ends at index {}, but the log begins after index {index}",
+                "the state machine's storage ends at index {}, but the Raft log only has the entries after index \
+                 {index}",
                 bookmark.index
             ),
             _ => format!("the snapshot {} cannot be used: {error}", path.display()),
@@ -184,7 +186,7 @@ impl Tombstone {
 /// Writes a marker file that prevents this member from restarting.
 pub(crate) fn keep_down(settings: &Settings, note: Tombstone, reason: &str) {
     if let Err(error) = marker::write(&*settings.disk, &note.path(settings), reason) {
-        tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to note that a directory is out of date; do not start it again");
+        tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to mark a directory as outdated; do not start a member from it again");
     }
 }
 
@@ -239,11 +241,11 @@ fn check_note(settings: &Settings, note: Tombstone) -> Result<(), StartError> {
         return Ok(());
     };
     let (id, path) = (settings.id.0, path.display());
-    let text = format!("member {id} stays down while {path} exists ({reason})");
+    let text = format!("member {id} will not start while {path} exists ({reason})");
     Err(match note {
         Tombstone::Lost => StartError::LostData(text),
         Tombstone::Replaced => StartError::Replaced(format!(
-            "{text}. Delete that file only if the new cluster is given up for good"
+            "{text}. Delete that file only if you have permanently abandoned the new cluster"
         )),
     })
 }

@@ -54,12 +54,12 @@ pub(crate) fn command<C: Codec>(
     let bytes = data.len() - head;
     if bytes > COMMAND_BYTES_MAX {
         return Err(invalid(format!(
-            "it has {bytes} bytes, and may have {COMMAND_BYTES_MAX}"
+            "its size of {bytes} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
         )));
     }
     #[cfg_attr(not(feature = "serde"), expect(unused_variables))]
     let read = decode_all::<C>(&data[head..])
-        .map_err(|error| invalid(format!("it cannot be read back: {error}")))?;
+        .map_err(|error| invalid(format!("it cannot be decoded after encoding: {error}")))?;
     #[cfg(feature = "serde")]
     {
         crate::fields::require_message_pack::<C>(&data[head..])?;
@@ -111,7 +111,7 @@ pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
                 .find(|mark| data == [*mark as u8]);
             Request::Started(member, history, mark)
         }
-        _ => return Err(invalid(format!("its kind {kind} is unknown"))),
+        _ => return Err(invalid(format!("unknown entry type {kind}"))),
     };
     Ok((id, request))
 }

@@ -7,8 +7,8 @@ use raft_node::{MemberId, Trouble};
 use crate::membership::Refusal;
 
 /// Recovery advice for a member whose directory is unusable.
-pub(crate) const REPLACE: &str = "If the other members have a quorum, remove this member there, add a learner with a new id, and let \
-    it join with an empty directory";
+pub(crate) const REPLACE: &str = "If the data is gone and the other members have a quorum, remove this member and add \
+    a learner with a new ID and an empty directory";
 
 /// An error from a [`Replica`](crate::Replica) request, which also tells whether the request may still take effect.
 ///
@@ -77,7 +77,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.kind)?;
         if self.may_still_apply {
-            f.write_str(" (the request may still apply)")?;
+            f.write_str(" (the request may still be applied)")?;
         }
         self.causes
             .iter()
@@ -117,10 +117,10 @@ pub enum ErrorKind {
     #[error("no leader; a majority of the voters must run and reach each other")]
     NoLeader,
     /// The leader changed while it was handling the request.
-    #[error("the leader was replaced")]
+    #[error("the leader changed")]
     LeaderLost,
     /// There was no response within the [timeout](crate::Builder::timeout).
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Timeout,
     /// The member had too many requests in progress for the entire timeout.
     #[error("too many requests are in progress")]
@@ -138,10 +138,10 @@ pub enum ErrorKind {
     InvalidCommand(String),
     /// The token is older than any that the cluster still remembers. Commands with this token will no longer be
     /// applied.
-    #[error("the token has expired; read the state to learn whether its command was applied")]
+    #[error("the idempotency token has expired; read the state to find out whether its command was applied")]
     TokenExpired,
     /// The command with this token was applied exactly once, but its output was not retained or cannot be decoded.
-    #[error("the command with this token was applied, but its output is lost")]
+    #[error("the command with this token was applied, but its output is no longer available")]
     OutputLost,
     /// The membership change is invalid or unsafe.
     #[error(transparent)]
@@ -150,7 +150,7 @@ pub enum ErrorKind {
     #[error("cannot save the backup {0}")]
     Backup(String),
     /// Only the leader can transfer leadership.
-    #[error("this member does not lead; ask the leader")]
+    #[error("this member is not the leader; send the request to the leader")]
     NotLeader,
 }
 
@@ -199,20 +199,20 @@ pub enum StartError {
     Replaced(String),
     /// The directory is empty, or older than the cluster expects. The member has lost votes and commands that it had
     /// stored, so starting it could make the cluster lose data.
-    #[error("{0}. If its volume is only not mounted, mount it. {REPLACE}")]
+    #[error("{0}. Check that the correct volume is mounted. {REPLACE}")]
     LostData(String),
     /// A file is corrupt or missing, or the application's storage is inconsistent with the log.
-    #[error("{0}. Put the right files back. {REPLACE}")]
+    #[error("{0}. Check that the member's files were not moved or replaced. {REPLACE}")]
     Damaged(String),
     /// No member of the cluster being joined responded in time.
     #[error("cannot reach the cluster to join: {0}")]
     Unreachable(String),
     /// This member has not been added to the cluster that it is trying to join.
-    #[error("the cluster has no member {}; call `add_learner` at one of its members first", .0.0)]
+    #[error("the cluster has no member {}; call `add_learner` on one of its members first", .0.0)]
     NotAdded(MemberId),
     /// This member was removed from the cluster.
     #[error(
-        "this member was removed from the cluster; to come back, add a learner with a new id and an empty directory"
+        "this member was removed from the cluster; to rejoin, add a learner with a new ID and an empty directory"
     )]
     Removed,
     /// The log cannot be read or written, or the application cannot read its snapshot or a command.

@@ -28,7 +28,7 @@ pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
         |mut rest: &[u8]| rmpv::decode::read_value_ref(&mut rest).is_ok() && rest.is_empty();
     if C::CHECKS_FIELDS && !C::IS_SERDE && !is_one_value(bytes) {
         return Err(invalid(
-            "its `Codec` sets `CHECKS_FIELDS`, but has not written one value of MessagePack",
+            "the command's `Codec` sets `CHECKS_FIELDS`, but did not encode exactly one MessagePack value",
         ));
     }
     Ok(())
@@ -59,7 +59,8 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io:
     match unknown(bytes, read, dropped)? {
         None => Ok(()),
         Some(path) => Err(invalid(format!(
-            "this program does not know its field {path:?} (only if you have removed that field, name it in `dropped_fields`)"
+            "the field {path:?} is unknown to this version of the application (if you removed the field on purpose, \
+             list it in `dropped_fields`)"
         ))),
     }
 }

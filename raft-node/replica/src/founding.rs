@@ -100,7 +100,7 @@ impl<S: Application> InitialState<S> {
             mut bookmark,
             is_resumed,
         } = self;
-        let unsaved = || StartError::io("save the first state");
+        let unsaved = || StartError::io("save the initial state");
         log.repair()
             .map_err(|error| directory::refused(settings, error))?;
         if !is_resumed {
@@ -142,7 +142,7 @@ fn founded(
 fn check_name(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
     match old.cluster == new.0 || old.membership.beginning.replaced.contains(&new.0) {
         true => Err(StartError::Settings(
-            "the state is of a cluster with this name and these members; choose a new `cluster_name`".into(),
+            "the state comes from a cluster with the same name and members; choose a new `cluster_name`".into(),
         )),
         false => Ok(()),
     }
@@ -162,7 +162,8 @@ fn restore<S: Application>(
     let is_newer = directory::applied_index(&*state)? > backup.bookmark.index;
     if is_newer || stored.is_some_and(|stored| place(&stored) != place(&backup.bookmark)) {
         return Err(StartError::Mismatch(format!(
-            "the state's own disk has other data than {}; move it aside and open an empty one, or keep it with `adopt_state`",
+            "the state machine's storage already holds data that differs from {}; move it aside to restore into empty \
+             storage, or keep it with `adopt_state`",
             path.display()
         )));
     }

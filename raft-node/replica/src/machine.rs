@@ -239,7 +239,7 @@ impl<S: Application> StateMachine for Machine<S> {
     fn conf_change(&mut self, entry: &Entry, raw: &ConfChange) -> ConfChangeVerdict<Answer<S>> {
         let Some((change, version)) = Change::decode(raw) else {
             give_up(format!(
-                "entry {} is not the change of a replica",
+                "entry {} is not a valid replica membership change",
                 entry.index
             ));
         };
@@ -272,7 +272,7 @@ impl<S: Application> StateMachine for Machine<S> {
             Change::Remove => "removed member",
             Change::Move(url) => {
                 self.move_peer(id, url);
-                "moved member"
+                "updated a member's URL"
             }
         };
         tracing::info!(local_member_id = %self.shared.id, member_id = %id, "{event}");

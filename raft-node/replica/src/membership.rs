@@ -50,13 +50,13 @@ pub enum Refusal {
     #[error("the cluster has no member {}", .0.0)]
     Unknown(MemberId),
     /// The ID is 0, or belongs to a current or removed member.
-    #[error("the id {} is not free; choose one that this cluster has never had, and not 0", .0.0)]
+    #[error("member ID {} is not available; choose a nonzero ID that this cluster has never used", .0.0)]
     IdTaken(MemberId),
     /// The URL is malformed, uses a different scheme than the other members, or belongs to another member.
     #[error("{0}")]
     Url(String),
     /// The cluster already has the maximum of 64 members.
-    #[error("a cluster has at most {MEMBERS_MAX} members")]
+    #[error("a cluster can have at most {MEMBERS_MAX} members")]
     TooMany,
     /// The member is the only voter.
     #[error("the last voter cannot be removed")]
@@ -70,7 +70,8 @@ pub enum Refusal {
     /// After the change, the healthy voters would not form a majority. Lists the voters that are unresponsive or
     /// unhealthy.
     #[error(
-        "the change would leave no majority, because the voters {:?} do not answer or are unwell; start, repair or remove them first",
+        "the change would lose the quorum, because voters {:?} are unreachable or unhealthy; start, repair or remove \
+         them first",
         Vec::from_iter(.0.iter().map(|id| id.0))
     )]
     NoMajority(Vec<MemberId>),
@@ -281,7 +282,7 @@ impl Membership {
     fn check_free(&self, url: &str) -> Result<(), Refusal> {
         match self.members().find(|member| member.url == url) {
             Some(owner) => Err(Refusal::Url(format!(
-                "{url} is the URL of member {}",
+                "{url} is already the URL of member {}",
                 owner.id.0
             ))),
             None => Ok(()),
@@ -293,7 +294,7 @@ impl Membership {
 pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Refusal> {
     if url.len() > URL_BYTES_MAX {
         return Err(Refusal::Url(format!(
-            "a URL has at most {URL_BYTES_MAX} bytes"
+            "a URL must not exceed {URL_BYTES_MAX} bytes"
         )));
     }
     let parsed = PeerUrl::parse(url).map_err(|error| Refusal::Url(error.to_string()))?;
@@ -304,10 +305,10 @@ pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Refusal> {
     let problem = match (parsed.is_https(), has_tls) {
         _ if parsed.socket().is_some() => "names a Unix socket; members use TCP",
         _ if is_any || parsed.port() == 0 => {
-            "is no address that others can call; to listen on all addresses, use `bind`"
+            "is not an address that other members can connect to; to listen on all addresses, use `bind`"
         }
         (true, false) => "needs TLS, and this member has no certificate",
-        (false, true) => "has no TLS, unlike this member; use https",
+        (false, true) => "does not use TLS, but this member does; use https",
         _ => return Ok(parsed),
     };
     Err(Refusal::Url(format!("{url} {problem}")))

@@ -72,7 +72,7 @@ pub(crate) struct Report {
 pub(crate) enum ReportError {
     #[error(transparent)]
     Request(#[from] ClientError),
-    #[error("{0} is not a replica: it answers {1}")]
+    #[error("{0} is not a replica: it responded with {1}")]
     NoReplica(String, StatusCode),
 }
 

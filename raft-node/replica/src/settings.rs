@@ -116,17 +116,17 @@ impl Settings {
         }
         match (&self.first_state, &self.origin) {
             (FirstState::Survivor(old), _) if *old == self.dir => {
-                return wrong("`recover_from` needs a new directory beside the old one");
+                return wrong("`recover_from` needs a new directory that is separate from the old one");
             }
             (FirstState::Survivor(_), Origin::Bootstrap(members)) if members.len() > 1 => {
                 return wrong(
-                    "with `recover_from`, `bootstrap` lists only this member; add the others as learners",
+                    "with `recover_from`, `bootstrap` must list only this member; add the others as learners",
                 );
             }
             (FirstState::Given, _) | (_, Origin::Bootstrap(_)) => {}
             _ => {
                 return wrong(
-                    "`restore_from`, `recover_from` and `adopt_state` found a cluster, and need `bootstrap`",
+                    "`restore_from`, `recover_from` and `adopt_state` create a new cluster, so they need `bootstrap`",
                 );
             }
         }

@@ -91,7 +91,7 @@ impl Snapshots {
         let place = |snapshot: &Snapshot| snapshot.metadata.as_ref().map(|at| (at.index, at.term));
         if bookmark.cluster != self.cluster.0 || place(&bookmark.snapshot()) != place(snapshot) {
             return Err(invalid(
-                "it is of another cluster, or of another place in the log",
+                "the snapshot belongs to a different cluster or log position",
             ));
         }
         Ok(opened)
@@ -146,7 +146,7 @@ fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
     state.read_exact(&mut mark)?;
     if mark != *MARK {
         return Err(invalid(
-            "it is not the snapshot of a replica of this version",
+            "the file is not a replica snapshot that this version can read",
         ));
     }
     state.read_exact(&mut length)?;

@@ -116,7 +116,8 @@ pub(crate) async fn start<S: Application>(
     {
         tracing::warn!(
             local_member_id = %own.id, listen_url = url, member_url = own.url,
-            "the cluster has another URL for this member, so it may never catch up; correct `listen`, call `set_url`, or give all members `addresses`"
+            "the cluster lists a different URL for this member, so it may never catch up; correct `listen`, or call \
+             `set_url` if the member has moved"
         );
     }
     for id in running
@@ -125,7 +126,7 @@ pub(crate) async fn start<S: Application>(
         .keys()
         .filter(|id| members.member(**id).is_none())
     {
-        tracing::warn!(local_member_id = %running.shared.id, member_id = %id, "`addresses` has an id that is no known member");
+        tracing::warn!(local_member_id = %running.shared.id, member_id = %id, "`addresses` contains an ID that is not a known member");
     }
     Ok(running)
 }
@@ -220,7 +221,8 @@ impl<S: Application> Opened<S> {
             return Err(boot::not_continued(&settings));
         } else if ahead > log.last_index() {
             return Err(StartError::Damaged(format!(
-                "the state's own disk has applied index {ahead}, but the log ends at {}; a member that joins needs an empty state",
+                "the state machine's storage has applied index {ahead}, but the Raft log ends at {}; a member that \
+                 joins needs an empty state",
                 log.last_index()
             )));
         }

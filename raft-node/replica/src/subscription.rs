@@ -43,7 +43,7 @@ pub enum Gap {
     #[error("a snapshot has replaced the state; read the state, and subscribe again")]
     Snapshot,
     /// The member has [shut down](crate::Replica::ended).
-    #[error("this member has ended")]
+    #[error("the replica has shut down")]
     Ended,
 }
 

@@ -74,7 +74,7 @@ impl<S: Application> Running<S> {
             Ended::Failed(reason) => {
                 tracing::error!(local_member_id = %id, reason, "the replica has failed")
             }
-            reason => tracing::info!(local_member_id = %id, %reason, "the replica ends"),
+            reason => tracing::info!(local_member_id = %id, %reason, "the replica is shutting down"),
         }
         self.shared.end(ended.clone());
         if ended == Ended::Removed && self.node.status().role == Role::Leader {
@@ -128,7 +128,8 @@ impl<S: Application> Running<S> {
                 other => return Ended::Failed(other.to_string()),
             },
             stranger = founder::watch(FOUNDER_CHECK, || self.shared.is_alone(), || self.stranger()) => {
-                format!("this member has lost data: it has founded its cluster anew, and member {} calls", stranger.0)
+                format!("this member has lost data: it bootstrapped a new cluster, but member {} of its previous \
+                    cluster is still running", stranger.0)
             }
             never = background => return never,
         };

@@ -62,7 +62,7 @@ impl fmt::Display for Token {
 
 /// The error returned when a string is not a valid [`Token`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a token is two hexadecimal numbers with a hyphen between them")]
+#[error("invalid token: expected two hexadecimal numbers separated by a hyphen")]
 pub struct InvalidToken;
 
 impl FromStr for Token {

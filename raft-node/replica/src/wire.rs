@@ -26,7 +26,7 @@ impl<S: Application> Raft for Inbound<S> {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
         if !self.shared.hears() {
             return Err(ProcessError::Dropped(
-                "this member still checks its directory".into(),
+                "this member is still verifying its data directory".into(),
             ));
         }
         let check = |snapshots: Snapshots, snapshot: &Snapshot, _| match snapshots

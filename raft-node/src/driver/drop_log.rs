@@ -37,14 +37,14 @@ impl DropLog {
                     term = message.term,
                     index = message.index,
                     reason = reason.as_str(),
-                    "dropped entries that this member can never accept; it will fall behind"
+                    "dropped invalid Raft entries; this member will fall behind"
                 );
             }
             _ => tracing::debug!(
                 remote_peer_id = %from,
                 message_type = message.msg_type,
                 reason = reason.as_str(),
-                "dropped a message"
+                "dropped a Raft message"
             ),
         }
     }

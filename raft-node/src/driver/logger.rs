@@ -16,13 +16,13 @@ pub(crate) fn health(id: MemberId, health: Health) {
     match health {
         Health::Well => tracing::info!(local_member_id = %id, "this member is well again"),
         Health::Unwell(reason) => {
-            tracing::warn!(local_member_id = %id, %reason, "this member is unwell; it still answers reads");
+            tracing::warn!(local_member_id = %id, %reason, "this member is unhealthy, but still serves reads");
         }
         Health::Behind(reason @ Trouble::DiskFull) => {
-            tracing::error!(local_member_id = %id, %reason, "this member cannot follow the cluster; it sends clients away");
+            tracing::error!(local_member_id = %id, %reason, "this member cannot keep up with the cluster; rejecting client requests");
         }
         Health::Behind(reason) => {
-            tracing::error!(local_member_id = %id, %reason, "this member cannot follow the cluster; clients should use another");
+            tracing::error!(local_member_id = %id, %reason, "this member cannot keep up with the cluster; clients should use another member");
         }
     }
 }

@@ -21,17 +21,17 @@ pub(super) fn evidence(
     let from = MemberId(message.from);
     Some(match verdict {
         Err(DropReason::LogLost) => format!(
-            "leader {from} counts entry {} as stored here, but the log ends at {}",
+            "leader {from} reports that this member acknowledged entry {}, but the local Raft log ends at {}",
             message.commit,
             cx.raw.raft.raft_log.last_index()
         ),
         Err(DropReason::ConflictsCommitted) => {
-            format!("leader {from} has other entries than those that are committed here")
+            format!("the Raft log of leader {from} conflicts with entries that this member has committed")
         }
         Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
             if excludes_leader_in(cx, voters, message.term) =>
         {
-            format!("{from} also leads this cluster, in term {}", message.term)
+            format!("both this member and member {from} claim to be the leader, the latter in term {}", message.term)
         }
         _ => return None,
     })
@@ -78,7 +78,7 @@ mod tests {
     fn a_member_ends_if_the_leader_counts_on_entries_that_it_lacks() {
         assert_eq!(end_after(Harness::new(3), heartbeat(2, 1)), None);
         let reason = end_after(Harness::new(3), heartbeat(2, 9)).expect("the end");
-        assert!(reason.ends_with("counts entry 9 as stored here, but the log ends at 1"));
+        assert!(reason.ends_with("acknowledged entry 9, but the local Raft log ends at 1"));
     }
 
     #[test]

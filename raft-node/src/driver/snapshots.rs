@@ -192,7 +192,8 @@ impl Snapshots {
         if is_due && is_fixed && !mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 local_member_id = %cx.id(),
-                "the log grows without snapshots; implement `is_saved_by_snapshots` or `durable` of the state machine"
+                "the Raft log keeps growing because no snapshot can be taken; implement `is_saved_by_snapshots` or \
+                 `durable` on the state machine"
             );
         }
     }

@@ -107,7 +107,7 @@ impl StepDown {
             local_member_id = %cx.id(),
             transferee = %MemberId(target),
             %reason,
-            "this member holds up the cluster; transferring leadership"
+            "this leader is stalling the cluster; transferring leadership"
         );
         true
     }

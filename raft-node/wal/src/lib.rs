@@ -176,7 +176,7 @@ pub enum WalError {
     },
     /// No segment is old enough to contain the start snapshot, which is the snapshot that replay was asked to start
     /// from.
-    #[error("wal: no segment in {} reaches back to index {index}; {WAY_OUT}", dir.display())]
+    #[error("wal: the segment in {} that contains index {index} is missing; {WAY_OUT}", dir.display())]
     SegmentNotFound {
         /// The directory.
         dir: PathBuf,

@@ -123,7 +123,7 @@ impl Tidy {
             Tidy::Remove(path) => (path, disk.remove(path)),
         };
         if let Err(error) = result {
-            tracing::warn!(path = %path.display(), %error, "failed to tidy a WAL segment");
+            tracing::warn!(path = %path.display(), %error, "failed to clean up a WAL segment");
         }
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u6
                     file: segment.path.clone(),
                     offset,
                     reason: format!(
-                        "the log has a hole: it was synced at least up to offset {mark}"
+                        "the log has a hole: data is missing, although the file had been synced up to offset {mark}"
                     ),
                 });
             }
@@ -82,13 +82,13 @@ pub(super) fn set_aside(
         disk.sync_dir(&dir).during("sync", dir)
     };
     match copy() {
-        Ok(()) => tracing::info!(path = %aside.display(), "kept the torn end of the WAL"),
+        Ok(()) => tracing::info!(path = %aside.display(), "saved a copy of the partially written end of the WAL"),
         // Losing the copy is acceptable: the data was never acknowledged, and a member must be able to start on a full
         // disk.
         Err(error) if is_full(&error.source) => {
             // Ignore errors: the file may not exist, and any leftover is removed at the next startup.
             let _ = disk.remove(&temporary);
-            tracing::warn!(path = %aside.display(), "no space to keep the torn end of the WAL");
+            tracing::warn!(path = %aside.display(), "no space to save a copy of the partially written end of the WAL");
         }
         Err(error) => return Err(error),
     }

@@ -153,14 +153,14 @@ fn scan_segment(
             Step::End { offset, torn } => {
                 // The header is synced before a segment gets its final name, so this cannot be a torn write.
                 let Some((metadata, raw_metadata)) = metadata.filter(|_| number >= 2) else {
-                    return Err(reader.corrupt(offset, "the segment has no head"));
+                    return Err(reader.corrupt(offset, "the segment has no header"));
                 };
                 // For earlier segments, the CRC in the next segment's header shows whether they are complete.
                 let end = match last {
                     true => remains::measure(segment, reader.marks, offset)?,
                     false => offset,
                 };
-                let torn = torn.or((end > offset).then_some("a frame was never written"));
+                let torn = torn.or((end > offset).then_some("a record is zeroed or was never written"));
                 let torn = torn.map(|reason| Repair {
                     file: segment.path.clone(),
                     offset,
@@ -189,10 +189,10 @@ fn scan_segment(
                 synced = record.offset;
                 Ok(())
             }
-            (0, RecordType::Crc) => Err("the crc of the segments before does not match".into()),
+            (0, RecordType::Crc) => Err("the crc does not match the preceding segment".into()),
             (_, RecordType::Crc) => Err("crc mismatch".into()),
             (0, _) | (1, RecordType::Entry | RecordType::State | RecordType::Snapshot) => {
-                Err("the segment has no head".into())
+                Err("the segment has no header".into())
             }
             (_, RecordType::Metadata) => match &metadata {
                 Some((_, known)) if *known == data => Ok(()),
@@ -204,7 +204,7 @@ fn scan_segment(
             // The CRC does not cover the record type, so a single flipped bit can turn a sync mark into an empty
             // snapshot record.
             (3.., RecordType::Snapshot) if data.is_empty() => {
-                Err("an empty snapshot record".into())
+                Err("a snapshot record is empty".into())
             }
             (_, kind) => visit(kind, data),
         };
@@ -227,7 +227,7 @@ struct MetadataRecord {
 }
 
 pub(crate) fn decode_metadata(raw: &[u8]) -> Result<Metadata, String> {
-    let record = MetadataRecord::decode(raw).map_err(|e| format!("not metadata: {e}"))?;
+    let record = MetadataRecord::decode(raw).map_err(|e| format!("invalid metadata record: {e}"))?;
     Ok(Metadata {
         node_id: MemberId(record.node_id),
         cluster_id: ClusterId(record.cluster_id),
@@ -235,15 +235,15 @@ pub(crate) fn decode_metadata(raw: &[u8]) -> Result<Metadata, String> {
 }
 
 pub(crate) fn decode_state(data: Bytes) -> Result<HardState, String> {
-    raftpb::decode_hard_state(data).map_err(|e| format!("not a hard state: {e}"))
+    raftpb::decode_hard_state(data).map_err(|e| format!("invalid hard state record: {e}"))
 }
 
 pub(crate) fn decode_snapshot(data: Bytes) -> Result<WalSnapshot, String> {
-    WalSnapshot::decode(data).map_err(|e| format!("not a snapshot record: {e}"))
+    WalSnapshot::decode(data).map_err(|e| format!("invalid snapshot record: {e}"))
 }
 
 pub(crate) fn decode_entry(data: Bytes) -> Result<Entry, String> {
-    raftpb::decode_entry(data).map_err(|e| format!("not an entry: {e}"))
+    raftpb::decode_entry(data).map_err(|e| format!("invalid entry record: {e}"))
 }
 
 /// Rebuilds the log that follows a start snapshot from WAL records.
@@ -292,7 +292,7 @@ impl LogView {
     /// state or vice versa. This is detected because the decoded record then has values that raft cannot produce.
     fn state(&mut self, state: HardState) -> Result<(), String> {
         if !follows(&self.hard_state, &state) {
-            return Err("a hard state goes back in term or commit".into());
+            return Err("a hard state has a lower term or commit index than the previous one".into());
         }
         self.hard_state = state;
         Ok(())
@@ -302,7 +302,7 @@ impl LogView {
     /// snapshot.
     fn entry(&mut self, mut entry: Entry) -> Result<(), String> {
         if entry.term == 0 || EntryType::try_from(entry.entry_type).is_err() {
-            return Err(format!("entry {} is not one of raft's", entry.index));
+            return Err(format!("entry {} is not a valid Raft entry", entry.index));
         }
         if entry.index <= self.start.index {
             self.entries.clear();
@@ -326,7 +326,7 @@ impl LogView {
             ));
         }
         if at < self.entries.len() as u64 && entry.index <= self.hard_state.commit {
-            return Err(format!("committed entry {} is replaced", entry.index));
+            return Err(format!("committed entry {} is overwritten by a later record", entry.index));
         }
         // `at` is at most the length, so it fits.
         self.entries.truncate(at as usize);
@@ -335,7 +335,7 @@ impl LogView {
             .last()
             .is_some_and(|last| last.term > entry.term)
         {
-            return Err(format!("entry {} goes back in term", entry.index));
+            return Err(format!("entry {} has a lower term than the previous entry", entry.index));
         }
         if entry.data.len() < COPY_BELOW_BYTES {
             entry.data = Bytes::copy_from_slice(&entry.data);
@@ -448,20 +448,20 @@ mod tests {
         };
         assert_eq!(view(0, log()), Ok(vec![(1, 1), (2, 2)]));
         assert_eq!(reason(entry(0, 2, 4)), "entry 4 does not follow entry 2");
-        assert_eq!(reason(entry(0, 0, 3)), "entry 3 is not one of raft's");
-        assert_eq!(reason(entry(3, 2, 3)), "entry 3 is not one of raft's");
-        assert_eq!(reason(entry(0, 1, 3)), "entry 3 goes back in term");
-        assert_eq!(reason(entry(0, 3, 2)), "committed entry 2 is replaced");
+        assert_eq!(reason(entry(0, 0, 3)), "entry 3 is not a valid Raft entry");
+        assert_eq!(reason(entry(3, 2, 3)), "entry 3 is not a valid Raft entry");
+        assert_eq!(reason(entry(0, 1, 3)), "entry 3 has a lower term than the previous entry");
+        assert_eq!(reason(entry(0, 3, 2)), "committed entry 2 is overwritten by a later record");
         assert_eq!(
             reason(state(1, 2)),
-            "a hard state goes back in term or commit"
+            "a hard state has a lower term or commit index than the previous one"
         );
         assert_eq!(
             reason(state(2, 1)),
-            "a hard state goes back in term or commit"
+            "a hard state has a lower term or commit index than the previous one"
         );
         let not = reason((RecordType::Entry, vec![0xff]));
-        assert!(not.starts_with("not an entry"), "{not}");
+        assert!(not.starts_with("invalid entry record"), "{not}");
     }
 
     #[test]

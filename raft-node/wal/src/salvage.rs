@@ -71,12 +71,12 @@ pub enum Flaw {
 impl fmt::Display for Flaw {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Flaw::Detached => f.write_str("records before this file are missing"),
-            Flaw::Empty => f.write_str("it has no valid record"),
-            Flaw::Hole(Range { start, end }) => write!(f, "bytes {start} to {end} are unusable"),
-            Flaw::End(at) => write!(f, "it ends in a torn or damaged record at byte {at}"),
-            Flaw::Foreign => f.write_str("it belongs to another member"),
-            Flaw::Impossible => f.write_str("a record contradicts others"),
+            Flaw::Detached => f.write_str("WAL records before this segment are missing"),
+            Flaw::Empty => f.write_str("the segment contains no valid record"),
+            Flaw::Hole(Range { start, end }) => write!(f, "bytes {start} to {end} are corrupt"),
+            Flaw::End(at) => write!(f, "the segment ends with a partially written or corrupt record at byte {at}"),
+            Flaw::Foreign => f.write_str("the segment belongs to another member"),
+            Flaw::Impossible => f.write_str("the segment contains conflicting records"),
         }
     }
 }

@@ -208,14 +208,14 @@ impl<'a> SegmentReader<'a> {
             return if self.window.iter().all(|byte| *byte == 0) {
                 Ok(self.end(None))
             } else {
-                self.torn("the file ends inside of a frame's length")
+                self.torn("the file ends in the middle of a record's length field")
             };
         }
         let mut length = [0; LENGTH_BYTES];
         length.copy_from_slice(&self.window[..LENGTH_BYTES]);
         let (record, padding) = match frame::decode_length(length) {
             Length::Zero if self.whole_record_follows()? => {
-                return Err(self.corrupt(self.offset, "the length of a frame is wiped out"));
+                return Err(self.corrupt(self.offset, "a record's length field is zeroed"));
             }
             Length::Zero => return Ok(self.end(None)),
             Length::Invalid => return Err(self.corrupt(self.offset, "invalid frame length")),
@@ -279,7 +279,7 @@ impl<'a> SegmentReader<'a> {
     fn damaged(&mut self, record: usize, padding: usize) -> Result<Step, WalError> {
         let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + record];
         let reason = match frame::decode_record(body) {
-            None => "not a record",
+            None => "a record cannot be decoded",
             Some(parsed) if RecordType::from_number(parsed.kind).is_none() => "unknown record type",
             Some(_) => "crc mismatch",
         };
@@ -291,7 +291,7 @@ impl<'a> SegmentReader<'a> {
 
     /// Handles a frame that extends past the end of the file, which means that it is torn or its length is corrupt.
     fn beyond_the_end(&mut self, record: u64, left: u64) -> Result<Step, WalError> {
-        const REASON: &str = "a frame goes on after the end of the file";
+        const REASON: &str = "a record extends past the end of the file";
         // One chunk is enough, because a torn frame can be recognized from its first bytes.
         let look = left.min(CHUNK_BYTES as u64) as usize;
         if !self.fill(LENGTH_BYTES + look)? {
@@ -320,10 +320,10 @@ impl<'a> SegmentReader<'a> {
         let start = self.offset + LENGTH_BYTES as u64;
         let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + body];
         if has_empty_sector(body, start) {
-            return Ok(Some("a sector of a frame was never written"));
+            return Ok(Some("a sector of a record was never written"));
         }
         if body.ends_with(&[0; 8]) && self.is_unused_from(start + body.len() as u64)? {
-            return Ok(Some("the end of a frame was never written"));
+            return Ok(Some("the end of a record was never written"));
         }
         Ok(None)
     }

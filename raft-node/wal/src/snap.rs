@@ -47,7 +47,7 @@ pub enum SnapError {
         source: io::Error,
     },
     /// The file does not contain a valid snapshot.
-    #[error("snap: {} is broken: {reason}", path.display())]
+    #[error("snap: {} is corrupt: {reason}", path.display())]
     Broken {
         /// The file.
         path: PathBuf,
@@ -161,7 +161,7 @@ impl Snapshotter {
                     }
                 }
                 Err(SnapError::Broken { reason, .. }) => {
-                    tracing::warn!(path = %path.display(), reason, "a snap file is broken");
+                    tracing::warn!(path = %path.display(), reason, "found a corrupt snap file");
                     broken.push(name);
                 }
                 Err(error) => return Err(error),
@@ -256,21 +256,21 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Snapshot, SnapError> {
     };
     let file = disk.open(path, Access::Read).during("open", path)?;
     let size = file.size().during("measure", path)?;
-    let size = usize::try_from(size).map_err(|_| broken("it is larger than memory"))?;
+    let size = usize::try_from(size).map_err(|_| broken("the file is too large to load into memory"))?;
     let mut bytes = vec![0; size];
     let read = read_full(&*file, &mut bytes, 0).during("read", path)?;
     bytes.truncate(read);
     if bytes.is_empty() {
-        return Err(broken("it is empty"));
+        return Err(broken("the file is empty"));
     }
-    let file = SnapFile::decode(Bytes::from(bytes)).map_err(|_| broken("it is not a message"))?;
+    let file = SnapFile::decode(Bytes::from(bytes)).map_err(|_| broken("the file is not a valid protobuf message"))?;
     if file.data.is_empty() || file.crc == 0 {
-        return Err(broken("it holds no snapshot"));
+        return Err(broken("the file contains no snapshot"));
     }
     if crc32c::crc32c(&file.data) != file.crc {
         return Err(broken("crc mismatch"));
     }
-    decode_snapshot(file.data).map_err(|_| broken("its content is not a snapshot"))
+    decode_snapshot(file.data).map_err(|_| broken("the snapshot in the file cannot be decoded"))
 }
 
 /// Parses the index from the name of a snapshot file or a received database.

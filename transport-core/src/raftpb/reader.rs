@@ -31,7 +31,7 @@ pub enum DecodeError {
     },
     /// The message has more than [`ENTRIES_MAX`](super::ENTRIES_MAX) entries, or more than a real message of its size
     /// could hold.
-    #[error("{count} entries in {bytes} bytes")]
+    #[error("too many entries for one message: {count} entries in {bytes} bytes")]
     TooManyEntries {
         /// Number of entries in the message.
         count: usize,

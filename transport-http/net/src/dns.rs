@@ -169,7 +169,7 @@ impl Dns {
                             io::Error::other("the name server does not offer recursion")
                         }
                         Rcode::NOERROR => return Ok(answer),
-                        code => io::Error::other(format!("the name server answers {code}")),
+                        code => io::Error::other(format!("the name server responded with {code}")),
                     },
                     Err(error) => error,
                 };

@@ -5,16 +5,16 @@
 #[non_exhaustive]
 pub enum UrlError {
     /// The list of URLs is empty.
-    #[error("a peer needs at least one URL")]
+    #[error("at least one URL is required")]
     None,
     /// The scheme is not `http`, `https`, `unix` or `unixs`.
-    #[error("peer URL {0:?}: the scheme must be http, https, unix or unixs")]
+    #[error("invalid URL {0:?}: the scheme must be http, https, unix or unixs")]
     Scheme(String),
     /// The address is not of the form `host:port`.
-    #[error("peer URL {0:?}: give host and port, as in http://10.0.0.1:2380")]
+    #[error("invalid URL {0:?}: expected a host and port, as in http://10.0.0.1:2380")]
     HostPort(String),
     /// A path or query follows the port. etcd rejects such peer URLs too.
-    #[error("peer URL {0:?}: nothing may follow the port")]
+    #[error("invalid URL {0:?}: a path or query is not allowed")]
     Path(String),
 }
 

@@ -91,12 +91,12 @@ async fn begin_plain(stream: TcpStream, within: Duration) -> Result<BoxIo, Hands
     let closed = |what: String| HandshakeError::new(HandshakeCause::Closed, what);
     let mut first = [0];
     match timeout(within, stream.peek(&mut first)).await {
-        Err(_) => Err(closed(format!("not a byte within {within:?}"))),
+        Err(_) => Err(closed(format!("received no data within {within:?}"))),
         Ok(Err(error)) => Err(closed(error.to_string())),
-        Ok(Ok(0)) => Err(closed("the other side went away without a byte".into())),
+        Ok(Ok(0)) => Err(closed("the peer closed the connection without sending data".into())),
         Ok(Ok(_)) if first[0] == TLS_HANDSHAKE => Err(HandshakeError::new(
             HandshakeCause::SchemeMismatch,
-            "the other side speaks TLS to a plain port: its URL of this member says https, this member's says http",
+            "the peer connected with https, but this member's peer URL uses http; use the same scheme on both sides",
         )),
         Ok(Ok(_)) => Ok(Box::new(stream)),
     }

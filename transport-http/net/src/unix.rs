@@ -59,7 +59,7 @@ fn remove_stale(path: &Path) -> io::Result<()> {
         return Ok(());
     };
     if !found.file_type().is_socket() {
-        let reason = "the file exists and is no socket; move it away, or choose another path";
+        let reason = "the file exists and is not a socket; move it away, or choose another path";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
     }
     // Connect without blocking, because the listening process may not be accepting connections.

@@ -106,7 +106,7 @@ impl PeerUrl {
         if self.https {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,
-                "the URL says https, but this member speaks no TLS to its peers",
+                "the URL uses https, but this member has no peer TLS configuration",
             ));
         }
         Ok(())

@@ -194,7 +194,7 @@ impl ConnectionLimit {
                 connection.evicted.cancel();
                 outcome
             }
-            None => "all of them are in use; new ones wait until one ends",
+            None => "all connections are in use; new ones wait until one closes",
         };
         if let Some(held_back) = shared.full.open() {
             tracing::warn!(
@@ -211,8 +211,8 @@ impl ConnectionLimit {
 impl LimitState {
     /// Chooses the connection to evict, and describes the choice for the log.
     fn choose(&self) -> Option<(Arc<Connection>, &'static str)> {
-        const OLDEST: &str = "closed the oldest without a request";
-        const SLOW: &str = "closed one whose client reads too slowly";
+        const OLDEST: &str = "closed the oldest idle connection";
+        const SLOW: &str = "closed a connection whose client reads too slowly";
         let is_recent = |at: Instant| at.elapsed() < RETRY;
         // Slow clients are replaced together. The resulting burst of pending connections is not a flood.
         let is_replacing = self.interrupted_at.lock().is_some_and(is_recent);

@@ -207,7 +207,7 @@ impl HttpConnection {
             Ok(whole.freeze())
         };
         let read = timeout(within, reading).await;
-        read.unwrap_or_else(|_| Err(deadline(&self.url, "end of the answer", within)))
+        read.unwrap_or_else(|_| Err(deadline(&self.url, "end of the response", within)))
     }
 
     /// Returns the next chunk of the body, or `None` at its end.

@@ -64,7 +64,7 @@ impl WriteDeadline {
         self.is_blocked.store(false, Relaxed);
         Poll::Ready(Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "the peer takes no bytes",
+            "the peer has stopped reading",
         )))
     }
 }

@@ -55,7 +55,7 @@ impl Progress {
                 direction = self.direction,
                 "transferred-bytes" = done,
                 bytes = self.total,
-                "database snapshot is on its way"
+                "database snapshot transfer is in progress"
             );
         }
     }

@@ -16,7 +16,7 @@ pub(crate) enum PostError {
     IncompatibleVersion,
     #[error("cluster ID mismatch")]
     ClusterIdMismatch,
-    #[error("the peer takes no wrapped messages")]
+    #[error("the peer does not accept messages with fields that only raft-rs has")]
     TakesNoWrapped,
     #[error("unexpected status {0}: {1:?}")]
     Status(StatusCode, String),

@@ -216,7 +216,7 @@ impl<R: Raft> Transport<R> {
                 return Err(log.unreadable(format_args!("the message exceeds {limit} bytes")));
             }
             if !reserved.take(chunk.len()) {
-                return Err(log.unreadable("the memory for posted messages is exhausted"));
+                return Err(log.unreadable("the memory limit for incoming pipeline messages has been reached"));
             }
             // Most bodies arrive in a single chunk, which is not copied.
             match first.take() {
@@ -250,7 +250,7 @@ impl<R: Raft> Transport<R> {
         };
         let processed = processed.unwrap_or_else(|_| {
             Err(ProcessError::Dropped(format!(
-                "raft did not take the message within {within:?}"
+                "raft did not accept the message within {within:?}"
             )))
         });
         processed.inspect_err(|error| shared.env.refusals.unprocessed(error, snapshot_sender))
@@ -321,7 +321,7 @@ impl Reservation {
             true => Ok(()),
             false => {
                 Err(log
-                    .unreadable("the decoded entries would exceed the memory for posted messages"))
+                    .unreadable("the decoded entries would exceed the memory limit for incoming pipeline messages"))
             }
         }
     }

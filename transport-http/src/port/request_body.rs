@@ -66,13 +66,13 @@ impl TimedBody {
             let begun = Instant::now();
             let frame = match timeout(self.silence_max, self.body.frame()).await {
                 Ok(frame) => frame?,
-                Err(_) => return too_slow("the sender is silent"),
+                Err(_) => return too_slow("the peer stopped sending the request body"),
             };
             match frame.map(http_body::Frame::into_data) {
                 Ok(Ok(data)) if self.progress.add(data.len(), begun.elapsed()) => {
                     return Some(Ok(data));
                 }
-                Ok(Ok(_)) => return too_slow("the sender is too slow"),
+                Ok(Ok(_)) => return too_slow("the peer is sending the request body too slowly"),
                 // Trailers are ignored.
                 Ok(Err(_)) => {}
                 Err(error) => {

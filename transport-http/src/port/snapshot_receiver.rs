@@ -92,9 +92,9 @@ impl Pieces {
         let error = match self.cancel.run_until_cancelled(receiving).await {
             Some(Ok(1..)) => return pieces,
             Some(Ok(0)) => io::ErrorKind::ConnectionAborted.into(),
-            Some(Err(_)) => io::Error::other(format!("nothing has arrived for {within:?}")),
+            Some(Err(_)) => io::Error::other(format!("received no snapshot data for {within:?}")),
             None => io::Error::other(
-                "another snapshot or leader has taken its place, or the transport is stopped",
+                "the transfer was superseded by another snapshot or leader, or the transport was stopped",
             ),
         };
         vec![Piece::Broken(error)]
@@ -139,7 +139,7 @@ fn check_space(sink: &dyn SnapshotSink, reserve: u64) -> io::Result<()> {
     match sink.free_bytes()? {
         Some(free) if free < reserve => Err(io::Error::new(
             io::ErrorKind::StorageFull,
-            format!("{free} bytes are free on the disk, {reserve} must stay so"),
+            format!("not enough disk space for the snapshot: {free} bytes are free, and {reserve} must remain free"),
         )),
         _ => Ok(()),
     }

@@ -63,7 +63,7 @@ async fn feed(
 }
 
 fn is_replaced() -> Verdict {
-    unsaved("another request has taken its place")
+    unsaved("a newer request has taken over this snapshot transfer")
 }
 
 impl<R: Raft> Transport<R> {
@@ -92,7 +92,7 @@ impl<R: Raft> Transport<R> {
                 } = reading.await.ok_or_else(is_replaced)??;
                 if (MemberId(message.from), snapshot_index(&message)) != (known.sender, known.index)
                 {
-                    return Err(malformed("the transfer has begun with another snapshot"));
+                    return Err(malformed("cannot resume a transfer that was started for a different snapshot"));
                 }
                 known.term.fetch_max(message.term, Relaxed);
                 (Arc::clone(&known), database, Some(message))

@@ -70,7 +70,7 @@ impl Transfers {
         let mut known = self.0.lock();
         if let Some(known) = &*known {
             if known.term.load(Relaxed) > term && known.outcome.borrow().is_none() {
-                return Err(unsaved("a later leader is sending a snapshot"));
+                return Err(unsaved("a newer leader is already sending a snapshot"));
             }
             known.cancel.cancel();
         }

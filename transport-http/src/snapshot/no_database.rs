@@ -47,7 +47,7 @@ impl SnapshotWriter for NoDatabase {
             return Ok(());
         }
         let cause =
-            "the receiver has no place for a database; set its `TransportConfig::snapshot_sink`";
+            "the receiver is not configured to store database snapshots; set its `TransportConfig::snapshot_sink`";
         Err(io::Error::new(io::ErrorKind::Unsupported, cause))
     }
 

@@ -187,7 +187,7 @@ impl SnapshotSink for NoSnapshots {
     fn create(&self, _: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
         Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "this member takes no snapshots",
+            "this member does not accept snapshots",
         ))
     }
 

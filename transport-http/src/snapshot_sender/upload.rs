@@ -61,13 +61,13 @@ pub(super) enum SendError {
     /// The connection failed or was too slow, or the response came from a proxy.
     #[error(transparent)]
     Link(PostError),
-    #[error("the receiver has got nothing new for {RESUME_TIMEOUT:?}")]
+    #[error("the receiver has made no progress for {RESUME_TIMEOUT:?}")]
     NoProgress,
     #[error("cannot read the database: {0}")]
     Source(#[from] io::Error),
-    #[error("the peer is stopped, or the snapshot is of an old term")]
+    #[error("the peer was stopped, or the snapshot is from an earlier Raft term")]
     Stopped,
-    #[error("the term of the snapshot is over")]
+    #[error("the Raft term changed during the snapshot transfer")]
     TermOver,
 }
 

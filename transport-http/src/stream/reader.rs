@@ -58,7 +58,7 @@ enum StreamEnd {
     Connection(#[from] ClientError),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("no byte for {0:?}")]
+    #[error("received no data for {0:?}")]
     Silent(Duration),
 }
 

@@ -135,7 +135,7 @@ async fn a_broken_or_stalled_body_ends_its_connection_only() {
     assert_eq!(head.status(), 500);
     assert_eq!(
         raw.body(&head).await,
-        b"failed to save KV snapshot (the sender is silent)\n"
+        b"failed to save KV snapshot (the peer stopped sending the request body)\n"
     );
     // A request head without end.
     let mut raw = Raw::connect(member.address).await;

@@ -85,7 +85,7 @@ pub(super) fn relocate(
         }
     }
     if let Some(lost) = moves.targets.keys().min() {
-        return Err(damaged(*lost, "its first key does not lead to it"));
+        return Err(damaged(*lost, "the page cannot be found by its first key"));
     }
     commit_buckets(txn, buckets).map(Some)
 }

@@ -40,14 +40,14 @@ pub(super) fn judge(page: &Page, page_size: usize) -> Trust {
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     // bbolt zeroes its buffers, so the padding should be all zeros.
     if !is_zero(padding) {
-        return Trust::Doubt("it has foreign bytes after its rows");
+        return Trust::Doubt("it has unexpected bytes after its last record");
     }
     if bytes.chunks(page_size).skip(1).any(begins_with_header) {
-        return Trust::Doubt("another page lies within it");
+        return Trust::Doubt("it overlaps another page");
     }
     match rows.chunks(SECTOR_BYTES).find(|sector| is_zero(sector)) {
-        Some(zeros) if zeros.len() >= ZEROS_MIN => Trust::Doubt("a sector of it has only zeros"),
-        Some(_) => Trust::FaintDoubt("its end has only zeros"),
+        Some(zeros) if zeros.len() >= ZEROS_MIN => Trust::Doubt("one of its sectors is zeroed"),
+        Some(_) => Trust::FaintDoubt("its end is zeroed"),
         None => Trust::Unchecked,
     }
 }

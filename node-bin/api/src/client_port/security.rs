@@ -70,7 +70,7 @@ impl Security {
             (_, Security::Plain | Security::Either(_)) => {}
         }
         if protocol == Protocol::Tls {
-            let message = "TLS inside of TLS";
+            let message = "the client started a second TLS handshake inside a TLS connection";
             return Err(HandshakeError::new(HandshakeCause::Protocol, message));
         }
         Ok(HttpConnection {

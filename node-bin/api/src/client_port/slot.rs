@@ -30,9 +30,9 @@ const GOODBYE_BYTES_MAX: u64 = 1 << 10;
 /// The reason a connection was closed early, for logging.
 pub(super) type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
 
-pub(super) const NO_REQUEST: &str = "no request within the deadline";
+pub(super) const NO_REQUEST: &str = "the client sent no request before the deadline";
 pub(super) const EVICTED: &str = "closed because there are too many connections";
-const STILL_OPEN: &str = "calls were still open at the shutdown deadline";
+const STILL_OPEN: &str = "requests were still in progress at the shutdown deadline";
 
 /// A connection's socket, its permit under the connection limit, and its deadlines.
 pub(super) struct ConnectionSlot {

@@ -44,7 +44,7 @@ impl<T: Unpin> StallGuard<T> {
 
     fn check(&self) -> io::Result<()> {
         if self.has_stalled {
-            let text = "the client took nothing while others waited";
+            let text = "the client stopped reading while other requests were waiting";
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
         Ok(())

@@ -161,7 +161,8 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
             let call = Call::new(&services, &caller);
             let withdrawn = call.withdraw(own);
             if let Some(Err(error)) = services.stop.run_until_cancelled(withdrawn).await {
-                tracing::debug!(%error, "failed to delete the key of a caller that stopped waiting; it expires with its lease");
+                tracing::debug!(%error, "failed to delete the key of a cancelled lock or campaign request; the key \
+                    will expire with its lease");
             }
         };
         let mut withdrawals = self.call.services.withdrawals.lock();

@@ -106,7 +106,7 @@ impl Pieces {
             let is_applied = pieces.is_applied;
             let read = pieces.next(head, convert).await;
             let (piece, rest) = read.map_err(|error| {
-                tracing::warn!(%error, is_applied, "a large response failed while it was sent");
+                tracing::warn!(%error, is_applied, "failed to finish sending a large response");
                 if is_applied {
                     applied_but(error)
                 } else {

@@ -86,7 +86,7 @@ async fn control_origin(
 ) -> Response {
     if is_secure(&request) && foreign_origin(&request).is_some_and(|origin| !access.names(origin)) {
         let text =
-            "pages of this origin may not use a client certificate; name the origin in --cors";
+            "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
         return error(StatusCode::FORBIDDEN, text);
     }
     next.run(request).await
@@ -108,7 +108,7 @@ pub(super) async fn control(
     let origin = allowed_origin(&access.origins, request.headers());
     // Browsers do not apply CORS to WebSockets, so the server has to check the origin itself.
     if origin.is_none() && upgrade::is_asked(&request) && foreign_origin(&request).is_some() {
-        let text = "pages of this origin may not open a WebSocket; allow it with --cors";
+        let text = "web pages from this origin may not open a WebSocket; to allow it, add the origin to --cors";
         return error(StatusCode::FORBIDDEN, text);
     }
     let mut response = if request.method() == Method::OPTIONS {

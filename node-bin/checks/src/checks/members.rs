@@ -153,7 +153,7 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
         };
         let effect = match now.is_behind {
             true => "It has fallen behind the other members, so client requests are delayed or rejected.",
-            false if now.trouble.as_deref() == Some("damaged") => "Reads and copies that reach the corrupt data fail.",
+            false if now.trouble.as_deref() == Some("damaged") => "Reads and snapshots that touch the corrupt data fail.",
             false => "It still has all data and serves reads.",
         };
         notes

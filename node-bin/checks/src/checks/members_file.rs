@@ -51,26 +51,27 @@ fn explain(reason: &str, name: &str) -> (String, &'static str) {
             "Correct the file. The member's log has the path and the error.",
         ),
         "no_current_member" => (
-            "The list names none of the current members.".into(),
-            "Keep at least one current member in the list until the new members vote.",
+            "The members file lists none of the current members.".into(),
+            "Keep at least one current member in the file until the new members have become voters.",
         ),
         "url_changed" => (
             format!(
-                "The name and peer URL of {name} in the list do not belong together in the cluster."
+                "The members file pairs the name and peer URL of {name} differently than the cluster does."
             ),
             "Compare the list with `etcdctl member list`. Correct the list, or run `etcdctl member update`.",
         ),
         "unsupported" => (
-            format!("{name} runs etcd, an earlier release, or without `--members-file`."),
+            format!("{name} runs upstream etcd or an older node-bin, or was started without `--members-file`."),
             "Run every member with this release and with `--members-file`.",
         ),
         "lists_differ" => (
-            format!("{name} holds a different list."),
+            format!("{name} has a different members file."),
             "Give all members the same file. A mounted ConfigMap can take two minutes to reach every pod.",
         ),
         "no_majority" => (
             format!(
-                "Too few voters are healthy and hold the list for a safe change; {name} is one that is needed."
+                "A safe membership change needs more healthy voters that have the current members file, including \
+                 {name}."
             ),
             "Start or repair the voters that are down, and give them the current file.",
         ),

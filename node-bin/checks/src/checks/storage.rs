@@ -68,8 +68,8 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Notes) {
         |finding| {
             finding.because("The NOSPACE alarm is active, so the cluster rejects puts.");
             match shrink(finding, cluster, context) {
-            true => finding.step("They also clear the alarm. An alarm that was raised manually stays active until you \
-             run `etcdctl alarm disarm`."),
+            true => finding.step("The members then clear the alarm automatically. An alarm that was raised manually \
+                stays active until you run `etcdctl alarm disarm`."),
             false => finding.step(DISARM),
         };
         },

@@ -100,7 +100,7 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|_, x| metrics(x, "a", "node_bin_prefix_refusals_total{prefix=\"p\"} 1", "node_bin_prefix_refusals_total{prefix=\"p\"} 2"),
         &[("prefix", Problem, "")], "p is full"),
     (|c, x| { c.members[2].is_learner = true; always(x, "c", LEARNING) }, &[("healing", Warning, "nc")], "!promote"),
-    (|_, x| always(x, "c", "node_bin_members_file_differs 1\nnode_bin_members_file_blocked{reason=\"lists_differ\",member=\"nb\"} 1"), &[("members-file", Warning, "nc")], "nb holds a different list"),
+    (|_, x| always(x, "c", "node_bin_members_file_differs 1\nnode_bin_members_file_blocked{reason=\"lists_differ\",member=\"nb\"} 1"), &[("members-file", Warning, "nc")], "nb has a different members file"),
     (|_, x| always(x, "c", "node_bin_heals_total{reason=\"empty\"} 1"), &[("healing", Hint, "nc")], "Check its disk"),
     (|c, x| { now(c, 0).size = Some(3e8); always(x, "a", "node_bin_auto_defrag 1") }, &[("free", Hint, "na")], "!etcdctl defrag"),
     (|c, x| { alarm(c, "NOSPACE"); always(x, "a", "node_bin_auto_defrag 1") }, &[("space-alarm", Problem, "nb")], "needed for nb and nc"),

@@ -60,7 +60,7 @@ pub(super) fn objection(
         given.is_some_and(|given| given != "" && given != Json::Array(Vec::new()))
     };
     if crate::table::flags().any(|other| setting_of(other) == name && is_set(other)) {
-        return Some("the setting is also given in its place");
+        return Some("the setting also appears in the correct place");
     }
     let demands_certificates = |port: &str| {
         placed.get(&format!("{port}client-cert-auth"))
@@ -68,7 +68,7 @@ pub(super) fn objection(
     };
     let admits = match name {
         "force-new-cluster" | "unsafe-no-fsync" => {
-            return (*value == true).then_some("it can lose data");
+            return (*value == true).then_some("applying it could cause data loss");
         }
         "trusted-ca-file" => demands_certificates(""),
         "peer-trusted-ca-file" => demands_certificates("peer-"),
@@ -83,7 +83,7 @@ pub(super) fn objection(
         "listen-peer-urls" => demands_certificates("peer-") && has_plain_url(value),
         _ => false,
     };
-    admits.then_some("it could let in clients that Go's server refuses")
+    admits.then_some("it could admit clients that upstream etcd rejects")
 }
 
 /// Maps mutually exclusive flags to a common name.
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(file.settings.list("peer-cert-allowed-cn"), ["a"]);
         assert_eq!(file.warnings.len(), 5, "{:?}", file.warnings);
         let overruled = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
-                         it has no effect here, because the setting is also given in its place";
+                         it has no effect here, because the setting also appears in the correct place";
         assert!(file.warnings.contains(&overruled.to_owned()));
     }
 

@@ -93,14 +93,14 @@ fn a_restriction_of_a_tls_port_is_enforced_or_refused() {
         for flag in demands.iter().chain(&names) {
             let (error, _) = refused(&format!("{urls} --{own}auto-tls {flag}"));
             assert!(
-                error.contains("auto-tls verifies no certificate"),
+                error.contains("auto-tls does not verify certificates"),
                 "{error}"
             );
             loaded(&format!("{files} {} {flag}", demands[1]));
         }
         for flag in &names {
             let (error, _) = refused(&format!("{files} {flag}"));
-            assert!(error.contains("callers need no certificate"), "{error}");
+            assert!(error.contains("client certificates are not required"), "{error}");
         }
         loaded(&format!(
             "{urls} --{own}auto-tls {}=false --{own}trusted-ca-file=",

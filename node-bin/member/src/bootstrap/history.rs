@@ -66,14 +66,14 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         return (!RealDisk.exists(&received).unwrap_or(true)).then(|| {
             format!(
                 "failed to find database snapshot file (snap: snapshot file doesn't exist): {}, and the database ends \
-                 at index {index}, before the log's snapshot at index {first}",
+                 at index {index}, before the WAL's snapshot at index {first}",
                 received.display()
             )
         });
     }
     if index > last {
         return Some(format!(
-            "the log ends at index {last}, but the database has applied index {index}"
+            "the WAL ends at index {last}, but the database has applied index {index}"
         ));
     }
     // A restore writes both a WAL that starts with a snapshot in term 1 and a database at that snapshot's index.
@@ -85,7 +85,7 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         .filter(|logged| *logged < term && !begin_together)
     {
         return Some(format!(
-            "entry {index} has term {logged} in the log, but term {term} in the database"
+            "entry {index} has term {logged} in the WAL, but term {term} in the database"
         ));
     }
     if stored.is_restored() {
@@ -98,8 +98,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         };
         return (stored.lacks_requests(log.entries()) && !is_known).then(|| {
             format!(
-                "the database was restored from a backup, but the log has requests up to index {last}, which would be \
-                 applied to it (if they were made after the restore, make {} an empty file)",
+                "the database was restored from a backup, but the WAL has requests up to index {last} that may \
+                 predate the restore (to confirm that they were made after it, create {} as an empty file)",
                 started.display()
             )
         });
@@ -111,7 +111,7 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         !logged.is_empty() && membership.members().len() > 0 && !logged.iter().any(is_known);
     are_strangers.then(|| {
         let cluster = log.metadata().cluster_id;
-        format!("the database knows no member of the log's cluster {cluster}")
+        format!("the WAL belongs to cluster {cluster}, but the database contains none of that cluster's members")
     })
 }
 

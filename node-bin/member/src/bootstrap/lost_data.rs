@@ -39,7 +39,7 @@ fn note_of(config: &Config, id: MemberId) -> PathBuf {
 pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
     let note = note_of(config, id);
     if let Err(error) = marker::write(&RealDisk, &note, &format!("{reason}\n")) {
-        tracing::error!(path = %note.display(), %error, "failed to note that this member has lost data; do not start it again");
+        tracing::error!(path = %note.display(), %error, "failed to write the marker file that records this member's data loss; do not restart the member");
     }
     LostData { id, reason, note }
 }
@@ -57,7 +57,7 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     let files = fs::read_dir(config.member_dir()).into_iter().flatten();
     for other in files.flatten().map(|file| file.path()) {
         if other != note && other.extension() == Some(marker::LOST.as_ref()) {
-            tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring the note of lost data of another member; delete it");
+            tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring a data-loss marker file that belongs to another member; you can delete it");
         }
     }
     if !is_noted(config, id) {

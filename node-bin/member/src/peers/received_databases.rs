@@ -85,8 +85,8 @@ impl ReceivedDatabases {
             let action =
                 "failed to find database snapshot file (snap: snapshot file doesn't exist)";
             let reason = format!(
-                "the database ends before the snapshot at index {}, and there is no {}; put it back, or remove this \
-                 member from the cluster and add it again",
+                "the database is older than the Raft snapshot at index {}, and the snapshot's database file {} is \
+                 missing",
                 index_of(snapshot),
                 path.display()
             );
@@ -128,7 +128,7 @@ impl ReceivedDatabases {
         let unneeded = |name: &str| received_for(name).is_some_and(&unneeded);
         if let Err(error) = remove_from(&self.dir, unneeded) {
             // This is not fatal, since the files only waste space.
-            tracing::warn!(path = %self.dir.display(), %error, "failed to delete received databases");
+            tracing::warn!(path = %self.dir.display(), %error, "failed to delete received database snapshots");
         }
     }
 }
@@ -142,7 +142,7 @@ fn remove_from(dir: &Path, unneeded: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(&unneeded) {
-            tracing::info!(path = %entry.path().display(), "deleting a received database");
+            tracing::info!(path = %entry.path().display(), "deleting a received database snapshot");
             fs::remove_file(entry.path())?;
         }
     }
@@ -239,7 +239,7 @@ mod tests {
         snapshot.metadata.as_mut().expect("metadata").index = 6;
         let error = databases.check(&snapshot, 0).expect_err("refused");
         assert!(
-            error.to_string().contains("at index 5, its snapshot at 6"),
+            error.to_string().contains("at index 5, but its Raft snapshot is at index 6"),
             "{error}"
         );
         assert!(

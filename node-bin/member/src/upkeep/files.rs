@@ -78,7 +78,7 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
         Ok(Ok(None)) => return reason,
         Ok(Ok(Some(Ok(path)))) => {
             return format!(
-                "{reason}. The member has saved its data as the backup {}",
+                "{reason}. The member saved its data to the snapshot file {}",
                 path.display()
             );
         }
@@ -93,7 +93,7 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
 fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Send + Sync>> {
     let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     let path = config.data_dir.join(format!("{RESCUED}{seconds}.db"));
-    tracing::warn!(path = %path.display(), "the database is gone; saving the open file as a backup");
+    tracing::warn!(path = %path.display(), "the database file was deleted; saving a snapshot from the open file descriptor");
     RealDisk.create_dir(&config.data_dir)?;
     // If the copy fails, this marker still prevents the member from bootstrapping a cluster.
     let marker = path.with_extension("failed");

@@ -267,7 +267,7 @@ impl SpaceTask {
             sync_parent(&mark)
         });
         if let Err(error) = written.await.map_err(io::Error::other).flatten() {
-            tracing::warn!(%error, "failed to note the cause of the space alarm");
+            tracing::warn!(%error, "failed to record the cause of the NOSPACE alarm");
         }
     }
 
@@ -366,7 +366,7 @@ impl SpaceTask {
                 live,
                 largest,
                 hint,
-                "history fills the quota, and is too young to be compacted"
+                "key history fills the quota, but is too recent to be compacted automatically"
             );
         } else {
             tracing::warn!(
@@ -374,7 +374,7 @@ impl SpaceTask {
                 live,
                 largest,
                 hint,
-                "history fills the quota, and nobody compacts it; set --auto-compaction-retention"
+                "key history fills the quota and is not being compacted; set --auto-compaction-retention"
             );
         }
         Ok(())
@@ -404,17 +404,18 @@ impl SpaceTask {
     fn tell_why_it_stays(&self, id: MemberId) {
         match self.member.reader.member(id) {
             _ if self.is_corrupt() => {
-                tracing::warn!(member_id = %id, "a space alarm stays while the alarm CORRUPT is on");
+                tracing::warn!(member_id = %id, "not clearing the NOSPACE alarm while a CORRUPT alarm is active");
             }
             Some(other) if id != self.member.id() => tracing::warn!(
                 name = other.name,
                 endpoints = other.client_urls.join(","),
-                "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl alarm \
-                 disarm`"
+                "another member's NOSPACE alarm is still active; if that member runs upstream etcd, run `etcdctl \
+                 defrag` on it, then `etcdctl alarm disarm`"
             ),
             _ => tracing::warn!(
                 member_id = %id,
-                "a space alarm stays, because a person, a backup or an earlier server has left it; `etcdctl alarm disarm` ends it"
+                "not clearing a NOSPACE alarm that was raised manually, restored from a backup or left by an earlier \
+                 version; clear it with `etcdctl alarm disarm`"
             ),
         }
     }

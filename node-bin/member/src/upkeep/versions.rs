@@ -121,7 +121,7 @@ fn log_impossible(InvalidDowngrade { from, target }: InvalidDowngrade, current: 
         let needed = format!("{}.{}", target.major, target.minor + 1);
         tracing::error!(
             downgrade_target = %target, minimal_server_version = %from,
-            advice = format!("cancel the downgrade, and begin again when all members run {needed}"),
+            advice = format!("cancel the downgrade, and enable it again when all members run {needed}"),
             "Cannot downgrade from minimal-server-version to downgrade-target"
         );
     }

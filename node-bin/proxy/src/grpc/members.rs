@@ -87,7 +87,7 @@ impl Advertised {
                         "registered session with lease"
                     );
                     lease.ended().await;
-                    tracing::warn!("the lease of this proxy has ended; registering again");
+                    tracing::warn!("this proxy's registration lease expired; registering again");
                 }
                 Err(error) => {
                     tracing::warn!(error = %error.cause(), "failed to register this proxy")

@@ -15,7 +15,7 @@ pub fn announce(notes: &[Note], args: &[String]) {
 #[doc(hidden)]
 pub fn warn_of_file(config: &Config) {
     for problem in &config.file_warnings {
-        tracing::warn!(problem, "check this line of the configuration file");
+        tracing::warn!(problem, "possible mistake in the configuration file");
     }
 }
 
@@ -87,7 +87,7 @@ pub fn note(note: &Note) {
         Note::SuiteIgnored(name) => {
             tracing::warn!(
                 cipher_suite = name,
-                "cipher suite is not supported and left out"
+                "ignoring an unsupported cipher suite"
             );
         }
         Note::Deprecated { name, instead } => {
@@ -119,7 +119,8 @@ pub fn note(note: &Note) {
             );
             tracing::warn!(
                 name,
-                "the member has the default name; set --name, because members with the same name are taken for one"
+                "this member has the default name; set a unique --name, because members with the same name are \
+                 treated as one member"
             );
         }
         Note::CheckpointWithoutPersist => {

@@ -149,9 +149,9 @@ impl Exporter {
                 if let Err(error) = &exported
                     && is_reachable
                 {
-                    tracing::warn!(address = self.url.as_str(), %error, "traces cannot be sent");
+                    tracing::warn!(address = self.url.as_str(), %error, "failed to export traces");
                 } else if exported.is_ok() && !is_reachable {
-                    tracing::info!(address = self.url.as_str(), "traces are sent again");
+                    tracing::info!(address = self.url.as_str(), "trace export has resumed");
                 }
                 is_reachable = exported.is_ok();
                 if !is_reachable {
@@ -162,7 +162,7 @@ impl Exporter {
         stop.run_until_cancelled(exporting).await;
         let rest = time::timeout(STOP_DEADLINE, self.export_all()).await;
         if !matches!(rest, Ok(Ok(()))) {
-            tracing::warn!(address = self.url.as_str(), "the last traces were not sent");
+            tracing::warn!(address = self.url.as_str(), "failed to export the remaining traces before shutdown");
         }
     }
 

@@ -53,7 +53,7 @@ fn a_changed_role_index_or_bucket_is_not_called_whole() {
     let (sound, model) = found.unwrap();
     let (report, output) = repair(&unchecked(&sound, |_| {}), &[]);
     assert!(
-        report.contains("leads to the same keys, leases"),
+        report.contains("gives the same keys, leases"),
         "{report}"
     );
     let expected = output.unwrap();
@@ -67,11 +67,11 @@ fn a_changed_role_index_or_bucket_is_not_called_whole() {
     assert!(output.unwrap() == expected, "{report}");
     let (report, output) = repair(&files, &[]);
     assert!(
-        output.is_none() && report.contains("leads to other data: roles"),
+        output.is_none() && report.contains("differs in roles"),
         "{report}"
     );
     // The index is beyond the log, or at another entry.
-    for (offset, bits, words) in [(5, 1, "which the log lacks"), (7, 8, "of the log")] {
+    for (offset, bits, words) in [(5, 1, "is not in the WAL"), (7, 8, "WAL entry")] {
         let files = unchecked(&sound, |leaf| {
             flip(leaf, "consistent_index", 16 + offset, bits)
         });
@@ -95,7 +95,7 @@ fn the_last_entries_of_one_of_three_members_are_listed_and_applied_on_request() 
     let (files, model) = written(1);
     let (report, _) = repair(&files, &[]);
     assert!(
-        report.contains("--uncommitted applies them.\n    key \"key"),
+        report.contains("--uncommitted to include them.\n    key \"key"),
         "{report}"
     );
     let (report, output) = repair(&files, &["--uncommitted"]);

@@ -76,7 +76,7 @@ fn each_database_that_the_log_reaches_is_checked_and_whole() {
         let (sound, model) = written(seed);
         for image in model.images.iter().rev().take(8) {
             let (report, output) = repair(&alone(&sound, image.clone()), &[]);
-            assert!(report.contains("Checked: it agrees with"), "{report}");
+            assert!(report.contains("Verified: the database matches"), "{report}");
             assert_eq!(output.unwrap().0.0, model.committed, "{report}");
         }
     }
@@ -88,7 +88,7 @@ fn a_received_database_that_is_older_than_the_log_is_no_damage() {
     let old = format!("member/snap/{:016x}.snap.db", 6);
     files.insert(old.into(), model.images[1].clone());
     let (report, _) = repair(&files, &[]);
-    assert!(report.contains("none in the structure"), "{report}");
+    assert!(report.contains("no damage was found"), "{report}");
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn a_database_beyond_the_log_needs_salvage_although_an_older_state_is_whole() {
     files.retain(|path, _| path == Path::new(DB) || path == Path::new(&first));
     let (report, output) = repair(&files, &[]);
     assert!(
-        output.is_none() && report.contains("which the log lacks"),
+        output.is_none() && report.contains("is not in the WAL"),
         "{report}"
     );
     let (report, output) = repair(&files, &["--salvage"]);
-    assert!(output.is_some() && report.contains("NOT whole"), "{report}");
+    assert!(output.is_some() && report.contains("NOT verified"), "{report}");
 }

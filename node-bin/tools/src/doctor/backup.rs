@@ -32,7 +32,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     let no_place = |error: &dyn ToString| {
         let error = error.to_string();
         ToolError::Doctor(format!(
-            "cannot restore for a trial: {error}; set TMPDIR to a writable directory with enough space"
+            "cannot perform a trial restore: {error}; set TMPDIR to a writable directory with enough space"
         ))
     };
     let restored = with_temporary_file(|copy| restore(file, copy));
@@ -123,7 +123,7 @@ fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, 
     match (equal.len(), other.len()) {
         (0, 0) => Err(match theirs {
             [Err(why), ..] if theirs.iter().all(Result::is_err) => why.clone(),
-            _ => "they were compacted at different revisions".into(),
+            _ => "the snapshot and the cluster were compacted at different revisions".into(),
         }),
         (equal, _) if 2 * equal > theirs.len() => Ok(true),
         (_, other) if 2 * other > theirs.len() => Ok(false),

@@ -63,7 +63,7 @@ struct Observation<'a> {
 /// Describes a failed request in a form that is safe to print to a terminal.
 pub(crate) fn reason(error: &Error) -> String {
     match error {
-        Error::Timeout(None) => "no answer in time".into(),
+        Error::Timeout(None) => "the request timed out".into(),
         _ => printable(error.cause().to_string(), REASON_CHARS_MAX),
     }
 }
@@ -246,7 +246,7 @@ impl Observer<'_> {
         };
         let header = status.header.unwrap_or_default();
         if id.is_some_and(|id| id != header.member_id) {
-            return Err(format!("another member answers at {}", route.url));
+            return Err(format!("a different member responds at {}", route.url));
         }
         let mut scrape = self.scrape_at(url, Some(header.member_id)).await;
         for other in urls.iter().skip(1) {
@@ -291,7 +291,7 @@ impl Observer<'_> {
                 "the password is not sent to {} unless it is listed in `--endpoints`",
                 route.url
             ),
-            false if scrape.reading.has_leader == Some(false) => "a login needs a leader".into(),
+            false if scrape.reading.has_leader == Some(false) => "password authentication needs a leader".into(),
             false => return None,
         };
         Some(Observation::without_status(why, scrape))

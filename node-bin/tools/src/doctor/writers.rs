@@ -133,7 +133,7 @@ async fn read(
         } else if response.canceled {
             let why = printable(&response.cancel_reason, KEY_CHARS_MAX * 2);
             return Err(ToolError::Doctor(format!(
-                "cannot watch all keys, which the user must be allowed to read: {why}"
+                "cannot watch the keyspace: {why}; --writers needs permission to read all keys"
             )));
         }
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {

@@ -49,7 +49,7 @@ pub(super) async fn du(cx: Context) -> Outcome {
         {
             Failure::new(
                 1,
-                format!("{error}; a login with a password needs a leader"),
+                format!("{error}; password authentication needs a leader"),
             )
         }
         _ => error.into(),

@@ -84,8 +84,8 @@ pub(crate) async fn delete(cx: Context) -> Outcome {
     if cx.given.words.len() > 1 && !cx.given.is(Switch::Range) {
         let [first, end] = [0, 1].map(|at| quoted(&cx.given.word(at)));
         eprintln!(
-            "Warning: all keys from {first} up to {end} will be deleted in {SECOND_THOUGHTS:?}. Interrupt this command \
-             to keep them; --range deletes them at once."
+            "Warning: all keys from {first} up to {end} will be deleted in {SECOND_THOUGHTS:?}. Interrupt this \
+             command to keep them; --range skips this delay."
         );
         sleep(SECOND_THOUGHTS).await;
     }

@@ -100,7 +100,7 @@ async fn next_renewal(
 ) -> Option<LeaseKeepAliveResponse> {
     let (cluster, interval) = (cluster.with_timeout(RENEWAL_TIMEOUT), Lease::interval(ttl));
     sleep(interval).await;
-    let mut cause = String::from("no answer");
+    let mut cause = String::from("no response");
     let renewal = async {
         loop {
             match cluster.renew_on(stream, id, ttl).await {
@@ -113,7 +113,7 @@ async fn next_renewal(
     let left = Duration::from_secs(ttl.unsigned_abs()) - interval;
     let renewed = timeout(left, renewal).await.ok();
     if renewed.is_none() {
-        eprintln!("Warning: no member has renewed the lease within its {ttl}s: {cause}");
+        eprintln!("Warning: the lease could not be renewed within its TTL of {ttl}s: {cause}");
     }
     renewed
 }

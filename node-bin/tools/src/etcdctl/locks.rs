@@ -64,7 +64,7 @@ async fn hold(
             () = early_signal => Failure::new(1, "context canceled"),
             () = sleep(limit), if !limit.is_zero() => {
                 let limit = duration::format(limit);
-                Failure::new(1, format!("the lock was not free within --timeout={limit}"))
+                Failure::new(1, format!("could not acquire the lock within --timeout={limit}"))
             }
         }
     });
@@ -104,7 +104,7 @@ async fn run(mine: Contender, revision: i64, command: &[Bytes]) -> Outcome {
     let lost = async {
         mine.lost().await;
         is_lost = true;
-        eprintln!("The lock is lost; the command gets SIGTERM.");
+        eprintln!("The lock was lost; sending SIGTERM to the command.");
     };
     let ended = program::run(command, variables, lost).await;
     if is_lost {
@@ -115,7 +115,7 @@ async fn run(mine: Contender, revision: i64, command: &[Bytes]) -> Outcome {
 }
 
 async fn leave(mine: Contender) -> Outcome {
-    let late = "no member has answered; the lock stays until its lease has ended";
+    let late = "cannot release the lock, because no member responded; it will be released when its lease expires";
     let left = timeout(LEAVE_DEADLINE, mine.leave()).await;
     Ok(left.map_err(|_| Failure::new(1, late))??)
 }

@@ -171,7 +171,7 @@ async fn ask(
                 "advertises no URL that is safe for your credentials; add it to --endpoints".into()
             }
             Err(Error::Timeout(None)) if logs_in && *has_credentials => {
-                "timed out; a login with a password needs a leader".into()
+                "timed out; password authentication needs a leader".into()
             }
             Err(error) => format!("did not report: {}", reason(&error)),
         });

@@ -51,7 +51,7 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
     let mut prefixes = disjoint(cx.given.list(List::Prefix));
     let namespace = match (cx.given.option(Text::KubernetesNamespace), &prefixes[..]) {
         ("", []) => {
-            let text = "undelete needs --prefix or --kubernetes-namespace; --prefix='' stands for all keys";
+            let text = "undelete needs --prefix or --kubernetes-namespace; use --prefix='' for all keys";
             return Err(Failure::arguments(text));
         }
         ("", _) => None,
@@ -72,7 +72,8 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
     let file = cx.given.option(Text::From);
     let is_search = chosen.is_none() && file.is_empty() && namespace.is_none();
     if is_search && cx.given.is(Switch::Yes) {
-        let text = "--yes needs --rev or --from; without all three, undelete finds the revision";
+        let text = "--yes needs --rev or --from to select what to restore; run the command without --yes to list \
+            recent deletions and their revisions";
         return Err(Failure::arguments(text));
     }
     // Probe with a key from the first prefix, because the user may have no permissions outside the prefixes.

@@ -136,7 +136,7 @@ impl<'e> Choice<'e> {
         let entries: Vec<Entry> = entries.cloned().collect();
         let bytes = |entries: &[Entry]| entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
         let copied = base.survey.as_ref().map_or(0, |s| s.bytes_to_copy());
-        let name = format!("building a state from {}", base.name);
+        let name = format!("rebuilding the database from {}", base.name);
         let mut store = progress::step(&name, copied + bytes(&entries), |done| {
             let mut store = Rebuilt::open(base.survey.as_ref(), self.scratch, done)?;
             for step in entries.chunks(STEP_ENTRIES) {
@@ -174,7 +174,7 @@ impl<'e> Choice<'e> {
 /// Chooses between two candidates, and returns `first` if they agree. Otherwise returns the one with more revisions,
 /// because a database with stale pages is missing records. If both have equally many, returns `witness`.
 fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
-    let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness))?;
+    let verdict = progress::step("comparing the rebuilt databases", 0, |_| verdict(&first, &witness))?;
     let is_refuted =
         matches!(verdict, Some(Comparison::Differs(_))) && first.revision() <= witness.revision();
     let (kept, other) = if is_refuted {

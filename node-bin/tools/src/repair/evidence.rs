@@ -128,7 +128,7 @@ impl Evidence {
             }
             evidence.note(
                 &wal_dir,
-                "there is no log; if it is elsewhere, set --wal-dir",
+                "no WAL files found",
             );
         }
         // Reject a WAL that belongs to another cluster. It could be intact, and replaying it would recover the wrong
@@ -148,7 +148,7 @@ impl Evidence {
             if !base.has_sound_pages() || (base.index() == 0 && !base.may_have_keys()) {
                 continue;
             }
-            let name = format!("checking {} against the log", base.name);
+            let name = format!("verifying {} against the WAL", base.name);
             let proof = match base.detached {
                 Some(_) => Err(proof::Doubt::Detached),
                 None => progress::step(&name, 0, |_| proof::check(&evidence.log, survey)),
@@ -167,7 +167,7 @@ impl Evidence {
         evidence.mark_applied_entries();
         if evidence.begins_empty() {
             evidence.bases.push(Base {
-                name: "the log from its first entry".into(),
+                name: "an empty database".into(),
                 is_spare: false,
                 survey: None,
                 detached: None,
@@ -188,7 +188,7 @@ impl Evidence {
             Ok(remains) => remains,
             Err(BoltError::Locked) => return Err(RepairError::Running(file.into())),
             Err(BoltError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-                self.note(file, "it is missing");
+                self.note(file, "the file is missing");
                 return Ok(false);
             }
             Err(BoltError::Io(source)) => {
@@ -196,7 +196,7 @@ impl Evidence {
                 return Err(RepairError::Open { path, source });
             }
             Err(_) => {
-                self.note(file, "no page of it can be read");
+                self.note(file, "the file contains no readable database page");
                 return Ok(true);
             }
         };
@@ -215,8 +215,8 @@ impl Evidence {
             self.bases.push(Base {
                 name: match place {
                     0 => name.to_string(),
-                    _ if survey.is_unnamed() => format!("{name} (state without a meta page)"),
-                    _ => format!("{name} (older state)"),
+                    _ if survey.is_unnamed() => format!("{name} (commit found by scanning)"),
+                    _ => format!("{name} (previous commit)"),
                 },
                 is_spare: place > 0 && is_newest_whole,
                 survey: Some(survey),
@@ -285,7 +285,7 @@ impl Evidence {
         let (index, term) = stored.applied();
         if index == 0 {
             let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.begins_empty();
-            return has_data.then(|| "its place in the log is unknown".into());
+            return has_data.then(|| "the database's applied index is unknown".into());
         }
         let logged = log.committed.get(&index).map(|entry| entry.term);
         let is_restored_log = log
@@ -294,13 +294,13 @@ impl Evidence {
             .any(|s| (s.index, s.term) == (index, 1));
         if let Some(logged) = logged.filter(|logged| *logged < term && !is_restored_log) {
             return Some(format!(
-                "entry {index} has term {term} in it, but {logged} in the log"
+                "entry {index} has term {term} in the database, but term {logged} in the WAL"
             ));
         }
         if stored.is_restored() && !(is_own_log && is_restored_log) {
-            return Some("it was restored from a backup, and the log may be older".into());
+            return Some("the database was restored from a backup, and the WAL may predate the restore".into());
         }
-        (self.is_foreign(stored)).then(|| "it knows no member of the log's cluster".into())
+        (self.is_foreign(stored)).then(|| "the database and the WAL belong to different clusters".into())
     }
 
     /// Whether this state contains none of the members that the WAL mentions.

@@ -16,18 +16,18 @@ use transport_core::raftpb::Entry;
 /// Why a database with intact pages may still hold wrong data.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Doubt {
-    #[error("it cannot be checked against the log")]
+    #[error("the database cannot be verified against the WAL")]
     Detached,
     #[error(
-        "it names entry {0} as its last, which the log lacks; so its index may be wrong, and no row is checked"
+        "the database cannot be verified, because its last applied entry ({0}) is not in the WAL"
     )]
     NotInLog(u64),
     #[error(
-        "its revision {revision} comes from an entry after {index}, which it names as its last"
+        "the database contains revision {revision}, which is newer than its last applied entry ({index})"
     )]
     AheadOfIndex { index: u64, revision: i64 },
     #[error(
-        "the log is damaged before entry {index}; so revisions after {revision} may be missing"
+        "the WAL is corrupt before entry {index}, so revisions after {revision} may be missing"
     )]
     LogDamaged { index: u64, revision: i64 },
     #[error(transparent)]

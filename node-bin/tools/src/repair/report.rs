@@ -60,7 +60,7 @@ pub(super) fn findings(evidence: &Evidence) -> String {
             }
         }
         if let Some(reason) = base.detached.as_ref().filter(|_| base.may_have_keys()) {
-            lines.push(format!("{name}: the log cannot continue it: {reason}"));
+            lines.push(format!("{name}: cannot replay the WAL onto it: {reason}"));
         }
         listed = flaws;
     }
@@ -76,14 +76,14 @@ pub(super) fn findings(evidence: &Evidence) -> String {
         .max();
     if let Some(last) = last.filter(|last| **last < evidence.commit()) {
         lines.push(format!(
-            "the log ends at entry {last}, but entry {} was committed",
+            "the WAL ends at entry {last}, but entry {} was committed",
             evidence.commit()
         ));
     }
     let newest = evidence.bases.iter().map(|base| evidence.reach(base)).max();
     if let Some(reach) = newest.filter(|reach| log.committed.keys().last() > Some(reach)) {
         lines.push(format!(
-            "the log lacks entry {}, which the database needs next",
+            "the WAL is missing entry {}, which the database must apply next",
             reach + 1
         ));
     }
@@ -108,7 +108,7 @@ fn members(evidence: &Evidence, membership: &Membership) -> String {
     };
     let mut lines: Vec<String> = membership.members().map(line).collect();
     if lines.is_empty() {
-        lines.push("no file names them".into());
+        lines.push("unknown: no readable file contains the member list".into());
     }
     let cluster = owner.map(|owner| format!(" of cluster {}", owner.cluster_id));
     section(&format!("Members{}", cluster.unwrap_or_default()), &lines)
@@ -155,40 +155,43 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
     }];
     let applied = best.store.applied().0 - base.index();
     lines.push(format!(
-        "Source: {}, and {applied} later entries of the log.",
+        "Rebuilt from {} by replaying {applied} WAL entries.",
         base.name
     ));
     if let Some(first) = base.checked_from {
         lines.push(format!(
-            "Checked: it agrees with the entries {first} to {} of the log. Rows from before them are not checked.",
+            "Verified: the database matches WAL entries {first} to {}. Older records could not be compared with the \
+             WAL.",
             base.index()
         ));
     }
     if best.unmarked > 0 {
         let why = match best.is_alone {
-            true => "They count, because this member was the only voter.",
+            true => "They are included, because this member was the only voter.",
             false => {
-                "They count because of --uncommitted; the cluster may never have applied them."
+                "They are included because of --uncommitted; the cluster may never have applied them."
             }
         };
         lines.push(format!(
-            "The log does not mark the last {} of them as committed. {why}",
+            "The last {} replayed entries are not marked as committed. {why}",
             best.unmarked
         ));
     }
     lines.push(match best.witness.map(|(other, verdict)| (&other.name, verdict)) {
-        None => "Not compared: no second state leads there.".into(),
-        Some((other, Comparison::Same)) => format!("Compared: {other} leads to the same keys, leases, users, roles and alarms."),
+        None => "Not cross-checked: the files offer no second way to rebuild this revision.".into(),
+        Some((other, Comparison::Same)) => format!("Cross-checked: rebuilding from {other} gives the same keys, leases, users, roles and alarms."),
         Some((other, Comparison::SameKeysAt(revision))) => {
-            format!("Compared only in part: {other} leads to the same keys at revision {revision}, and no further.")
+            format!("Partly cross-checked: rebuilding from {other} gives the same keys, but only reaches revision \
+                {revision}.")
         }
-        Some((other, Comparison::Differs(what))) => format!("But {other} leads to other data: {what}. One of them is damaged."),
+        Some((other, Comparison::Differs(what))) => format!("Cross-check failed: rebuilding from {other} gives a \
+            result that differs in {what}. One of the two sources is corrupt."),
     });
     if let Some((other, Comparison::Same | Comparison::SameKeysAt(_))) = best.witness
         && other.index() > 0
     {
         lines.push(format!(
-            "That checks only what came after revision {}. Both states may have older rows from the same pages.",
+            "The cross-check covers only changes after revision {}, because both sources may share older pages.",
             other.revision()
         ));
     }
@@ -198,13 +201,14 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
         .map_or(0, |survey| survey.unchecked_pages());
     if unchecked > 0 {
         lines.push(format!(
-            "{unchecked} page(s) have no checksum, as all that Go's server writes. A changed byte in a value may not show."
+            "{unchecked} page(s) have no checksum, which is normal for pages written by upstream etcd. A corrupt \
+             value in them may go undetected."
         ));
     }
     for alarm in reader.alarms() {
         let name = alarm.alarm().as_str_name();
         lines.push(format!(
-            "The alarm {name} of member {:x} is on, and stays on after a restore.",
+            "Member {:x} has an active {name} alarm, which will remain active after a restore.",
             alarm.member_id
         ));
     }
@@ -221,12 +225,12 @@ fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) ->
     );
     if let Some((_, Comparison::Differs(what))) = best.witness {
         lines.push(format!(
-            "Two states disagree, so this may be wrong: {what}."
+            "The cross-check found a difference in {what}, so the recovered data may be wrong."
         ));
     }
     let hides_entries = |(_, flaw): &(_, Flaw)| !matches!(flaw, Flaw::Hole(_) | Flaw::Detached);
     if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
-        lines.push("Entries in the damaged or missing part of the log, if they are newer. They may have been acknowledged.".into());
+        lines.push("Any newer writes in the damaged or missing part of the WAL. Clients may have seen them succeed.".into());
     }
     let logged = evidence
         .log
@@ -239,27 +243,29 @@ fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) ->
         .max();
     if let Some(end) = end.filter(|end| *end < best.base.index()) {
         lines.push(format!(
-            "Perhaps newer entries: the log ends at entry {end}, before the database. Its end is lost, or the database's index is wrong."
+            "Perhaps newer entries: the WAL ends at entry {end}, before the database's applied index. Either the WAL \
+             is truncated or that index is wrong."
         ));
     }
     if evidence.has_v2_keys() {
-        lines.push("The keys of the v2 API. A snapshot file cannot hold them.".into());
+        lines.push("All v2 API keys, because a snapshot file cannot store them.".into());
     }
     if best.store.stray_rows > 0 {
         lines.push(format!(
-            "{} row(s) for these gaps were found on pages that nothing refers to. The gaps may be smaller, or closed.",
+            "{} record(s) were recovered from unreferenced pages, so less may be missing than is listed above.",
             best.store.stray_rows
         ));
     }
     if !best.base.is_whole() {
-        lines.push("Keys may be missing, have old values, or be back after their deletion.".into());
+        lines.push("Keys may be missing or have old values, and deleted keys may reappear.".into());
         if applied > best.base.index() {
-            lines.push("The entries of the log were applied to that. Their results and revisions may differ from the first time.".into());
+            lines.push("The WAL was replayed onto incomplete data, so transaction results and revisions may differ \
+                from the original ones.".into());
         }
     }
     if commit > applied {
         lines.push(format!(
-            "The committed entries {} to {commit}.",
+            "Committed Raft entries {} to {commit}.",
             applied + 1
         ));
     }
@@ -267,14 +273,14 @@ fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) ->
     let newest = evidence.bases.iter().map(Base::revision).max();
     if let Some(newest) = newest.filter(|newest| *newest > revision) {
         lines.push(format!(
-            "The revisions after {revision}: a damaged state shows revision {newest}."
+            "All revisions after {revision}; the damaged database had reached revision {newest}."
         ));
     }
     let is_newer = |base: &Base| {
         !base.has_sound_pages() && (evidence.reach(base) > applied || base.revision() > revision)
     };
     if evidence.bases.iter().any(is_newer) {
-        lines.push("--salvage reaches further, but its data is not whole.".into());
+        lines.push("--salvage can recover newer data, but that data may be incomplete.".into());
     }
     let later = evidence.log.uncommitted.iter();
     let later: Vec<_> = later
@@ -282,12 +288,12 @@ fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) ->
         .collect();
     if !later.is_empty() {
         let option = if commit <= applied {
-            " --uncommitted applies them."
+            " Add --uncommitted to include them."
         } else {
             ""
         };
         lines.push(format!(
-            "The last {} entries of the log, which it does not mark as committed. They may have been acknowledged.{option}",
+            "The last {} WAL entries, which are not marked as committed. Clients may have seen them succeed.{option}",
             later.len()
         ));
         let keys: BTreeSet<_> = later.into_iter().flat_map(keys_of).collect();
@@ -339,7 +345,8 @@ pub(super) fn saved(evidence: &Evidence, best: &Candidate<'_>, file: &Path, byte
         now.as_secs(),
     );
     let title = format!(
-        "Wrote {} ({}). Stop all old members, and keep their directories. This makes a new cluster of one:",
+        "Wrote {} ({}). Stop all old members and keep their directories. Then restore the file as a new single-member \
+         cluster:",
         file.display(),
         output::bytes(bytes)
     );

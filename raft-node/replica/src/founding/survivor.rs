@@ -43,7 +43,7 @@ impl Survivor {
         let options = settings.log(&SharedRecorder::default());
         let log = directory::open(&settings, &options, false)?.filter(|log| !log.is_empty());
         let log = log.ok_or_else(|| {
-            StartError::Settings(format!("`recover_from` finds no log in {}", dir.display()))
+            StartError::Settings(format!("`recover_from` found no Raft log in {}", dir.display()))
         })?;
         let snapshots = Snapshots {
             disk: options.disk,
@@ -81,7 +81,8 @@ impl Survivor {
             |voter: &&u64| **voter == id.0 || reports.iter().any(|report| report.id == **voter);
         if voters.iter().filter(is_here).count() > voters.len() / 2 {
             return Err(StartError::Settings(format!(
-                "with this member, the old cluster has a majority; start it from {} without `recover_from`",
+                "recovery is not needed, because the old cluster has a quorum with this member; start it from {} \
+                 without `recover_from`",
                 self.settings.dir.display()
             )));
         }
@@ -90,7 +91,7 @@ impl Survivor {
             .find(|report| report.last_term == 0 && report.applied > 0)
         {
             return Err(StartError::Settings(format!(
-                "member {} runs a release that does not tell the end of its log, which may be newer; upgrade it first",
+                "member {} may have a newer log, but its release does not report its last index; upgrade it first",
                 old.id
             )));
         }
@@ -103,12 +104,14 @@ impl Survivor {
             .filter(|newest| end(newest) > own)
         {
             Some(newest) if newest.is_diverged => Err(StartError::Settings(format!(
-                "member {} has a newer log, but another state than others had; if its state is right, stop it and recover from its \
-                 directory; if not, stop it and try here again, which loses its newer commands",
+                "member {} has a newer log, but its state has diverged from the other members'; stop it and inspect \
+                 its state. Recover from its directory if the state is correct, because recovering here loses its \
+                 newer commands",
                 newest.id
             ))),
             Some(newest) => Err(StartError::Settings(format!(
-                "member {} has a newer log; stop it and recover from its directory, and start this one again meanwhile",
+                "member {} has a newer log; restart this member without `recover_from`, then stop that member and \
+                 recover from its directory",
                 newest.id
             ))),
             None => Ok(()),

@@ -69,7 +69,7 @@ impl Writing {
             Ok(written) => Some(written),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => {
-                Some(Err(io::Error::other("the view has panicked")))
+                Some(Err(io::Error::other("the background snapshot writer panicked")))
             }
         }
     }

@@ -137,13 +137,13 @@ impl<S: Application> Machine<S> {
         // cluster may need the recipient.
         if *self.shared.standing.borrow() == HashAgreement::Outvoted {
             return Err(not_yet(
-                "the state of this member differs from that of most others",
+                "this member's state differs from the majority's",
             ));
         }
         self.finish_writing(Duration::ZERO)?;
         if self.sendable().is_none() && self.saved.writing.is_none() {
             if self.is_pausing() {
-                return Err(not_yet("the last try has just failed"));
+                return Err(not_yet("the previous attempt to write a snapshot failed; waiting before retrying"));
             } else if self.is_ahead() {
                 return Err(not_yet("the log is still being replayed"));
             }
@@ -164,7 +164,7 @@ impl<S: Application> Machine<S> {
         }
         let file = self
             .sendable()
-            .ok_or_else(|| not_yet("it is not complete yet"))?;
+            .ok_or_else(|| not_yet("the snapshot is still being written"))?;
         self.saved.unsent = None;
         Ok(file)
     }
@@ -206,10 +206,10 @@ impl<S: Application> Machine<S> {
         self.saved.cannot_keep = written.is_err();
         match written {
             Ok(()) => {
-                tracing::warn!(local_member_id = %id, path = %path.display(), "saved the state, because it differs from another")
+                tracing::warn!(local_member_id = %id, path = %path.display(), "saved a copy of the state, because it differs from another member's")
             }
             Err(error) => {
-                tracing::error!(local_member_id = %id, path = %path.display(), %error, "failed to save a state that differs from another")
+                tracing::error!(local_member_id = %id, path = %path.display(), %error, "failed to save a copy of the state, which differs from another member's")
             }
         }
     }
@@ -252,7 +252,7 @@ impl<S: Application> Machine<S> {
             && self.bookmark.index > self.saved.committed
             && let Err(error) = self.commit()
         {
-            tracing::warn!(local_member_id = %self.shared.id, %error, "failed to commit the state at the stop");
+            tracing::warn!(local_member_id = %self.shared.id, %error, "failed to commit the state machine during shutdown");
         }
     }
 

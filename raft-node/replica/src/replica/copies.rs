@@ -48,7 +48,8 @@ impl<S: Application> Replica<S> {
         let is_protected = move || known.exists() && (differs || snapshots.has_diverged());
         if spawn_blocking(is_protected).await.unwrap_or(true) {
             return Err(ErrorKind::Backup(format!(
-                "{} may have the last good state, because members have differed; choose a new file, or delete {} once that is repaired",
+                "{} may hold the last good state from before the members diverged; choose a new file, or delete {} \
+                 once the divergence is repaired",
                 path.display(),
                 self.running.snapshots.diverged_path().display()
             ))

@@ -64,7 +64,7 @@ impl<S: Application> Replica<S> {
         let (id, url) = (id.into(), self.checked(url.into())?);
         if self.running.shared.url_of(id, url.clone()) != url {
             let text = format!(
-                "`addresses` has another URL for member {}; start the members without it first",
+                "`addresses` overrides the URL of member {}; restart the members without that override first",
                 id.0
             );
             return Err(ErrorKind::from(Refusal::Url(text)).into());

@@ -110,7 +110,7 @@ impl SnapshotFile {
     pub(super) fn new(file: Box<dyn DiskFile>) -> io::Result<Arc<SnapshotFile>> {
         let (bytes, is_damaged) = (file.size()?, AtomicBool::new(false));
         if bytes <= CHECKSUM_BYTES {
-            return Err(invalid("it is cut short"));
+            return Err(invalid("the file is truncated"));
         }
         Ok(Arc::new(SnapshotFile {
             file,
@@ -156,7 +156,7 @@ impl Reader {
         let count = self.file.file.read_at(&mut buffer[..wanted], self.at)?;
         let read = &buffer[..count];
         if count == 0 {
-            return Err(invalid("it is cut short"));
+            return Err(invalid("the file is truncated"));
         } else if is_content {
             let new = read
                 .get((self.summed - self.at) as usize..)
@@ -164,7 +164,7 @@ impl Reader {
             self.checksum = crc32c::crc32c_append(self.checksum, new);
             self.summed += new.len() as u64;
         } else if !self.checksum.to_be_bytes()[(self.at - content) as usize..].starts_with(read) {
-            return Err(invalid("its checksum is wrong"));
+            return Err(invalid("the file's checksum does not match"));
         }
         self.at += count as u64;
         Ok(count)

@@ -19,8 +19,8 @@ use crate::{
     state::Application,
 };
 
-const ADVICE: &str = "a majority can be wrong, too: stop the writes, and find the right state before you remove or add a member; \
-    the guide has the steps";
+const ADVICE: &str = "stop writes, and determine which state is correct before you remove or add a member, because \
+    the majority can also be wrong; the guide has the steps";
 
 impl<S: Application> Running<S> {
     async fn propose_mark(&self) {
@@ -68,13 +68,13 @@ impl<S: Application> Running<S> {
                 self.propose_mark().await;
             }
             if standing == HashAgreement::Outvoted && self.node.status().leader == Some(shared.id) {
-                self.hand_over(&reports, "another state than most members")
+                self.hand_over(&reports, "state differs from the majority's")
                     .await;
             }
             if !different.is_empty() {
                 tracing::error!(
                     local_member_id = %shared.id, index = last.own.index, ?different, ?standing, advice = ADVICE,
-                    "the states of the members differ; look for what `apply` or `restore` does differently"
+                    "the states of the members differ; check `apply` and `restore` for nondeterministic behavior"
                 );
             }
         }

@@ -92,7 +92,7 @@ impl<S: Application> Running<S> {
                 elected().await || (self.node.status().role != Role::Leader && elected().await);
             tracing::info!(
                 local_member_id = %self.shared.id, successor = %to, is_done, took = ?begun.elapsed(),
-                cause, "handed the leadership over"
+                cause, "attempted a leadership transfer"
             );
             excluded.push(to);
         }

@@ -235,8 +235,8 @@ async fn a_member_of_an_earlier_cluster_is_refused() {
     stop(&found(member, &[1, 2, 3]).await).await;
 
     for (name, words) in [
-        ("second", "runs in cluster"),
-        ("", "founded with the same settings"),
+        ("second", "belongs to cluster"),
+        ("", "bootstrapped with the same settings"),
     ] {
         for id in ["1", "2"] {
             fs::remove_dir_all(root.path().join(id)).unwrap();
@@ -292,7 +292,7 @@ async fn wrong_settings_are_named_and_leave_no_directory() {
     let new = || builder(1, root.path()).timeout(Duration::from_millis(1));
     for (builder, words) in [
         (new(), "call `listen`"),
-        (new().listen(one), "needs `bootstrap` or `join`"),
+        (new().listen(one), "call `bootstrap` or `join`"),
         (new().listen("http://0.0.0.0:2380"), "use `bind`"),
         (new().listen(one.replace("http", "https")), "no certificate"),
         (new().listen(one).tls_pem("", "", ""), "use https"),
@@ -308,11 +308,11 @@ async fn wrong_settings_are_named_and_leave_no_directory() {
         ),
         (
             new().bootstrap([(1, one), (1, two)]),
-            "the id 1 is not free",
+            "member ID 1 is not available",
         ),
         (
             new().bootstrap([(1, one), (2, one)]),
-            "is the URL of member 1",
+            "is already the URL of member 1",
         ),
         (
             new().bootstrap([(1, one)]).election_timeout(Duration::ZERO),

@@ -51,7 +51,7 @@ async fn a_first_member_with_another_state_is_refused() {
         Ok(three) => awaited(three.ended()).await.to_string(),
         Err(error) => error.to_string(),
     };
-    assert!(cause.contains("first state"), "{cause}");
+    assert!(cause.contains("initial state"), "{cause}");
 }
 
 #[tokio::test]
@@ -156,7 +156,7 @@ async fn the_survivor_with_the_newest_log_recovers_and_old_members_stay_out() {
     }
     fill(&replicas[0], 0..25).await;
     replicas[0].stop().await.unwrap();
-    assert!(refusal(new(1)).await.contains("has a majority"));
+    assert!(refusal(new(1)).await.contains("has a quorum"));
     replicas[4].stop().await.unwrap();
     // The three that run are all needed, so each has every command.
     fill(&replicas[1], 25..30).await;
@@ -190,6 +190,6 @@ async fn the_survivor_with_the_newest_log_recovers_and_old_members_stay_out() {
     one.stop().await.unwrap_err();
     fs::remove_dir_all(root.path().join("new/2")).unwrap();
     for builder in [old(1), old(2), old(3), new(2)] {
-        assert!(refusal(builder).await.contains("stays down"));
+        assert!(refusal(builder).await.contains("will not start"));
     }
 }

@@ -87,7 +87,7 @@ async fn a_member_whose_own_certificate_is_refused_names_that_cause() {
         first.start(List::default()).await.unwrap()
     };
     let (_one, two) = (start(1, "127.0.0.1").await, start(2, "127.0.0.9").await);
-    let names_it = |text: String| text.contains("refuses this member's certificate");
+    let names_it = |text: String| text.contains("rejected this member's certificate");
     awaited(async { while !names_it(two.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
 }
 

@@ -90,7 +90,7 @@ impl Wal {
     /// Starts or extends a period of space shortage. Returns whether any segments were removed.
     fn begin_shortage(&mut self) -> bool {
         if !self.is_short() {
-            tracing::warn!(dir = %self.dir.display(), "the disk is almost full; the WAL gives back its spare space");
+            tracing::warn!(dir = %self.dir.display(), "the disk is almost full; releasing the WAL's preallocated space");
         }
         self.short_until = Some(Instant::now() + SHORTAGE);
         self.preparer.discard();

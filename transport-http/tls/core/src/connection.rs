@@ -65,7 +65,7 @@ impl TlsConnector {
         let validity = shown
             .first()
             .and_then(|own| Fields::read(own).ok()?.validity());
-        let [_, end] = validity.ok_or_else(|| io::Error::other("the certificate has no end"))?;
+        let [_, end] = validity.ok_or_else(|| io::Error::other("cannot read the certificate's expiry time"))?;
         Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(end.as_secs()))
     }
 
@@ -172,12 +172,12 @@ impl Tls {
         let name = ServerName::try_from(url.host().to_owned()).map_err(|error| {
             HandshakeError::new(
                 HandshakeCause::Name,
-                format!("{} cannot be in a certificate: {error}", url.host()),
+                format!("{} is not a valid TLS server name: {error}", url.host()),
             )
         })?;
         let config = self.current().await.client.clone();
         let handshake = tokio_rustls::TlsConnector::from(config).connect(name, io);
-        let hint = "the other side's URL says https and its port is plain";
+        let hint = "the URL uses https, but the server does not use TLS on that port";
         explained(handshake, hint).await
     }
 
@@ -193,7 +193,7 @@ impl Tls {
                 "this member has no certificate",
             ));
         };
-        let hint = "its URL of this member says http, and this member's says https";
+        let hint = "the peer connected with http, but this member's peer URL uses https";
         let starting = LazyConfigAcceptor::new(server::Acceptor::default(), io);
         let started = explained(starting, hint).await?;
         Introduction::add(|introduction| {

@@ -90,7 +90,7 @@ pub enum TlsError {
         supported: String,
     },
     /// None of the allowed cipher suites works with an enabled TLS version.
-    #[error("none of the cipher suites belongs to a TLS version that is allowed")]
+    #[error("none of the configured cipher suites works with the allowed TLS versions")]
     NoSuite,
     /// A file cannot be read.
     #[error("open {path}: {source}")]
@@ -169,7 +169,7 @@ pub enum TlsError {
     },
     /// Client certificates are required, but there is no trusted CA to verify them.
     #[error(
-        "client certificates are required, but neither a trusted CA file nor the system has a trusted authority"
+        "client certificates are required, but there is no CA to verify them; configure a trusted CA file"
     )]
     NoAuthority,
     /// The TLS library rejects the settings.
@@ -186,7 +186,7 @@ pub enum TlsError {
     },
     /// Generating a certificate failed.
     #[cfg(feature = "self-signed")]
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
     /// A file or directory cannot be written.
     #[error("cannot write {path}: {source}")]

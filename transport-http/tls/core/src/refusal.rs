@@ -17,7 +17,7 @@ use super::{
 pub(super) fn unreadable(reason: ParseError) -> HandshakeError {
     HandshakeError::new(
         HandshakeCause::BadCertificate,
-        format!("the certificate of the other side cannot be read: {reason}"),
+        format!("cannot parse the remote certificate: {reason}"),
     )
 }
 
@@ -34,12 +34,12 @@ pub(super) fn of_certificate(error: ChainError) -> Error {
         }
         ChainError::OtherKey => (
             HandshakeCause::UnknownAuthority,
-            "certificate signed by unknown authority: a trusted one has the same name and another key",
+            "certificate signed by unknown authority: a trusted CA has the same name but a different key",
         ),
         ChainError::MayNotSign => (
             HandshakeCause::UnknownAuthority,
-            "certificate signed by unknown authority: the one that signed it may not do so; issue that one again with \
-             basicConstraints CA:TRUE and keyUsage keyCertSign",
+            "certificate signed by unknown authority: its issuer is not allowed to sign certificates; reissue the CA \
+             certificate with basicConstraints CA:TRUE and keyUsage keyCertSign",
         ),
         ChainError::OtherUsage => (
             HandshakeCause::BadCertificate,

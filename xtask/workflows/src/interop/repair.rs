@@ -76,7 +76,7 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Result<()> {
             let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == found))
                 .with_context(|| format!("{name}: the member never had {found:?}\n{report}"))?;
             let is_complete = hashes.keys().last() == Some(revision);
-            let is_whole = report.contains(&format!("whole up to revision {revision},"));
+            let is_whole = report.contains(&format!("intact up to revision {revision},"));
             if is_whole == may_lose || !(is_complete || may_lose) {
                 bail!("{name}: restored revision {revision}\n{report}");
             }

@@ -340,7 +340,7 @@ fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
         LEADER,
         &advice.command("compact")?.replace("REVISION", &revision),
     )?;
-    let by_themselves = advice.says("They also clear the alarm").is_ok();
+    let by_themselves = advice.says("clear the alarm automatically").is_ok();
     if by_themselves {
         operator.deployment.cluster.wait_healthy()?;
     }

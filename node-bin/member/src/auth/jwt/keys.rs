@@ -25,10 +25,10 @@ use x509_cert::{
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeyError {
     /// A required file is missing or empty.
-    #[error("the method needs {0}")]
+    #[error("this signing method needs {0}")]
     Missing(&'static str),
     /// A file contains no key that is usable with the signing method.
-    #[error("{0} contains no key for the method")]
+    #[error("{0} contains no key for this signing method")]
     Unusable(&'static str),
     /// ring rejects the RSA key.
     #[error(

@@ -179,23 +179,23 @@ fn invalid_key_options_have_clear_errors() {
         ),
         (
             &[("sign-method", "HS256")],
-            "sign-method HS256: the method needs priv-key",
+            "sign-method HS256: this signing method needs priv-key",
         ),
         (
             &[("sign-method", "RS256")],
-            "sign-method RS256: the method needs priv-key or pub-key",
+            "sign-method RS256: this signing method needs priv-key or pub-key",
         ),
         (
             &[("sign-method", "RS256"), ("priv-key", "ec256.pem")],
-            "sign-method RS256: priv-key contains no key for the method",
+            "sign-method RS256: priv-key contains no key for this signing method",
         ),
         (
             &[("sign-method", "ES384"), ("priv-key", "ec256.pem")],
-            "sign-method ES384: priv-key contains no key for the method",
+            "sign-method ES384: priv-key contains no key for this signing method",
         ),
         (
             &[("sign-method", "ES384"), ("pub-key", "ec256.pub.pem")],
-            "sign-method ES384: pub-key contains no key for the method",
+            "sign-method ES384: pub-key contains no key for this signing method",
         ),
         (
             &[
@@ -224,7 +224,7 @@ fn an_empty_key_file_is_refused() {
     ];
     let options = options.map(|(name, value)| (name.to_string(), value.to_string()));
     let refused = JwtTokens::from_options(&options).err().unwrap();
-    assert_eq!(refused, "sign-method HS256: the method needs priv-key");
+    assert_eq!(refused, "sign-method HS256: this signing method needs priv-key");
 }
 
 proptest! {

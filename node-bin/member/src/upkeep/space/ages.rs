@@ -124,7 +124,7 @@ impl AgesFile {
         });
         let written = written.await.map_err(io::Error::other).flatten();
         if let (Err(error), false) = (&written, self.has_failed) {
-            tracing::warn!(%error, "failed to note the age of the history");
+            tracing::warn!(%error, "failed to save the revision timestamps that automatic compaction uses");
         }
         self.has_failed = written.is_err();
     }

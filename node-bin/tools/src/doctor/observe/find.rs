@@ -226,10 +226,10 @@ impl<'a> Observer<'a> {
         let advice = if reasons.contains("not supported for learner") {
             "Learners do not serve the member list, so add a voter to `--endpoints`."
         } else if self.connection.has_user() {
-            "A login needs a leader. Until one is elected, list all members in `--endpoints`."
+            "Password authentication needs a leader. Until one is elected, list all members in `--endpoints`."
         } else {
-            "If authentication is enabled, pass `--user`. A login needs a leader; without one, list all members in \
-             `--endpoints`."
+            "If authentication is enabled, pass `--user`. Password authentication needs a leader; without one, list \
+             all members in `--endpoints`."
         };
         self.unlisted = Some(format!(
             "The member list could not be read: {reasons}. {advice}"

@@ -151,7 +151,8 @@ impl Report {
         if error >= ERROR_SHARE_MIN {
             let percent = (error * 1000.0).ceil() / 10.0;
             notes.push(format!(
-                "Rows may be low by {percent}% of the total load; combined rows may be high or low."
+                "These figures are estimates: a row may be too low by {percent}% of the total load, and a combined \
+                 row may be too high or too low."
             ));
         }
         notes

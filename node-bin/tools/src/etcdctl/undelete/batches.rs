@@ -125,7 +125,7 @@ impl Batches<'_> {
             }
             if !has_warned {
                 let text =
-                    "trying again. Keys that were written without an answer count as unchanged";
+                    "retrying. Keys that the failed attempt did write will be reported as unchanged";
                 self.bar
                     .suspend(|| note(&format!("Warning: {error}; {text}")));
                 has_warned = true;

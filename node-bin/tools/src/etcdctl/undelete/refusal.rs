@@ -24,12 +24,12 @@ pub(super) fn may_pass(error: &Error) -> bool {
 /// Adds a suggested fix to an error.
 pub(super) fn explained(error: Error) -> Failure {
     let advice = if error.is_compacted() {
-        "give --from a snapshot file from before the deletion, such as an export of the backup"
+        "pass --from with a snapshot file from before the deletion, such as one from `etcdutl backup export`"
     } else if is_status(&error, ApplyError::NoSpace) {
-        "free space, and run `etcdctl alarm disarm`. A compaction also removes the deleted keys, so \
-         first save a snapshot for --from FILE --rev REVISION"
+        "free some space, and run `etcdctl alarm disarm`. Compaction permanently discards the deleted keys, so first \
+         save a snapshot to use with --from FILE --rev REVISION"
     } else if is_status(&error, ApplyError::PermissionDenied) {
-        "the user needs the rights to read and write all keys with these prefixes. For a namespace, the prefix is \
+        "the user needs permission to read and write all keys with these prefixes. For a namespace, the prefix is \
          /registry/, or the value of --kubernetes-prefix"
     } else {
         return error.into();
@@ -44,7 +44,7 @@ pub(super) fn explained_for_prefix(error: Error, prefix: &[u8]) -> Failure {
     }
     let prefix = quoted(prefix);
     let text = format!(
-        "{error}; the user needs the rights to read and write all keys with the prefix {prefix}"
+        "{error}; the user needs permission to read and write all keys with the prefix {prefix}"
     );
     Failure::new(1, text)
 }

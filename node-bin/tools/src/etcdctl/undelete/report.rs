@@ -16,16 +16,16 @@ use crate::{
 #[rustfmt::skip]
 const VERDICTS: [(Verdict, &str, &str); 11] = [
     (Verdict::Create, "create", "created"),
-    (Verdict::Overwrite, "overwrite", "set back"),
-    (Verdict::Unmark, "unmark", "set back to before they were marked for deletion"),
+    (Verdict::Overwrite, "overwrite", "reverted"),
+    (Verdict::Unmark, "unmark", "reverted to the value before they were marked for deletion"),
     (Verdict::Unchanged, "unchanged", "unchanged"),
-    (Verdict::Changed, "changed", "kept with a newer value; --overwrite sets back what changed before the command"),
+    (Verdict::Changed, "changed", "kept with a newer value; add --overwrite to revert changes made before this command started"),
     (Verdict::Unreadable, "unreadable", "kept with a newer value that is unreadable and may be marked for deletion"),
-    (Verdict::LeaseEnded, "lease_ended", "left out: the lease has ended"),
-    (Verdict::Lock, "lock", "left out: a lock or a candidacy must not come back"),
-    (Verdict::Held, "held", "kept: another lease holds the key now"),
-    (Verdict::TooLarge, "too_large", "refused: too large"),
-    (Verdict::Denied, "denied", "refused: permission denied"),
+    (Verdict::LeaseEnded, "lease_ended", "skipped: the lease has expired or was revoked"),
+    (Verdict::Lock, "lock", "skipped: lock and election keys are never restored"),
+    (Verdict::Held, "held", "kept: the key is now attached to another lease"),
+    (Verdict::TooLarge, "too_large", "rejected: too large"),
+    (Verdict::Denied, "denied", "rejected: permission denied"),
 ];
 
 pub(super) struct Report<'a> {
@@ -59,7 +59,7 @@ impl Report<'_> {
             }
         }
         if self.count(Verdict::Unchanged) == self.keys.len() {
-            text += "No key is missing. A deletion needs the revision or a file from before it.\n";
+            text += "No key is missing. To undo a deletion, use a revision or snapshot file from before it.\n";
         } else if let Some(refusal) = self.refusal {
             text += &format!("Nothing was written. --yes would fail, because {refusal}.\n");
         } else if self.is_dry_run {

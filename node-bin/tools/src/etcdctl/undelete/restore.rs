@@ -177,10 +177,10 @@ impl Restore<'_> {
             ));
         }
         let text = if verdicts.contains(&Verdict::TooLarge) {
-            "some keys are too large for a transaction; raise --max-request-bytes of the members and of this \
-             command, or its --max-recv-bytes, and repeat it"
+            "some keys are too large to restore; raise --max-request-bytes on the members, and repeat this command \
+             with higher --max-request-bytes and --max-recv-bytes"
         } else if verdicts.contains(&Verdict::Denied) {
-            "the user needs the right to write the refused keys, and all other keys of their leases"
+            "the user needs permission to write the rejected keys, and all other keys attached to their leases"
         } else if verdicts.contains(&Verdict::Unreadable) && !self.is_dry_run && !self.is_forced {
             "some unreadable objects changed while this command ran, and may be marked for deletion; repeat it \
              with --overwrite"

@@ -38,10 +38,10 @@ pub(super) async fn search(
         let all = json!({"oldest_revision": oldest, "deletions": Vec::from_iter(objects), "unlisted": unlisted});
         return print(format!("{all}\n"));
     }
-    let mut text = format!("The history has the revisions {oldest} to {newest}.\n");
+    let mut text = format!("The cluster's history covers revisions {oldest} to {newest}.\n");
     if unlisted > 0 {
         text += &format!(
-            "It has {unlisted} more deletions than these; a longer --prefix shows them.\n"
+            "{unlisted} more deletions are not shown; use a longer --prefix to see them.\n"
         );
     }
     for deletion in &deletions {
@@ -50,17 +50,19 @@ pub(super) async fn search(
     }
     text += match deletions.is_empty() {
         true => {
-            "No key with such a prefix was deleted after the first of them. For an older deletion, give --from a snapshot file.\n"
+            "No key with this prefix was deleted in that range. For an older deletion, pass --from with a snapshot \
+             file.\n"
         }
         false => {
-            "\nEach command creates all absent keys of its revision. Without --yes, it only lists them.\n"
+            "\nEach command restores all keys that existed at its revision and are missing now. Omit --yes to preview \
+             them.\n"
         }
     };
     let is_at_edge = |it: &Deletion| it.first_revision - oldest <= GAP_MAX;
     if oldest > 1 && deletions.iter().any(is_at_edge) {
         text += &format!(
             "These deletions begin close to the compaction at revision {oldest}, which may hide earlier ones. If keys \
-             are still missing afterwards, give --from a snapshot file or an export of the backup.\n"
+             are still missing afterwards, pass --from with a snapshot file or an export of the backup.\n"
         );
     }
     if (deletions.iter()).any(|deletion| registry.contains(&deletion.example)) {

@@ -44,10 +44,11 @@ pub(super) enum RecordError {
     #[error(transparent)]
     File(#[from] OfflineError),
     #[error(
-        "cannot keep the values in TMPDIR: {0}; set TMPDIR to a writable directory with enough space"
+        "cannot buffer the values in TMPDIR: {0}; set TMPDIR to a writable directory with enough space"
     )]
     Spool(#[from] io::Error),
-    #[error("a listed key is missing at revision {0}; was the cluster restored meanwhile?")]
+    #[error("a key that was listed at revision {0} can no longer be read; the cluster may have been restored while \
+        this command ran")]
     Missing(i64),
 }
 
@@ -55,8 +56,8 @@ impl Source {
     pub(super) fn history(cluster: &Client, revision: i64, newest: i64) -> Outcome<Source> {
         if revision > newest {
             let text = format!(
-                "--rev {revision} is a future revision: the cluster is at {newest}. Without --rev, \
-                 undelete finds the last deletions"
+                "--rev {revision} is a future revision: the cluster is at {newest}. Omit --rev to list recent \
+                 deletions"
             );
             return Err(Failure::new(1, text));
         }
@@ -79,7 +80,7 @@ impl Source {
         let (first, last) = file.revisions().into_inner();
         let revision = revision.unwrap_or(last);
         if !(first..=last).contains(&revision) {
-            let text = format!("{path} has only the revisions {first} to {last}, not {revision}");
+            let text = format!("{path} does not contain revision {revision}; it covers revisions {first} to {last}");
             return Err(Failure::new(1, text));
         }
         Ok(Source::File(Box::new(file), revision))
@@ -119,8 +120,8 @@ impl Source {
         }
         if keys.is_empty() {
             let text = format!(
-                "no key has such a prefix at revision {}; check --prefix, and use a revision or a \
-                 file from before the deletion",
+                "no key has this prefix at revision {}; check --prefix, and use a revision or a file from before the \
+                 deletion",
                 self.revision()
             );
             return Err(Failure::new(1, text));

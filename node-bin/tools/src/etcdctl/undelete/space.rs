@@ -72,7 +72,7 @@ pub(super) async fn shortage(cluster: &Client, needed: Size) -> Option<String> {
         }
         Ok(status) => {
             let shortage = shortage_below(DEFAULT_QUOTA_BYTES, &status, needed)?;
-            format!("this member does not report its quota. If it has the default, {shortage}")
+            format!("this member does not report its quota. Assuming the default quota, {shortage}")
         }
         Err(error) => format!("cannot check whether the keys fit into the space quota: {error}"),
     };
