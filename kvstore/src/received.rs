@@ -71,8 +71,8 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
     {
         // Both raft and the store use the snapshot's configuration, so this is only a warning.
         tracing::warn!(
-            ?stored,
-            ?sent,
+            stored = stored.summary(),
+            sent = sent.summary(),
             "the raft configurations of a received database and its snapshot differ"
         );
     }
@@ -106,7 +106,9 @@ fn read_document(document: &[u8]) -> Result<Option<Membership>, V2StoreError> {
         return Ok(None);
     }
     if v2store::holds_client_keys(document)? {
-        tracing::warn!("discarding the v2 API data in the snapshot, because the v2 API is not supported");
+        tracing::warn!(
+            "discarding the v2 API data in the snapshot, because the v2 API is not supported"
+        );
     }
     v2store::parse(document).map(Some)
 }

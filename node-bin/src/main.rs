@@ -9,11 +9,13 @@ use node_bin::{
     config::{self, Config, Outcome},
     embed::PeerNetwork,
     life::{self, Failure},
-    start::STOP_MAX,
+    start::{EmbedError, STOP_MAX, StartError},
     tools,
 };
 use node_host::{open_files, systemd, threads};
+use node_member::bootstrap::{boot::BootError, join::JoinError};
 use node_telemetry::log;
+use raft_node::wal::WAY_OUT;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
@@ -52,7 +54,7 @@ fn run_program() -> ExitCode {
     let config = match config::load(flags, &variables, &mut notes) {
         Ok(Outcome::Run(config)) => *config,
         Ok(Outcome::Print(text)) => {
-            print!("{text}");
+            print!("{}", node_tools::fit_terminal(&text));
             return ExitCode::SUCCESS;
         }
         Err(error) => return ExitCode::from(log::report(&error, &notes, &args)),
@@ -104,15 +106,21 @@ async fn run(config: Config) -> ExitCode {
     let Err(error) = ended.await else {
         return ExitCode::SUCCESS;
     };
-    let help = error.help().or_else(|| systemd::sandbox_advice(&error));
+    let (reason, help) = explain(&error);
+    log::begin_exit();
     match error {
         Failure::Start(_) | Failure::Healing(_) => {
-            tracing::error!(fatal = true, %error, help, "failed to start the member");
+            tracing::error!(
+                fatal = true,
+                error = reason,
+                help,
+                "failed to start the member"
+            );
         }
-        Failure::Running { reason, .. } => {
+        Failure::Running { .. } => {
             tracing::error!(fatal = true, reason, help, "the member failed");
         }
-        Failure::Stopping(reason) => {
+        Failure::Stopping(_) => {
             tracing::error!(fatal = true, reason, "the member failed while stopping");
         }
         Failure::StopTimedOut => {
@@ -120,6 +128,34 @@ async fn run(config: Config) -> ExitCode {
         }
     }
     ExitCode::FAILURE
+}
+
+/// Returns the reason for a failure and a hint, such that the two do not give competing advice.
+fn explain(failure: &Failure) -> (String, Option<&'static str>) {
+    let reason = failure.to_string();
+    if reason.contains("Runbook: ") {
+        return (reason, None);
+    }
+    let boot_error = match failure {
+        Failure::Start(EmbedError::Start(StartError::Boot(error))) => Some(error),
+        _ => None,
+    };
+    let help = match boot_error {
+        Some(BootError::Bootstrapped(_)) => Some(
+            "this member has run in the cluster before, but its data directory is empty; check that the correct \
+             volume is mounted. Runbook: node-bin/docs/runbooks/lost-data.md",
+        ),
+        Some(BootError::Join(JoinError::NoAnswer)) => Some(
+            "check that --initial-cluster lists the peer URLs of running members; the preceding warnings give the \
+             error for each URL. Runbook: node-bin/docs/runbooks/cannot-join.md",
+        ),
+        _ => failure.help(),
+    };
+    if let Some(help) = help {
+        // The libraries append generic advice, because they do not know about the server's recovery tools.
+        return (reason.replace(&format!("; {WAY_OUT}"), ""), Some(help));
+    }
+    (reason, systemd::sandbox_advice(failure))
 }
 
 /// Returns a future that resolves to the name of the first termination signal.

@@ -313,8 +313,8 @@ fn invalid_entries_are_errors() {
         ..normal(1, 0)
     };
     for (entry, part) in [
-        (joint, "kind 2"),
-        (broken, "no configuration"),
+        (joint, "type 2"),
+        (broken, "not a valid configuration"),
         (normal(2, 0), "follows 0"),
     ] {
         let mut apply = Harness::new(CallRecorder::default()).apply;

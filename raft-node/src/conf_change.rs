@@ -36,8 +36,12 @@ pub(crate) fn may_append(raft: &Raft<Log>, data: &Bytes) -> bool {
 /// Applies a committed and validated change to raft. Returns the new configuration with IDs in ascending order, or the
 /// reason why the node cannot continue.
 pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfState, String> {
-    let refused =
-        |reason: &dyn Display| format!("applying {change:?} to the raft configuration: {reason}");
+    let refused = |reason: &dyn Display| {
+        format!(
+            "cannot apply the configuration change for member {:x}: {reason}",
+            change.node_id
+        )
+    };
     let theirs = conf_change_to_raft(change).ok_or_else(|| refused(&"unknown change type"))?;
     let current = raw.raft.prs().conf().to_conf_state();
     let state = if theirs.node_id == 0 {
@@ -46,7 +50,7 @@ pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfS
         current
     } else if removes_last_voter(&current.clone().into(), change) {
         tracing::error!(
-            ?change,
+            change = format!("remove voter {:x}", change.node_id),
             "the state machine accepted the removal of the last voter; raft keeps the voter"
         );
         current

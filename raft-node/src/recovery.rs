@@ -155,7 +155,8 @@ pub(crate) fn recover<S: StateMachine>(
         installed.map_err(|error| StartError::of_snapshot(error, machine.install_damage()))?;
         let reached = machine.applied().0;
         if reached < base.0 {
-            let text = format!("the state machine only reached index {reached} after installing it");
+            let text =
+                format!("the state machine only reached index {reached} after installing it");
             let action = format!("the snapshot at index {}", base.0);
             return Err(SnapshotError::new(action, text).into());
         }

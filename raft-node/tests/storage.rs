@@ -131,7 +131,10 @@ fn a_missing_snapshot_that_replaced_the_log_is_named() {
             .expect_err("the snapshot file is broken")
             .to_string();
         assert!(refused.contains(&name), "{refused}");
-        assert!(refused.contains("the file is not a valid protobuf message"), "{refused}");
+        assert!(
+            refused.contains("the file is not a valid protobuf message"),
+            "{refused}"
+        );
         assert_eq!(disk.list(Path::new(SNAP)).expect("list"), before);
         disk.remove(&newest).expect("remove");
         let refused = open(&shared)

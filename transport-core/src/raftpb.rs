@@ -134,6 +134,12 @@ impl ConfChange {
 }
 
 impl ConfState {
+    /// Lists the voters and learners for a message, with IDs in hexadecimal.
+    #[doc(hidden)]
+    pub fn summary(&self) -> String {
+        format!("voters {:x?}, learners {:x?}", self.voters, self.learners)
+    }
+
     /// Returns the configuration that results from applying an accepted change, with IDs in ascending order. A change
     /// for node ID 0 has no effect.
     pub fn after(&self, change: &ConfChange) -> ConfState {

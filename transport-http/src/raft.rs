@@ -229,8 +229,14 @@ fn guard<T>(call: impl FnOnce() -> T) -> Result<T, ProcessError> {
 fn panicked(panic: Box<dyn Any + Send>) -> ProcessError {
     let text = match panic.downcast_ref::<String>() {
         Some(text) => text,
-        None => panic.downcast_ref::<&str>().copied().unwrap_or("unknown panic value"),
+        None => panic
+            .downcast_ref::<&str>()
+            .copied()
+            .unwrap_or("unknown panic value"),
     };
-    tracing::error!(panic = text, "the Raft implementation panicked when the transport called it");
+    tracing::error!(
+        panic = text,
+        "the Raft implementation panicked when the transport called it"
+    );
     ProcessError::Dropped(format!("raft panicked: {text}"))
 }

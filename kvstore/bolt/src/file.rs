@@ -275,7 +275,10 @@ impl<'f> Leaves<'f> {
                 let child = self.file.page(branch.child(*next), self.high_water)?;
                 *next += 1;
                 if child.is_leaf {
-                    return Err(damaged(child.number, "expected a branch page, found a leaf page"));
+                    return Err(damaged(
+                        child.number,
+                        "expected a branch page, found a leaf page",
+                    ));
                 }
                 self.branches.push((child, 0));
                 continue;
@@ -286,7 +289,10 @@ impl<'f> Leaves<'f> {
             let leaves = file.fetch_children(branch, *next, rest, self.ahead, self.high_water)?;
             *next += leaves.len();
             if let Some(page) = leaves.iter().map(Fetched::keys).find(|page| !page.is_leaf) {
-                return Err(damaged(page.number, "expected a leaf page, found a branch page"));
+                return Err(damaged(
+                    page.number,
+                    "expected a leaf page, found a branch page",
+                ));
             }
             self.ready = leaves;
             return Ok(self.ready.pop_front());

@@ -102,7 +102,8 @@ impl Image {
             }
             let place = from.saturating_sub(at) as usize;
             let free = buffer.get_mut(checked..place);
-            free.ok_or(damaged(number, "the page is referenced twice"))?.fill(0);
+            free.ok_or(damaged(number, "the page is referenced twice"))?
+                .fill(0);
             let bytes = page.as_ref().get(at.saturating_sub(from) as usize..);
             let bytes = bytes.ok_or(damaged(number, "the page changed on disk unexpectedly"))?;
             checked = buffer.len().min(place + bytes.len());
@@ -158,7 +159,10 @@ fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
                 let branch = load(starts[place])?;
                 let is_endless = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
                 if branch.is_leaf || branch.len() == 0 || is_endless {
-                    return Err(damaged(branch.number, "the page is at the wrong depth in the B+tree"));
+                    return Err(damaged(
+                        branch.number,
+                        "the page is at the wrong depth in the B+tree",
+                    ));
                 }
                 for place in 0..branch.len() {
                     let child = branch.child(place);

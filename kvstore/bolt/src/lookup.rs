@@ -34,7 +34,10 @@ impl Lookup<'_, '_> {
             return self.branch(page, keys, depth);
         }
         if *self.height.get_or_insert(depth) != depth {
-            return Err(damaged(page.number, "expected a branch page, found a leaf page"));
+            return Err(damaged(
+                page.number,
+                "expected a branch page, found a leaf page",
+            ));
         }
         let mut found = places_of(page, self.keys, keys);
         Ok(match node {
@@ -57,7 +60,10 @@ impl Lookup<'_, '_> {
         depth: usize,
     ) -> Result<ControlFlow<()>, BoltError> {
         if self.height == Some(depth) {
-            return Err(damaged(branch.number, "expected a leaf page, found a branch page"));
+            return Err(damaged(
+                branch.number,
+                "expected a leaf page, found a branch page",
+            ));
         }
         if depth == DEPTH_MAX || branch.len() == 0 {
             let reason = "the B+tree is too deep, or ends in a branch page";

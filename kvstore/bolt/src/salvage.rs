@@ -336,7 +336,8 @@ fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<
         Some(_) => holds_only(page, Kind::Row),
         None => holds_only(page, Kind::Bucket) && buckets_of(page).all(is_sound),
     };
-    fits.then_some(()).ok_or("the page belongs to a different B+tree")
+    fits.then_some(())
+        .ok_or("the page belongs to a different B+tree")
 }
 
 fn holds_only(page: &Page, kind: Kind) -> bool {

@@ -146,7 +146,10 @@ mod tests {
         }
         let data = Bytes::from(request(NESTING_MAX + 1).encode_to_vec());
         let error = decode(&data).unwrap_err().to_string();
-        assert_eq!(error, "the request nests more than 256 levels of transactions");
+        assert_eq!(
+            error,
+            "the request nests more than 256 levels of transactions"
+        );
     }
 
     #[test]

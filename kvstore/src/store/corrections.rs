@@ -61,10 +61,13 @@ impl Store {
         if corrected == **stored && sorted(&conf_state) == sorted(&stored_conf_state) {
             return Ok(());
         }
-        let members = |membership: &Membership| membership.members().cloned().collect::<Vec<_>>();
+        let members = |membership: &Membership| {
+            String::from_utf8_lossy(&crate::membership::json::members(membership.members()))
+                .into_owned()
+        };
         tracing::warn!(
-            stored = ?members(stored), corrected = ?members(&corrected),
-            ?stored_conf_state, ?conf_state,
+            stored = %members(stored), corrected = %members(&corrected),
+            stored_conf_state = stored_conf_state.summary(), conf_state = conf_state.summary(),
             "corrected the member list in the database, which differed from the one in the WAL"
         );
         stored.write_difference(&corrected, &mut self.machine.batch);

@@ -55,7 +55,7 @@ impl LoggedState {
                 .members()
                 .filter(|member| member.is_learner && votes(member.id))
             {
-                tracing::warn!(?member, "Syncing member in v3store");
+                tracing::warn!(member = %member.id, "Syncing member in v3store");
             }
         }
         for entry in entries {

@@ -15,48 +15,50 @@ use std::cmp::Reverse;
 use crate::{
     cluster::Cluster,
     details::Context,
-    finding::{NotPossible, Notes, Report},
+    finding::{Finding, Level, NotPossible, Notes, Report},
 };
 
 type Check = fn(&Cluster, &mut Notes);
 
-/// All checks with their IDs. Checks for root causes come before checks for their symptoms, and a report keeps this
-/// order among findings of the same severity.
-const CHECKS: [(&str, Check); 34] = [
-    ("reach", members::reach),
-    ("split", members::split),
-    ("unwell", members::unwell),
-    ("cut-off", links::cut_off),
-    ("corrupt", storage::corrupt),
-    ("space-alarm", storage::space_alarm),
-    ("prefix", chores::prefix),
-    ("healing", chores::healing),
-    ("members-file", members_file::differs),
-    ("disk-log", speed::disk_log),
-    ("disk-store", speed::disk_store),
-    ("network", links::network),
-    ("one-way", links::one_way),
-    ("one-slow", speed::one_slow),
-    ("behind", speed::behind),
-    ("quorum", quorum::quorum),
-    ("leader", quorum::leader),
-    ("elections", quorum::elections),
-    ("unstarted", members::unstarted),
-    ("apply", speed::apply),
-    ("late", speed::late),
-    ("drops", links::drops),
-    ("quota", storage::quota),
-    ("free", storage::free),
-    ("compact", storage::compact),
-    ("certificate", certificates::certificate),
-    ("clock", upkeep::clock),
-    ("files", upkeep::files),
-    ("watchers", upkeep::watchers),
-    ("versions", upkeep::versions),
-    ("backup", upkeep::backup),
-    ("open", upkeep::open),
-    ("learner", members::learner),
-    ("even", members::even),
+/// All checks with their IDs and runbooks. Checks for root causes come before checks for their symptoms, and a report
+/// keeps this order among findings of the same severity.
+#[rustfmt::skip]
+const CHECKS: [(&str, Check, &str); 35] = [
+    ("reach", members::reach, "troubleshooting"),
+    ("split", members::split, "runbooks/lost-data"),
+    ("unwell", members::unwell, "runbooks/unhealthy-member"),
+    ("cut-off", links::cut_off, "runbooks/peer-connectivity"),
+    ("corrupt", storage::corrupt, "runbooks/corruption"),
+    ("space-alarm", storage::space_alarm, "runbooks/nospace"),
+    ("prefix", chores::prefix, "runbooks/prefix-quota"),
+    ("healing", chores::healing, "runbooks/self-healing"),
+    ("members-file", members_file::differs, "members-file"),
+    ("disk-log", speed::disk_log, "runbooks/slow-disk"),
+    ("disk-store", speed::disk_store, "runbooks/slow-disk"),
+    ("network", links::network, "runbooks/peer-connectivity"),
+    ("one-way", links::one_way, "runbooks/peer-connectivity"),
+    ("one-slow", speed::one_slow, "runbooks/slow-disk"),
+    ("behind", speed::behind, "runbooks/follower-behind"),
+    ("quorum", quorum::quorum, "runbooks/quorum-loss"),
+    ("leader", quorum::leader, "runbooks/quorum-loss"),
+    ("elections", quorum::elections, "runbooks/leader-elections"),
+    ("unstarted", members::unstarted, "runbooks/cannot-join"),
+    ("overload", speed::overload, "runbooks/overload"),
+    ("apply", speed::apply, "runbooks/overload"),
+    ("late", speed::late, "runbooks/leader-elections"),
+    ("drops", links::drops, "runbooks/peer-connectivity"),
+    ("quota", storage::quota, "runbooks/nospace"),
+    ("free", storage::free, "space"),
+    ("compact", storage::compact, "space"),
+    ("certificate", certificates::certificate, "runbooks/certificate-expired"),
+    ("clock", upkeep::clock, "checklist"),
+    ("files", upkeep::files, "runbooks/file-descriptors"),
+    ("watchers", upkeep::watchers, "runbooks/overload"),
+    ("versions", upkeep::versions, "upgrade"),
+    ("backup", upkeep::backup, "runbooks/stale-backup"),
+    ("open", upkeep::open, "authentication"),
+    ("learner", members::learner, "replace-member"),
+    ("even", members::even, "checklist"),
 ];
 
 /// Checks that need the full member list, because a subset of the members would give wrong results.
@@ -64,7 +66,22 @@ const NEED_LIST: [&str; 5] = ["split", "quorum", "backup", "learner", "even"];
 
 /// Returns the IDs of all checks. The IDs are stable.
 pub fn check_ids() -> impl Iterator<Item = &'static str> {
-    CHECKS.into_iter().map(|(id, _)| id)
+    CHECKS.into_iter().map(|(id, ..)| id)
+}
+
+impl Finding {
+    /// The page of the manual that covers this finding, without its extension.
+    #[doc(hidden)]
+    pub fn runbook(&self) -> &'static str {
+        let check = CHECKS.iter().find(|(id, ..)| *id == self.id);
+        match check {
+            // The quorum is at risk but not lost, so the procedures for quorum loss would do harm.
+            Some(("quorum", ..)) if self.level < Level::Problem => "troubleshooting",
+            Some(("leader", ..)) if self.member.is_some() => "runbooks/peer-connectivity",
+            Some((.., page)) => page,
+            None => "troubleshooting",
+        }
+    }
 }
 
 /// Runs the checks whose ID satisfies `is_wanted`.
@@ -79,7 +96,7 @@ pub fn examine_in(
     is_wanted: impl Fn(&str) -> bool,
 ) -> Report {
     let mut report = Report::default();
-    for (id, check) in CHECKS.into_iter().filter(|(id, _)| is_wanted(id)) {
+    for (id, check, _) in CHECKS.into_iter().filter(|(id, ..)| is_wanted(id)) {
         let mut notes = Notes::new(id, context);
         if cluster.unlisted.is_none() || !NEED_LIST.contains(&id) {
             check(cluster, &mut notes);
@@ -102,4 +119,17 @@ pub fn examine_in(
         .findings
         .sort_by_key(|finding| Reverse(finding.level));
     report
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    #[test]
+    fn every_runbook_exists() {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+        for (id, _, page) in super::CHECKS {
+            assert!(docs.join(format!("{page}.md")).exists(), "{id}: {page}");
+        }
+    }
 }

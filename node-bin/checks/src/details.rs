@@ -66,6 +66,12 @@ pub struct Extras {
     pub(crate) backup_covered: Option<f64>,
     pub(crate) pending_events: Option<f64>,
     pub(crate) watch_requests: Option<f64>,
+    /// Requests that admission control has rejected. This and the next two fields are zero for etcd members.
+    pub(crate) rejected: f64,
+    /// Requests that admission control is holding back now.
+    pub(crate) waiting: f64,
+    /// Total seconds for which requests were held back.
+    pub(crate) waited: f64,
 }
 
 /// The validity period of a certificate, in Unix time.
@@ -153,6 +159,9 @@ impl Extras {
                 self.list_blocker =
                     Some([label("reason")?, label("member").unwrap_or_default()].map(Into::into));
             }
+            "node_bin_in_flight_refused_total" => self.rejected += value,
+            "node_bin_in_flight_waiting" => self.waiting += value,
+            "node_bin_in_flight_wait_duration_seconds_sum" => self.waited += value,
             "node_bin_heals_total" => self.heals += value,
             "node_bin_backup_covered_timestamp_seconds" => self.backup_covered = Some(value),
             "node_bin_auto_defrag" => self.auto_defrag = Some(value > 0.0),

@@ -20,6 +20,8 @@ pub const OUTLIER: f64 = 3.0;
 pub const WORK: f64 = 0.05;
 /// Threshold for pending proposals on a member.
 pub const PENDING: f64 = 100.0;
+/// Threshold for the average number of requests that admission control holds back.
+pub(crate) const ADMISSION_QUEUE: f64 = 1.0;
 /// Threshold for late heartbeats per second.
 pub const LATE_RATE: f64 = 0.1;
 /// Threshold for failed sends per second, as in etcd's own alert.

@@ -31,7 +31,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::Code;
 use transport_http_net::{Connector, PeerUrl};
 
-use crate::{Config, Error, Result};
+use crate::{Config, Error, Result, wrong_port};
 
 /// Maximum flow-control window per stream, in bytes.
 const STREAM_WINDOW_MAX: u32 = 2 << 20;
@@ -104,6 +104,9 @@ impl Connection {
         let io = io.map_err(|error| match error.kind() {
             // Use Go's wording, which scripts and etcd's tests match on.
             ErrorKind::ConnectionRefused => "connection refused".into(),
+            _ if wrong_port::is_tls_hangup(&error) => {
+                format!("{error}; the server probably does not use TLS, so try http://")
+            }
             _ => error.to_string(),
         })?;
         let handshake = Builder::new()
@@ -118,16 +121,21 @@ impl Connection {
         let (requests, mut frames) = handshake.await.map_err(|error| error.to_string())?;
         let mut pings = frames.ping_pong().ok_or("cannot send HTTP/2 pings")?;
         let mut closed = Box::pin(async {
-            let ended = frames.await;
-            ended.map_or_else(
-                |error| error.to_string(),
-                |()| "closed by the server".into(),
-            )
+            let Err(error) = frames.await else {
+                return ("closed by the server".to_owned(), false);
+            };
+            // A GOAWAY or a TLS alert shows that the port and the scheme are right.
+            let is_alert = error
+                .get_io()
+                .is_some_and(|io| io.kind() == ErrorKind::InvalidData);
+            (error.to_string(), error.is_remote() || is_alert)
         });
         // Wait for a ping response, because the kernel accepts connections even for a hung process.
         tokio::select! {
             biased;
-            reason = &mut closed => return Err(reason),
+            (reason, is_explained) = &mut closed => {
+                return Err(if is_explained { reason } else { wrong_port::explain(reason, connector, url).await });
+            }
             Ok(_) = pings.ping(Ping::opaque()) => {}
         }
         let state = Arc::new(State::default());
@@ -135,7 +143,7 @@ impl Connection {
         let times = (config.keepalive_time, config.keepalive_timeout);
         let driver = tokio::spawn(async move {
             let reason = tokio::select! {
-                reason = &mut closed => reason,
+                (reason, _) = &mut closed => reason,
                 () = silence(pings, &of_driver, times) => {
                     format!("no response to a keepalive ping within {:?}", times.1)
                 }

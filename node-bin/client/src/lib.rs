@@ -25,6 +25,7 @@ mod range;
 mod retry;
 mod txn;
 mod watch;
+mod wrong_port;
 
 pub use kvstore_pb as pb;
 pub use tonic::Code;

@@ -329,7 +329,11 @@ impl OpenWatch {
             let first = timeout(client.timeout, call.responses.next()).await;
             let created: WatchResponse = match first.unwrap_or(Err(Error::Timeout(None))) {
                 Ok(Some(created)) => created,
-                Ok(None) => return Err(Error::Broken("the server closed the watch stream before creating the watch".into())),
+                Ok(None) => {
+                    return Err(Error::Broken(
+                        "the server closed the watch stream before creating the watch".into(),
+                    ));
+                }
                 Err(error) => {
                     client.blame(&call.responses.slot.connection, &error);
                     return Err(error);
@@ -363,8 +367,8 @@ impl OpenWatch {
                     return Err(Error::Broken("the member is cut off from its cluster".into()));
                 }
             };
-            let mut response =
-                response.ok_or_else(|| Error::Broken("the server closed the watch stream".into()))?;
+            let mut response = response
+                .ok_or_else(|| Error::Broken("the server closed the watch stream".into()))?;
             if let Some(mut earlier) = self.fragments.take() {
                 earlier.events.append(&mut response.events);
                 response.events = earlier.events;

@@ -145,7 +145,8 @@ pub(crate) fn instead_of(name: &str) -> String {
         return format!("; {instead}");
     }
     if name.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
-        return "; it contains a non-breaking space, which must be replaced with a regular space".into();
+        return "; it contains a non-breaking space, which must be replaced with a regular space"
+            .into();
     }
     let plain = name.to_ascii_lowercase().replace('_', "-");
     let known = flags().filter(|flag| !matches!(flag.effect, Effect::Alias(_) | Effect::Gate(_)));

@@ -253,8 +253,8 @@ impl Collector {
         let ((status, _, body), at) = (answer.map_err(|why| Failure::new(None, why))?, unix_time());
         let parse = move || {
             let text = String::from_utf8_lossy(&body);
-            let reading =
-                Reading::from_metrics(&text, at).ok_or("the endpoint does not serve etcd metrics")?;
+            let reading = Reading::from_metrics(&text, at)
+                .ok_or("the endpoint does not serve etcd metrics")?;
             Ok((reading, Extras::from_metrics(&text)))
         };
         let scraped = parsed(url, status, parse).await?;

@@ -69,7 +69,8 @@ impl LocalMetrics {
         let is_downgrading = self.reader.membership().downgrade().is_some();
         let read = move || {
             let (at, text) = (unix_time(), metrics.render_brief());
-            let mut now = Reading::from_metrics(&text, at).ok_or("the member has no Raft metrics")?;
+            let mut now =
+                Reading::from_metrics(&text, at).ok_or("the member has no Raft metrics")?;
             (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
             Ok(then(&mut history, now, Extras::from_metrics(&text)))
         };
@@ -79,7 +80,9 @@ impl LocalMetrics {
         let on_new_thread = spawn_blocking(|| {
             let thread = thread::Builder::new().name("console".into()).spawn(read);
             let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-            thread.join().map_err(|_| "the thread that collects the member's metrics panicked")?
+            thread
+                .join()
+                .map_err(|_| "the thread that collects the member's metrics panicked")?
         });
         on_new_thread.await.map_err(|error| error.to_string())?
     }

@@ -1,7 +1,7 @@
 //! Loads the TLS certificates, or generates them for `--auto-tls` and `--peer-auto-tls` (etcd: server/embed/config.go,
 //! `PeerSelfCert` and `ClientSelfCert`).
 
-use std::path::Path;
+use std::{path::Path, time::SystemTime};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use node_config::{Audience, Config, TlsConfig, Url};
@@ -34,9 +34,36 @@ pub fn load(
         wanted.settings.clone()
     };
     if !settings.is_empty() {
-        tracing::info!(tls_info = ?settings, "starting with {name} TLS");
+        tracing::info!(tls_info = settings.summary(), "starting with {name} TLS");
     }
-    Tls::load_for_server(settings, recorder).map(Some)
+    let tls = Tls::load_for_server(settings, recorder)?;
+    let is_for_peers = matches!(audience, Audience::Peers);
+    log_invalid(&tls, if is_for_peers { "peer-" } else { "" });
+    Ok(Some(tls))
+}
+
+/// Logs each of the member's own certificates that is outside its validity period. Otherwise, the log would show only
+/// a "remote error", which seems to blame the other side. `prefix` is the common prefix of the files' flag names.
+#[doc(hidden)]
+pub fn log_invalid(tls: &Tls, prefix: &str) {
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs();
+    for (file, lifetime) in tls.loaded_lifetimes() {
+        let (state, step) = if now > lifetime.end {
+            ("has expired", "renew it; no restart is needed")
+        } else if now < lifetime.begin {
+            ("is not valid yet", "check this machine's clock")
+        } else {
+            continue;
+        };
+        tracing::error!(
+            flag = format!("--{prefix}{file}"),
+            help = format!("{step}. Runbook: node-bin/docs/runbooks/certificate-expired.md"),
+            "this member's own certificate {state}; TLS connections that verify it will fail"
+        );
+    }
 }
 
 fn make_certificate<'a>(

@@ -170,7 +170,9 @@ impl KvStateMachine {
 
     fn follow_up(&self, followup: Followup) {
         if self.followups.try_send(followup).is_err() {
-            tracing::warn!("dropped a background task triggered by an applied entry, because the task queue is full");
+            tracing::warn!(
+                "dropped a background task triggered by an applied entry, because the task queue is full"
+            );
         }
     }
 

@@ -56,8 +56,7 @@ impl Gateway {
     /// Forwards connections until the process exits.
     pub async fn serve(self) -> Result<(), ProxyError> {
         if (self.trusted_ca_file.as_ref()).is_some_and(|file| !file.is_empty()) {
-            let reason =
-                "the gateway passes TLS through without verifying certificates";
+            let reason = "the gateway passes TLS through without verifying certificates";
             ignore("trusted-ca-file", reason);
         }
         let mut members = Vec::new();

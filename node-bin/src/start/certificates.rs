@@ -1,4 +1,4 @@
-//! Exports the validity periods of the member's certificates as metrics.
+//! Exports the validity periods of the member's certificates as metrics, and logs expired certificates.
 
 use std::time::Duration;
 
@@ -8,10 +8,12 @@ use transport_http::tls::Tls;
 
 /// Polling interval. Without polling, a member with no new connections would not notice renewed certificates.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Number of polls between two log messages about the same expired certificate.
+const POLLS_PER_REMINDER: u64 = 12;
 
 /// Updates the metrics until the future is dropped. `prefix` is the common prefix of the files' flag names.
 pub(super) async fn show(tls: Tls, prefix: &str, recorder: SharedRecorder) {
-    loop {
+    for poll in 1_u64.. {
         for (file, lifetime) in tls.lifetimes().await {
             let flag = format!("{prefix}{file}");
             for (metric, time) in [
@@ -20,6 +22,9 @@ pub(super) async fn show(tls: Tls, prefix: &str, recorder: SharedRecorder) {
             ] {
                 metric.gauge(&recorder, &[("flag", &flag)]).set(time as f64);
             }
+        }
+        if poll.is_multiple_of(POLLS_PER_REMINDER) {
+            node_host::tls::log_invalid(&tls, prefix);
         }
         sleep(INTERVAL).await;
     }

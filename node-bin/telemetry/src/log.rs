@@ -23,6 +23,8 @@ use std::{
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
 pub use self::announce::{announce, note, report, warn_of_file};
+#[doc(hidden)]
+pub use self::layer::begin_exit;
 pub use self::sampler::Sampler;
 pub use self::trace::{TRACED_AFTER, trace};
 use node_config::LogConfig;

@@ -183,7 +183,7 @@ fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
     for (answer, note) in [
         (answer(5, "<img>"), "malformed"),
         (answer(2 << 20, &" ".repeat(2 << 20)), "1048576"),
-        (answer(other.len(), other), "another member"),
+        (answer(other.len(), other), "a different member"),
         (answer(100, "{"), "within 2s"),
     ] {
         let (runs, has_ended) = mpsc::channel::<()>();

@@ -191,7 +191,8 @@ fn with_auth_and_without_a_majority_it_reads_the_metrics() {
     for user in ["", " --user=root:secret"] {
         expect(ports, &format!("--only=leader,quorum{user}"), 4, |json| {
             let why = json["unlisted"].as_str().unwrap_or_default();
-            findings(json) == json!([["leader", null]]) && why.contains("authentication needs a leader")
+            findings(json) == json!([["leader", null]])
+                && why.contains("authentication needs a leader")
         });
     }
     expect(ports, "--restart=n0", 1, |json| json["answer"] == "unknown");
@@ -234,5 +235,25 @@ fn it_reads_the_metrics_elsewhere_and_names_a_full_prefix() {
     member.put("/full/key", "value").unwrap();
     expect(ports, &format!("{only} {named}"), 4, |json| {
         json["findings"][0]["says"] == "the prefix /full/ is full"
+    });
+}
+
+#[test]
+fn it_confirms_matching_hashes_and_gives_shared_advice_once() {
+    let cluster = Cluster::new(3, &[]);
+    let (mut members, ports) = (cluster.start(), cluster.ports[0]);
+    patiently("hashes confirmed", || {
+        run(ports, "doctor --hash")
+            .1
+            .contains("The hashes match: all 3 members")
+    });
+    members.truncate(1);
+    patiently("advice grouped", || {
+        let (_, text) = run(ports, "doctor --only=reach,leader");
+        eprintln!("{text}");
+        text.matches("[reach]").count() == 2
+            && text.matches("Do: Check that its process").count() == 1
+            && text.contains("no leader can be reached from here")
+            && text.contains("Runbook: node-bin/docs/runbooks/quorum-loss.md")
     });
 }

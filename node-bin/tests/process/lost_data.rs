@@ -40,7 +40,11 @@ pub(crate) fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
 
 fn assert_names_the_way_out(reason: &str) {
     assert!(reason.contains("this member has lost data"), "{reason}");
-    assert!(reason.contains("etcdctl member remove"), "{reason}");
+    assert!(
+        reason.contains("Next step: check that the correct volume is mounted"),
+        "{reason}"
+    );
+    assert!(reason.ends_with("runbooks/lost-data.md"), "{reason}");
 }
 
 fn wiped_first_member_stays_down(size: usize) {
@@ -55,6 +59,7 @@ fn wiped_first_member_stays_down(size: usize) {
     let (log, code) = MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).end();
     let serves = |line: &Value| line["msg"] == SERVING;
     assert!(code == Some(1) && !log.iter().any(serves), "{log:#?}");
+    assert_eq!(log.last().unwrap().get("help"), None);
     assert_names_the_way_out(log.last().unwrap()["error"].as_str().unwrap());
 }
 
@@ -120,11 +125,11 @@ fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_d
         &urls,
     ]);
     let reason = refusal(grown(&cluster, 0));
-    assert!(reason.contains("restored from a backup"), "{reason}");
+    assert!(reason.contains("has lost data"), "{reason}");
     // A new leader of the old cluster would apply its log to the backup.
     drop(members);
     let reason = refusal(grown(&cluster, 0));
-    assert!(reason.contains("restore each of them again"), "{reason}");
+    assert!(reason.contains("will not start while"), "{reason}");
     let note = reason.split(' ').find(|word| word.ends_with(".lost"));
     fs::remove_file(note.expect("the file")).unwrap();
     MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
@@ -151,4 +156,6 @@ fn a_member_on_an_old_copy_of_its_directory_ends() {
     fs::remove_dir_all(&path).unwrap();
     fs::rename(&old, &path).unwrap();
     assert_names_the_way_out(&refusal(cluster.command(at)));
+    let report = output_of(&["etcdutl", "repair", "--data-dir", path.to_str().unwrap()]);
+    assert!(report.contains("runbooks/lost-data.md"), "{report}");
 }

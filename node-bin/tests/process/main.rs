@@ -37,6 +37,7 @@ mod lost_data;
 mod member;
 mod members_file;
 mod metrics;
+mod mistakes;
 mod parsers;
 mod profiles;
 mod proxies;

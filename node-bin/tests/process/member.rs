@@ -139,8 +139,7 @@ pub(crate) fn command(name: &str, data: &Path, ports: Ports) -> Command {
 /// Runs a member that refuses to start, and returns the reason.
 pub(crate) fn refusal(command: Command) -> String {
     let (log, code) = MemberProcess::spawn(command, Ports::free()).end();
-    // Closing connections may log more lines after the fatal one.
-    let fatal = log.iter().rfind(|line| line["level"] == "fatal");
+    let fatal = log.last().filter(|line| line["level"] == "fatal");
     let fatal = fatal.unwrap_or_else(|| panic!("no reason given: {log:#?}"));
     assert_eq!(code, Some(1), "{fatal}");
     let reason = fatal["error"].as_str().or(fatal["reason"].as_str());

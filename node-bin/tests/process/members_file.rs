@@ -219,7 +219,7 @@ fn a_broken_file_or_a_member_without_the_flag_blocks_changes_but_not_clients() {
     n1.terminate();
     let _n1 = MemberProcess::serving(machines.without_file(1), machines.ports[1]);
     machines.list(&[0]);
-    doctor_says(&n0, "n1 runs etcd, an earlier release");
+    doctor_says(&n0, "n1 runs upstream etcd or an older");
     converges(&n0, "n0 n1");
     machines.list(&[0, 1]);
     eventually("in sync", || {

@@ -333,3 +333,35 @@ fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     let error = error_of(&["etcdutl", "repair", "--data-dir", &new]);
     assert_eq!(error, "no data can be read; restore a backup");
 }
+
+#[test]
+fn the_report_starts_with_a_verdict_and_the_next_command() {
+    let without = |seed, part: &str| {
+        let (mut files, _) = written(seed);
+        files.retain(|path, _| !path.starts_with(part));
+        files
+    };
+    for (files, verdict, next) in [
+        (written(0).0, "no damage", "restore the snapshot file"),
+        (without(0, DB), "can be saved", "restore the snapshot file"),
+        (without(1, DB), "can be saved", "etcdctl endpoint health"),
+        (without(2, DB), "no data can be", "snapshot restore BACKUP"),
+        (without(2, "member/wal"), "cannot be verified", "--wal-dir"),
+        (
+            with_zeros(&written(2).0, [0, 1]),
+            "cannot be verified",
+            "saved.db --salvage",
+        ),
+    ] {
+        let (report, _) = repair(&files, &[]);
+        let summary = report.split("\n\n").next().unwrap();
+        assert!(
+            summary.lines().next().unwrap().contains(verdict),
+            "{report}"
+        );
+        assert!(
+            summary.split_once("Next:").unwrap().1.contains(next),
+            "{report}"
+        );
+    }
+}

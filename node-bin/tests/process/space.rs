@@ -81,8 +81,7 @@ fn only_kubernetes_loses_history_by_default() {
         member.terminate();
         let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
         if key == "other" {
-            let line =
-                "key history fills the quota and is not being compacted; set --auto-compaction-retention";
+            let line = "key history fills the quota and is not being compacted; set --auto-compaction-retention";
             // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
             member.until(line);
             member.until(line);
@@ -112,7 +111,9 @@ fn kubernetes_loses_no_history_that_the_retention_keeps() {
         fill(&member, |_| "key".into());
         // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
         for _ in 0..2 {
-            member.until("key history fills the quota, but is too recent to be compacted automatically");
+            member.until(
+                "key history fills the quota, but is too recent to be compacted automatically",
+            );
         }
         assert!(has_revision(&member, 2), "{retention:?}");
     }

@@ -190,7 +190,10 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
     shell
         .args(["-c", commands[0]])
         .env("ETCDCTL_PASSWORD", "secret");
-    assert_fails(&shell.output().unwrap(), "all other keys attached to their leases");
+    assert_fails(
+        &shell.output().unwrap(),
+        "all other keys attached to their leases",
+    );
     let refused = run(&member, "--prefix b --user alice:secret");
     assert_fails(&refused, "permission denied");
     let refused = run(&member, "--kubernetes-namespace shop --user alice:secret");
@@ -301,7 +304,7 @@ fn an_error_names_the_way_out() {
     for (line, reason) in [
         ("--rev 3", "needs --prefix"),
         ("--prefix a --yes", "needs --rev or --from"),
-        ("--prefix a --rev 2", "compacted; give --from"),
+        ("--prefix a --rev 2", "compacted; pass --from"),
         ("--prefix a --from file:///backup", "backup export"),
         ("--prefix a --rev 5", "the cluster is at 4"),
         ("--prefix a --rev 4", "before the deletion"),

@@ -200,8 +200,9 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
     assert_eq!(last.terminate().code(), Some(0));
 
     let mut last = cluster.spawn(2);
-    let log = last
-        .until("this member is not ready; serving only status requests, snapshots and serializable reads");
+    let log = last.until(
+        "this member is not ready; serving only status requests, snapshots and serializable reads",
+    );
     assert!(
         log.iter()
             .all(|line| line["msg"] != "ready to serve client requests")

@@ -70,7 +70,10 @@ impl Defragment {
 /// Warns if `--cluster` is combined with `--data-dir`.
 pub(crate) fn warn_of_members(is_cluster: bool) {
     if is_cluster {
-        warn::no_effect("cluster", "--data-dir selects offline defragmentation of a stopped member");
+        warn::no_effect(
+            "cluster",
+            "--data-dir selects offline defragmentation of a stopped member",
+        );
     }
 }
 

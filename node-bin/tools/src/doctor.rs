@@ -37,6 +37,7 @@ use crate::{
     client::{ClientError, Connection},
     reference::SHARED,
     runtime,
+    wrap::fit_terminal,
 };
 
 /// The non-zero exit statuses of `doctor`.
@@ -167,11 +168,11 @@ impl Doctor {
         };
         verdict.json["format"] = FORMAT.into();
         if let Some(error) = verdict.json["error"].as_str() {
-            eprintln!("Error: {error}");
+            eprintln!("{}", fit_terminal(&format!("Error: {error}")));
         }
         let output = match self.options.write_out {
             Format::Simple if verdict.text.is_empty() => return Ok(verdict.status),
-            Format::Simple => verdict.text,
+            Format::Simple => fit_terminal(&verdict.text),
             Format::Json => verdict.json.to_string(),
         };
         match writeln!(io::stdout(), "{}", output.trim_end()) {

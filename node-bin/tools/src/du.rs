@@ -4,8 +4,7 @@
 
 use std::{
     ffi::OsString,
-    fs::File,
-    io::{self, Read, Write},
+    io::{self, Write},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
@@ -25,7 +24,7 @@ use crate::{
     columns::{output_width, paragraph, table},
     names::{KeyFormat, parse_prefix},
     output::bytes,
-    progress,
+    progress, snapshot_file,
 };
 
 /// Length of the bar for the largest row. The shorter one is used if that keeps a name from wrapping.
@@ -97,28 +96,7 @@ fn with_advice(error: OfflineError, path: &Path) -> ToolError {
             "{error}; use `etcdctl du` for a running member"
         ));
     }
-    match compression(path) {
-        Some(tool) => ToolError::UnsuitableFile(format!(
-            "{} is compressed with {tool}; decompress it first",
-            path.display()
-        )),
-        None => error.into(),
-    }
-}
-
-/// Recognizes the formats in which backups are commonly stored.
-fn compression(path: &Path) -> Option<&'static str> {
-    let mut magic = [0; 4];
-    // Reopening a named pipe would block.
-    let mut file = path.is_file().then(|| File::open(path))?.ok()?;
-    file.read_exact(&mut magic).ok()?;
-    match &magic {
-        [0x1f, 0x8b, ..] => Some("gzip"),
-        [0x28, 0xb5, 0x2f, 0xfd] => Some("zstd"),
-        [0xfd, b'7', b'z', b'X'] => Some("xz"),
-        [b'P', b'K', 3, 4] => Some("zip"),
-        _ => None,
-    }
+    ToolError::UnsuitableFile(snapshot_file::explain(&error, path))
 }
 
 /// What is known about the member or file that a report describes.

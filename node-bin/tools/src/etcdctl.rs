@@ -56,7 +56,9 @@ use super::{
     client::{Connection, LONG, SHORT},
     doctor, lenient, message,
     password::Input,
+    quotes::for_shell,
     reference, runtime, unused, words,
+    wrap::fit_terminal,
 };
 
 /// The commands that have no timeout in upstream etcdctl.
@@ -101,12 +103,19 @@ impl Arguments {
                     entry.name
                 )));
             }
-            let needs = if usage.is_empty() {
-                "no arguments"
-            } else {
-                usage
+            let text = match words.first().filter(|_| usage.is_empty()) {
+                Some(word) => {
+                    let word = for_shell(&String::from_utf8_lossy(word));
+                    match entry.name {
+                        "undelete" => {
+                            format!("unexpected argument {word}; did you mean `--prefix {word}`?")
+                        }
+                        name => format!("unexpected argument {word}; {name} takes no arguments"),
+                    }
+                }
+                None => format!("{} needs {usage}", entry.name),
             };
-            return Err(Failure::arguments(format!("{} needs {needs}", entry.name)));
+            return Err(Failure::arguments(text));
         }
         Ok(Arguments { matches, words })
     }
@@ -445,7 +454,7 @@ fn help(given: Arguments) -> Outcome {
         };
         named = inner;
     }
-    print(named.render_help().to_string())
+    print(fit_terminal(&named.render_help().to_string()))
 }
 
 fn completion(given: Arguments) -> Outcome {

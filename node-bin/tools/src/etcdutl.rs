@@ -22,7 +22,7 @@ use super::{
     reference,
     repair::Repair,
     restore::{Restore, RestoreError},
-    start_log, words,
+    snapshot_file, start_log, words, wrap,
 };
 
 /// Exit status for an unsupported output format.
@@ -107,7 +107,11 @@ impl Snapshot {
             Snapshot::Status(Status {
                 filename,
                 write_out,
-            }) => output::status(&offline::status(&filename)?, write_out),
+            }) => {
+                let explained =
+                    |error| ToolError::UnsuitableFile(snapshot_file::explain(&error, &filename));
+                output::status(&offline::status(&filename).map_err(explained)?, write_out);
+            }
         }
         Ok(())
     }
@@ -127,8 +131,7 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
     {
         Ok(given) => given,
         Err(error) => {
-            // If the terminal is gone, the error cannot be shown.
-            let _ = error.print();
+            wrap::print_usage(&error);
             let words = words::first(&command(), args);
             let is_snapshot = words.is_some_and(|words| words[1] == "snapshot");
             return ExitCode::from(refused(&error, is_snapshot));

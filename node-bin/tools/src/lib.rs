@@ -31,10 +31,12 @@ mod reference;
 mod repair;
 mod restore;
 mod save;
+mod snapshot_file;
 mod tunnel;
 mod unused;
 mod warn;
 mod words;
+mod wrap;
 
 use std::{
     env,
@@ -58,11 +60,11 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-pub use self::restore::restore_for_server;
 use self::{
     client::ClientError, defragment::Defragment, doctor::Doctor, migrate::MigrateError,
     restore::RestoreError, save::Save,
 };
+pub use self::{restore::restore_for_server, wrap::fit_terminal};
 
 /// Why a tool failed.
 #[derive(Debug, thiserror::Error)]
@@ -199,8 +201,7 @@ pub fn run<P: Subcommand, E: ToString>(
     let (tools, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => {
-            // If the terminal is gone, the error cannot be shown.
-            let _ = error.print();
+            wrap::print_usage(&error);
             return Some(ExitCode::from(error.exit_code() as u8));
         }
     };

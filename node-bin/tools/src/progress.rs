@@ -60,11 +60,12 @@ pub(crate) fn note(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Prints the name of a step to standard error and runs it. `work` reports its progress in bytes, out of an estimated
+/// Runs a step, and shows its name until it has finished. `work` reports its progress in bytes, out of an estimated
 /// total of `bytes`.
 pub(crate) fn step<T>(name: &str, bytes: u64, work: impl FnOnce(&mut dyn FnMut(u64)) -> T) -> T {
-    note(name);
-    let bar = bar(bytes);
+    let style = ProgressStyle::with_template("{wide_msg} {bar:20} {eta} left");
+    let bar = bar(bytes).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    bar.set_message(name.to_owned());
     let outcome = work(&mut |done| bar.inc(done));
     bar.finish_and_clear();
     outcome

@@ -2,7 +2,7 @@
 //! snapshot file.
 //!
 //! A *state* is the content of the database at one point in time. The `evidence` module reads the files, `proof` checks
-//! each state against the WAL, `choice` builds the best state, and `report` formats the result.
+//! each state against the WAL, `choice` builds the best state, and `verdict` and `report` format the result.
 //!
 //! Invariant: the member's files are never modified. Without `--salvage` and `--uncommitted`, the output is a state
 //! that the member had or would have reached.
@@ -19,6 +19,7 @@ mod choice;
 mod evidence;
 mod proof;
 mod report;
+mod verdict;
 
 use std::{
     io::{self, Write},
@@ -66,7 +67,9 @@ pub(crate) enum RepairError {
     #[error("--output must be outside {}, because repair never modifies the member's directories", .0.display())]
     Within(PathBuf),
     /// Only incomplete or unverified data can be recovered.
-    #[error("cannot recover a verified copy of the data; add --salvage to accept data that may be incomplete")]
+    #[error(
+        "cannot recover a verified copy of the data; add --salvage to accept data that may be incomplete"
+    )]
     NotWhole,
     /// Not even individual records can be recovered.
     #[error("no data can be read; restore a backup")]
@@ -120,7 +123,6 @@ impl Repair {
             check_output(output, [Some(&self.data_dir), wal_dir.as_ref()])?;
         }
         let evidence = Evidence::gather(&self.data_dir, wal_dir)?;
-        print(&report::findings(&evidence));
         let scratch = output.as_ref().map(|output| beside(output, ".work"));
         let choice = Choice {
             evidence: &evidence,
@@ -128,7 +130,14 @@ impl Repair {
             uncommitted: self.uncommitted,
             scratch: scratch.as_deref(),
         };
-        let Some(mut best) = choice.best()? else {
+        let best = choice.best();
+        print(&verdict::text(
+            self,
+            &evidence,
+            best.as_ref().map(Option::as_ref),
+        ));
+        print(&report::findings(&evidence));
+        let Some(mut best) = best? else {
             print(&report::without_state(&evidence));
             return Err(
                 match !self.salvage && evidence.bases.iter().any(Base::may_have_keys) {
@@ -142,7 +151,6 @@ impl Repair {
             return Err(RepairError::NotWhole);
         }
         let Some(output) = output else {
-            print("\nAdd --output FILE to save this state as a snapshot file.\n");
             return Ok(());
         };
         let size = best.store.reader().size();

@@ -30,7 +30,7 @@ use raft_node::{
 };
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
-use super::{cleanup::Cleanup, path, progress, warn};
+use super::{cleanup::Cleanup, path, progress, snapshot_file, warn};
 
 /// The value of `--bump-revision` in the restore commands that the tools suggest. A cluster needs more than a week at
 /// 1000 writes per second to create this many revisions.
@@ -57,7 +57,10 @@ pub(crate) enum RestoreError {
     /// The WAL directory is not empty.
     #[error("wal-dir {0:?} exists")]
     WalDir(PathBuf),
-    /// The snapshot file has no checksum.
+    /// The snapshot file is compressed, truncated or corrupt.
+    #[error("{0}")]
+    Unusable(String),
+    /// The snapshot file is a complete database, but has no checksum.
     #[error("{0}; if the file was copied from a data directory, add --skip-hash-check")]
     Unsigned(OfflineError),
     /// The snapshot file is invalid, or the database cannot be written.
@@ -183,8 +186,7 @@ pub fn restore_for_server(
         let _ = fs::remove_dir_all(target.unfinished().join("snap"));
         match error {
             RestoreError::Unsigned(_) => {
-                "the file has no checksum; create it with `etcdctl snapshot save`"
-                    .into()
+                "the file has no checksum; create it with `etcdctl snapshot save`".into()
             }
             error => error.into(),
         }
@@ -304,9 +306,10 @@ fn make_member(
     let state = progress::while_writing(&database, bytes, || {
         offline::restore(snapshot, &database, members, begins_at, options)
     });
-    let state = state.map_err(|error| match error {
-        OfflineError::Unsigned(_) => RestoreError::Unsigned(error),
-        _ => error.into(),
+    let state = state.map_err(|error| match snapshot_file::cause(&error, snapshot) {
+        Some(cause) => RestoreError::Unusable(cause),
+        None if matches!(error, OfflineError::Unsigned(_)) => RestoreError::Unsigned(error),
+        None => error.into(),
     })?;
     let wal_dir = target
         .wal_dir

@@ -71,7 +71,8 @@ impl Bookmark {
     pub(crate) fn from_bytes(bytes: &[u8]) -> io::Result<Bookmark> {
         let whole = bytes.split_last_chunk();
         let intact = whole.filter(|(rest, sum)| crc32c::crc32c(rest) == u32::from_be_bytes(**sum));
-        let (rest, _) = intact.ok_or_else(|| invalid("the stored `Bookmark` is corrupt: checksum mismatch"))?;
+        let (rest, _) =
+            intact.ok_or_else(|| invalid("the stored `Bookmark` is corrupt: checksum mismatch"))?;
         let stored = Stored::decode(rest)?;
         Ok(Bookmark {
             cluster: stored.cluster,

@@ -326,8 +326,7 @@ impl Boot<'_> {
         }
         let (reports, _) = self.ask(&self.others(members)).await;
         check_not_replaced(cluster, &reports)?;
-        let advice =
-            "give all initial members the same member list and cluster name, and use `join` for members that are \
+        let advice = "give all initial members the same member list and cluster name, and use `join` for members that are \
              added later";
         let reports = of_cluster(reports, cluster, advice)?;
         for report in &reports {

@@ -108,8 +108,9 @@ pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, St
         .stored_bookmark()
         .map_err(StartError::io("read the state machine's `Bookmark`"))?;
     let bookmark = bytes.map(|bytes| Bookmark::from_bytes(&bytes)).transpose();
-    bookmark
-        .map_err(|error| StartError::Damaged(format!("the state machine's storage is corrupt: {error}")))
+    bookmark.map_err(|error| {
+        StartError::Damaged(format!("the state machine's storage is corrupt: {error}"))
+    })
 }
 
 /// Returns the index of the last command that the application made durable itself, without a commit from the replica.

@@ -138,7 +138,9 @@ pub enum ErrorKind {
     InvalidCommand(String),
     /// The token is older than any that the cluster still remembers. Commands with this token will no longer be
     /// applied.
-    #[error("the idempotency token has expired; read the state to find out whether its command was applied")]
+    #[error(
+        "the idempotency token has expired; read the state to find out whether its command was applied"
+    )]
     TokenExpired,
     /// The command with this token was applied exactly once, but its output was not retained or cannot be decoded.
     #[error("the command with this token was applied, but its output is no longer available")]

@@ -116,7 +116,9 @@ impl Settings {
         }
         match (&self.first_state, &self.origin) {
             (FirstState::Survivor(old), _) if *old == self.dir => {
-                return wrong("`recover_from` needs a new directory that is separate from the old one");
+                return wrong(
+                    "`recover_from` needs a new directory that is separate from the old one",
+                );
             }
             (FirstState::Survivor(_), Origin::Bootstrap(members)) if members.len() > 1 => {
                 return wrong(

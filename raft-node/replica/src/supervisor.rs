@@ -74,7 +74,9 @@ impl<S: Application> Running<S> {
             Ended::Failed(reason) => {
                 tracing::error!(local_member_id = %id, reason, "the replica has failed")
             }
-            reason => tracing::info!(local_member_id = %id, %reason, "the replica is shutting down"),
+            reason => {
+                tracing::info!(local_member_id = %id, %reason, "the replica is shutting down")
+            }
         }
         self.shared.end(ended.clone());
         if ended == Ended::Removed && self.node.status().role == Role::Leader {

@@ -26,12 +26,17 @@ pub(super) fn evidence(
             cx.raw.raft.raft_log.last_index()
         ),
         Err(DropReason::ConflictsCommitted) => {
-            format!("the Raft log of leader {from} conflicts with entries that this member has committed")
+            format!(
+                "the Raft log of leader {from} conflicts with entries that this member has committed"
+            )
         }
         Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
             if excludes_leader_in(cx, voters, message.term) =>
         {
-            format!("both this member and member {from} claim to be the leader, the latter in term {}", message.term)
+            format!(
+                "both this member and member {from} claim to be the leader, the latter in term {}",
+                message.term
+            )
         }
         _ => return None,
     })

@@ -170,7 +170,10 @@ impl Membership {
                 Ok(state) if state == next => {}
                 Ok(state) => {
                     cx.fatal(format!(
-                        "{change:?} changed raft's configuration to {state:?}, expected {next:?}"
+                        "the configuration change for member {:x} resulted in {}; expected {}",
+                        change.node_id,
+                        state.summary(),
+                        next.summary()
                     ));
                     return;
                 }

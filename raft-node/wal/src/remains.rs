@@ -82,7 +82,9 @@ pub(super) fn set_aside(
         disk.sync_dir(&dir).during("sync", dir)
     };
     match copy() {
-        Ok(()) => tracing::info!(path = %aside.display(), "saved a copy of the partially written end of the WAL"),
+        Ok(()) => {
+            tracing::info!(path = %aside.display(), "saved a copy of the partially written end of the WAL")
+        }
         // Losing the copy is acceptable: the data was never acknowledged, and a member must be able to start on a full
         // disk.
         Err(error) if is_full(&error.source) => {

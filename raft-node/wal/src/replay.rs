@@ -160,7 +160,8 @@ fn scan_segment(
                     true => remains::measure(segment, reader.marks, offset)?,
                     false => offset,
                 };
-                let torn = torn.or((end > offset).then_some("a record is zeroed or was never written"));
+                let torn =
+                    torn.or((end > offset).then_some("a record is zeroed or was never written"));
                 let torn = torn.map(|reason| Repair {
                     file: segment.path.clone(),
                     offset,
@@ -227,7 +228,8 @@ struct MetadataRecord {
 }
 
 pub(crate) fn decode_metadata(raw: &[u8]) -> Result<Metadata, String> {
-    let record = MetadataRecord::decode(raw).map_err(|e| format!("invalid metadata record: {e}"))?;
+    let record =
+        MetadataRecord::decode(raw).map_err(|e| format!("invalid metadata record: {e}"))?;
     Ok(Metadata {
         node_id: MemberId(record.node_id),
         cluster_id: ClusterId(record.cluster_id),
@@ -292,7 +294,9 @@ impl LogView {
     /// state or vice versa. This is detected because the decoded record then has values that raft cannot produce.
     fn state(&mut self, state: HardState) -> Result<(), String> {
         if !follows(&self.hard_state, &state) {
-            return Err("a hard state has a lower term or commit index than the previous one".into());
+            return Err(
+                "a hard state has a lower term or commit index than the previous one".into(),
+            );
         }
         self.hard_state = state;
         Ok(())
@@ -326,7 +330,10 @@ impl LogView {
             ));
         }
         if at < self.entries.len() as u64 && entry.index <= self.hard_state.commit {
-            return Err(format!("committed entry {} is overwritten by a later record", entry.index));
+            return Err(format!(
+                "committed entry {} is overwritten by a later record",
+                entry.index
+            ));
         }
         // `at` is at most the length, so it fits.
         self.entries.truncate(at as usize);
@@ -335,7 +342,10 @@ impl LogView {
             .last()
             .is_some_and(|last| last.term > entry.term)
         {
-            return Err(format!("entry {} has a lower term than the previous entry", entry.index));
+            return Err(format!(
+                "entry {} has a lower term than the previous entry",
+                entry.index
+            ));
         }
         if entry.data.len() < COPY_BELOW_BYTES {
             entry.data = Bytes::copy_from_slice(&entry.data);
@@ -450,8 +460,14 @@ mod tests {
         assert_eq!(reason(entry(0, 2, 4)), "entry 4 does not follow entry 2");
         assert_eq!(reason(entry(0, 0, 3)), "entry 3 is not a valid Raft entry");
         assert_eq!(reason(entry(3, 2, 3)), "entry 3 is not a valid Raft entry");
-        assert_eq!(reason(entry(0, 1, 3)), "entry 3 has a lower term than the previous entry");
-        assert_eq!(reason(entry(0, 3, 2)), "committed entry 2 is overwritten by a later record");
+        assert_eq!(
+            reason(entry(0, 1, 3)),
+            "entry 3 has a lower term than the previous entry"
+        );
+        assert_eq!(
+            reason(entry(0, 3, 2)),
+            "committed entry 2 is overwritten by a later record"
+        );
         assert_eq!(
             reason(state(1, 2)),
             "a hard state has a lower term or commit index than the previous one"

@@ -74,7 +74,10 @@ impl fmt::Display for Flaw {
             Flaw::Detached => f.write_str("WAL records before this segment are missing"),
             Flaw::Empty => f.write_str("the segment contains no valid record"),
             Flaw::Hole(Range { start, end }) => write!(f, "bytes {start} to {end} are corrupt"),
-            Flaw::End(at) => write!(f, "the segment ends with a partially written or corrupt record at byte {at}"),
+            Flaw::End(at) => write!(
+                f,
+                "the segment ends with a partially written or corrupt record at byte {at}"
+            ),
             Flaw::Foreign => f.write_str("the segment belongs to another member"),
             Flaw::Impossible => f.write_str("the segment contains conflicting records"),
         }

@@ -256,14 +256,16 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Snapshot, SnapError> {
     };
     let file = disk.open(path, Access::Read).during("open", path)?;
     let size = file.size().during("measure", path)?;
-    let size = usize::try_from(size).map_err(|_| broken("the file is too large to load into memory"))?;
+    let size =
+        usize::try_from(size).map_err(|_| broken("the file is too large to load into memory"))?;
     let mut bytes = vec![0; size];
     let read = read_full(&*file, &mut bytes, 0).during("read", path)?;
     bytes.truncate(read);
     if bytes.is_empty() {
         return Err(broken("the file is empty"));
     }
-    let file = SnapFile::decode(Bytes::from(bytes)).map_err(|_| broken("the file is not a valid protobuf message"))?;
+    let file = SnapFile::decode(Bytes::from(bytes))
+        .map_err(|_| broken("the file is not a valid protobuf message"))?;
     if file.data.is_empty() || file.crc == 0 {
         return Err(broken("the file contains no snapshot"));
     }

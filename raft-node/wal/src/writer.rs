@@ -317,8 +317,8 @@ impl Wal {
             return Ok(state);
         }
         Err(WalError::Refused(format!(
-            "{state:?} goes back from {:?}",
-            self.hard_state
+            "the hard state (term {}, vote {:x}) goes back from the stored one (term {}, vote {:x})",
+            state.term, state.vote, self.hard_state.term, self.hard_state.vote
         )))
     }
 

@@ -33,8 +33,10 @@ pub enum UnknownEnum {
 #[non_exhaustive]
 pub enum UnsupportedField {
     /// `Entry::context`, which is set by `RawNode::propose`.
-    #[error("etcd's wire format has no entry context; propose with an empty context, and put its content in the \
-        entry's data")]
+    #[error(
+        "etcd's wire format has no entry context; propose with an empty context, and put its content in the \
+        entry's data"
+    )]
     EntryContext,
     /// `Message::priority`, which is set from `Config::priority`.
     #[error("etcd's messages have no priority ({0}): leave `Config::priority` at 0")]

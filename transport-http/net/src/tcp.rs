@@ -93,7 +93,9 @@ async fn begin_plain(stream: TcpStream, within: Duration) -> Result<BoxIo, Hands
     match timeout(within, stream.peek(&mut first)).await {
         Err(_) => Err(closed(format!("received no data within {within:?}"))),
         Ok(Err(error)) => Err(closed(error.to_string())),
-        Ok(Ok(0)) => Err(closed("the peer closed the connection without sending data".into())),
+        Ok(Ok(0)) => Err(closed(
+            "the peer closed the connection without sending data".into(),
+        )),
         Ok(Ok(_)) if first[0] == TLS_HANDSHAKE => Err(HandshakeError::new(
             HandshakeCause::SchemeMismatch,
             "the peer connected with https, but this member's peer URL uses http; use the same scheme on both sides",

@@ -139,7 +139,9 @@ fn check_space(sink: &dyn SnapshotSink, reserve: u64) -> io::Result<()> {
     match sink.free_bytes()? {
         Some(free) if free < reserve => Err(io::Error::new(
             io::ErrorKind::StorageFull,
-            format!("not enough disk space for the snapshot: {free} bytes are free, and {reserve} must remain free"),
+            format!(
+                "not enough disk space for the snapshot: {free} bytes are free, and {reserve} must remain free"
+            ),
         )),
         _ => Ok(()),
     }

@@ -92,7 +92,9 @@ impl<R: Raft> Transport<R> {
                 } = reading.await.ok_or_else(is_replaced)??;
                 if (MemberId(message.from), snapshot_index(&message)) != (known.sender, known.index)
                 {
-                    return Err(malformed("cannot resume a transfer that was started for a different snapshot"));
+                    return Err(malformed(
+                        "cannot resume a transfer that was started for a different snapshot",
+                    ));
                 }
                 known.term.fetch_max(message.term, Relaxed);
                 (Arc::clone(&known), database, Some(message))

@@ -46,8 +46,7 @@ impl SnapshotWriter for NoDatabase {
         if chunk.is_empty() {
             return Ok(());
         }
-        let cause =
-            "the receiver is not configured to store database snapshots; set its `TransportConfig::snapshot_sink`";
+        let cause = "the receiver is not configured to store database snapshots; set its `TransportConfig::snapshot_sink`";
         Err(io::Error::new(io::ErrorKind::Unsupported, cause))
     }
 

@@ -180,7 +180,10 @@ async fn a_sender_that_introduces_itself_becomes_a_remote() {
     assert!(reaches(&a, 6, &listener).await);
     // The limit is two here. Removed members, the local member and invalid URLs never count.
     introduce(&a, 7, &urls).await;
-    assert!(!reaches(&a, 7, &listener).await, "too many are already connected");
+    assert!(
+        !reaches(&a, 7, &listener).await,
+        "too many are already connected"
+    );
     introduce(&a, 66, &urls).await;
     assert!(!reaches(&a, 66, &listener).await, "it was removed");
     introduce(&a, 1, &urls).await;

@@ -48,7 +48,7 @@ fn bad_page_graphs_are_refused() {
         ("no children", branch * 4096 + 10, &[0, 0][..]),
         ("too many children", branch * 4096 + 10, &[0xff, 0xff]),
         ("overflow", branch * 4096 + 12, &[0xff, 0xff, 0xff, 0xff]),
-        ("wrong page number", branch * 4096, &[9]),
+        ("another page", branch * 4096, &[9]),
         ("no page", branch * 4096 + 8, &[0x10]),
         ("too many rows", FIRST_PAGE * 4096 + 10, &[0xff, 0xff]),
         (

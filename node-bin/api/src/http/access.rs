@@ -85,8 +85,7 @@ async fn control_origin(
     next: Next,
 ) -> Response {
     if is_secure(&request) && foreign_origin(&request).is_some_and(|origin| !access.names(origin)) {
-        let text =
-            "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
+        let text = "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
         return error(StatusCode::FORBIDDEN, text);
     }
     next.run(request).await

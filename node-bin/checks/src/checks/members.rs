@@ -146,14 +146,26 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
                 "Entries are not being persisted by a quorum. Start any members that are down, and look for a hung or \
                  full disk.",
             ),
-            Some(_) => (
+            Some("stuck") => (
                 "is not applying committed entries",
                 "Check its log. There may not be enough disk space for a snapshot it has received.",
             ),
+            Some("ended") => ("has stopped participating in Raft", "Read the last lines of its log for the reason."),
+            Some("diverged") => ("has data that differs from the other members", "Compare the members' data with `doctor --hash`."),
+            // A newer release may report faults that this one does not know.
+            Some(unknown) => {
+                notes
+                    .blame(Problem, member, &format!("reports the fault `{unknown}`"))
+                    .because("This version of `doctor` does not recognize that fault.")
+                    .measured("raft_node_trouble", 1.0, 0.0)
+                    .step("Check the member's `/readyz` endpoint and its log for the reason.");
+                return Some(());
+            }
         };
         let effect = match now.is_behind {
             true => "It has fallen behind the other members, so client requests are delayed or rejected.",
             false if now.trouble.as_deref() == Some("damaged") => "Reads and snapshots that touch the corrupt data fail.",
+            false if now.trouble.as_deref() == Some("diverged") => "Reads from it may return wrong data.",
             false => "It still has all data and serves reads.",
         };
         notes

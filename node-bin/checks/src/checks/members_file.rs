@@ -61,7 +61,9 @@ fn explain(reason: &str, name: &str) -> (String, &'static str) {
             "Compare the list with `etcdctl member list`. Correct the list, or run `etcdctl member update`.",
         ),
         "unsupported" => (
-            format!("{name} runs upstream etcd or an older node-bin, or was started without `--members-file`."),
+            format!(
+                "{name} runs upstream etcd or an older node-bin, or was started without `--members-file`."
+            ),
             "Run every member with this release and with `--members-file`.",
         ),
         "lists_differ" => (

@@ -139,8 +139,17 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
         Some(())
     });
     if !leaderless.is_empty() {
+        // Members that cannot be reached from here may have elected a leader among themselves.
+        let others = cluster
+            .voters()
+            .filter(|voter| !leaderless.contains(&voter.name));
+        let says = if cluster.unlisted.is_none() && others.count() < cluster.majority() {
+            "there is no leader"
+        } else {
+            "no leader can be reached from here"
+        };
         let finding = notes
-            .found(Problem, "there is no leader")
+            .found(Problem, says)
             .because(format!("{} had no leader at both the start and the end of the sample.", list(leaderless)))
             .measured("etcd_server_has_leader", 0.0, 1.0)
             .step("Make sure that a majority of the members is running and that they can reach each other's peer URLs.");

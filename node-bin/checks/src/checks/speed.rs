@@ -3,6 +3,7 @@
 use super::links::{round_trip, round_trip_tail, slow_links};
 use crate::{
     cluster::{Cluster, Member},
+    details::Details,
     finding::{
         Level::{self, Problem, Warning},
         Notes,
@@ -273,6 +274,42 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
                 .measured(APPLIED, lag, limits::LAG)
                 .step("Give it a disk and CPU as fast as the other members', or reduce the write load.");
         }
+        Some(())
+    });
+}
+
+pub(super) fn overload(cluster: &Cluster, notes: &mut Notes) {
+    notes.each(cluster, |notes, member| {
+        let window = member.window()?;
+        window.before.kind.and(window.now.kind)?;
+        let Details { before, now, .. } = notes.context.of(member);
+        let rejected = now.rejected - before.rejected;
+        // A wait is recorded only when it ends, so the gauge is needed to see a queue that does not move.
+        let mean_queue = (now.waited - before.waited) / window.seconds();
+        let queue = mean_queue.max(now.waiting.min(before.waiting));
+        let (effect, metric, value, limit) = if rejected > 0.0 {
+            let effect = format!("rejected {rejected} request(s) with `too many requests`");
+            (effect, "node_bin_in_flight_refused_total", rejected, 0.0)
+        } else if queue > limits::ADMISSION_QUEUE {
+            let effect = format!("kept about {queue:.0} request(s) waiting");
+            (
+                effect,
+                "node_bin_in_flight_waiting",
+                queue,
+                limits::ADMISSION_QUEUE,
+            )
+        } else {
+            return Some(());
+        };
+        notes
+            .blame(
+                Level::problem_if(rejected > 0.0),
+                member,
+                "is overloaded by its clients",
+            )
+            .because(format!("Admission control {effect} during the sample."))
+            .measured(metric, value, limit)
+            .step("Run `etcdctl top` to find the busiest client, and reduce its load.");
         Some(())
     });
 }

@@ -108,6 +108,15 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|c, _| { alarm(c, "CORRUPT"); hashes(c, [2, 1, 1]) }, &[("corrupt", Problem, "nb"), ("corrupt", Problem, "na")], "!member remove b"),
     (|c, _| hashes(c, [1, 2, 1]), &[("corrupt", Problem, "nb")], "member remove b"),
     (|c, x| { hashes(c, [1, 2, 1]); always(x, "b", "node_bin_heal_step{step=\"waiting\"} 0") }, &[("corrupt", Problem, "nb")], "!member remove"),
+    (|c, _| now(c, 1).trouble = Some("too_hot".into()), &[("unwell", Problem, "nb")], "nb reports the fault `too_hot`"),
+    (|c, _| lose_majority(c), &[("reach", Problem, "na"), ("reach", Problem, "nb"), ("quorum", Problem, ""), ("leader", Problem, "")],
+        "!there is no leader"),
+    // Admission control.
+    (|_, x| metrics(x, "b", "", "node_bin_in_flight_refused_total 3"), &[("overload", Problem, "nb")], "rejected 3"),
+    (|_, x| always(x, "b", "node_bin_in_flight_refused_total 3"), &[], ""),
+    (|_, x| always(x, "b", "node_bin_in_flight_waiting 8"), &[("overload", Warning, "nb")], "about 8"),
+    (|_, x| metrics(x, "b", "", "node_bin_in_flight_waiting 8"), &[], ""),
+    (|_, x| metrics(x, "b", "", "node_bin_in_flight_wait_duration_seconds_sum 50"), &[("overload", Warning, "nb")], "about 5"),
     // Learners.
     (|c, _| { c.members[2].is_learner = true; both(c, 2, |at| at.received_bytes = Some(5.0)) }, &[("cut-off", Problem, "nc")], "!promote"),
     (|c, _| { c.members.truncate(2); c.members[1].is_learner = true; (0..2).for_each(|at| both(c, at, |at| at.received_bytes = Some(5.0))) },

@@ -100,7 +100,10 @@ fn a_restriction_of_a_tls_port_is_enforced_or_refused() {
         }
         for flag in &names {
             let (error, _) = refused(&format!("{files} {flag}"));
-            assert!(error.contains("client certificates are not required"), "{error}");
+            assert!(
+                error.contains("client certificates are not required"),
+                "{error}"
+            );
         }
         loaded(&format!(
             "{urls} --{own}auto-tls {}=false --{own}trusted-ca-file=",

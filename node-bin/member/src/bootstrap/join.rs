@@ -134,6 +134,11 @@ impl Malformed {
 
 fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
     let status = response.status().as_u16();
+    if status == 404 {
+        let error =
+            "status 404: this is not a peer URL; check that it does not use the client port";
+        return Err(Malformed::Body(error.into()));
+    }
     let members = json::parse_members(response.body())
         .map_err(|error| Malformed::Body(format!("status {status}: {error}")))?;
     let header = response.headers().get(CLUSTER_ID);

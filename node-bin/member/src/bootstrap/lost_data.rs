@@ -8,14 +8,6 @@ use raft_node::{DurableLog, disk::RealDisk};
 use raft_node_replica::join::marker;
 use transport_core::MemberId;
 
-/// Recovery advice for the operator.
-const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other members have the right data, run \
-    `etcdctl member remove` and `etcdctl member add` against one of them, empty this member's directories, and start it \
-    with --initial-cluster-state=existing. If it was restored from a backup and the whole cluster is to go back to that, \
-    stop all members, move their directories to a safe place, and restore each of them again with one new \
-    --initial-cluster-token, the same for all. If this member has the right data and the others do not, stop them, move their \
-    directories away, start it once with --force-new-cluster, and add them again. If it is to begin a new cluster, stop the old one, and empty this member's directories";
-
 /// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. Returns false
 /// if the WAL starts with a snapshot, as it does after a restore or a long run, because the early entries are gone.
 pub fn has_founded_alone(log: &DurableLog) -> bool {
@@ -24,11 +16,34 @@ pub fn has_founded_alone(log: &DurableLog) -> bool {
 
 /// A member has lost its data.
 #[derive(Debug, thiserror::Error)]
-#[error("{reason}. Member {id} stays down while {} exists. {WAY_OUT}", note.display())]
+#[error(
+    "{reason}. Member {id} will not start while {} exists. Next step: {step}. \
+     Runbook: node-bin/docs/runbooks/lost-data.md",
+    note.display()
+)]
 pub struct LostData {
     id: MemberId,
     reason: String,
     note: PathBuf,
+    step: String,
+}
+
+/// Returns the next step for the member's mode. It destroys nothing, because the member knows only that its data
+/// differs from the cluster's, not which of the two should be kept.
+fn next_step(config: &Config) -> String {
+    let mut dirs = config.data_dir.display().to_string();
+    if !config.wal_dir().starts_with(&config.data_dir) {
+        dirs += &format!(" and {}", config.wal_dir().display());
+    }
+    let flag = match &config.healing {
+        None => return format!("check that the correct volume is mounted at {dirs}"),
+        Some(_) if config.has_members_file() => "--members-file",
+        Some(_) => "--self-heal",
+    };
+    format!(
+        "confirm that the other members are healthy and have your data, then move the contents of {dirs} to a safe \
+         place and restart this member; with {flag}, it rejoins the cluster automatically"
+    )
 }
 
 fn note_of(config: &Config, id: MemberId) -> PathBuf {
@@ -41,7 +56,12 @@ pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
     if let Err(error) = marker::write(&RealDisk, &note, &format!("{reason}\n")) {
         tracing::error!(path = %note.display(), %error, "failed to write the marker file that records this member's data loss; do not restart the member");
     }
-    LostData { id, reason, note }
+    LostData {
+        id,
+        reason,
+        note,
+        step: next_step(config),
+    }
 }
 
 /// Whether the marker file exists.
@@ -75,12 +95,24 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
         "" => "this member has lost data".into(),
         reason => reason.into(),
     };
-    Err(LostData { id, reason, note })
+    Err(LostData {
+        id,
+        reason,
+        note,
+        step: next_step(config),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_next_step_depends_on_the_mode_and_names_both_directories() {
+        let step = |flag| next_step(&Config::from_flags(&["--data-dir=/d", flag]).unwrap());
+        assert!(step("--wal-dir=/w").ends_with("is mounted at /d and /w"));
+        assert!(step("--self-heal").contains("contents of /d to a safe place"));
+    }
 
     #[test]
     fn a_note_stops_only_its_member_and_yields_to_a_forced_start() {

@@ -239,7 +239,9 @@ mod tests {
         snapshot.metadata.as_mut().expect("metadata").index = 6;
         let error = databases.check(&snapshot, 0).expect_err("refused");
         assert!(
-            error.to_string().contains("at index 5, but its Raft snapshot is at index 6"),
+            error
+                .to_string()
+                .contains("at index 5, but its Raft snapshot is at index 6"),
             "{error}"
         );
         assert!(

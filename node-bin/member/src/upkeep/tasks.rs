@@ -206,13 +206,15 @@ async fn compact_history(member: Arc<RunningMember>) {
     let Some(mut compactor) = AutoCompactor::new(mode, now(), member.reader.revision()) else {
         return;
     };
+    let is_periodic = matches!(mode, node_config::AutoCompaction::Periodic(_));
+    let mode = if is_periodic { "periodic" } else { "revision" };
     loop {
         tokio::time::sleep(compactor.pause()).await;
         let revision = member.reader.revision();
         let Some(at) = compactor.sample(now(), revision, member.is_leader()) else {
             continue;
         };
-        tracing::info!(revision = at, mode = ?mode, "starting auto compaction");
+        tracing::info!(revision = at, mode, "starting auto compaction");
         let request = CompactionRequest {
             revision: at,
             physical: false,

@@ -27,7 +27,8 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
         let _ = super::init_default();
     }
     match error {
-        LoadError::Usage(message) => eprintln!("{message}\n{}", usage()),
+        // etcd prints the reason first. Repeat it, because `systemctl status` shows only the last lines.
+        LoadError::Usage(message) => eprintln!("{message}\n{}\nError: {message}", usage()),
         LoadError::Terminal(message) => eprintln!("{message}"),
         LoadError::Conflict { variable } => {
             notes.iter().for_each(note);
@@ -85,10 +86,7 @@ pub fn note(note: &Note) {
             }
         }
         Note::SuiteIgnored(name) => {
-            tracing::warn!(
-                cipher_suite = name,
-                "ignoring an unsupported cipher suite"
-            );
+            tracing::warn!(cipher_suite = name, "ignoring an unsupported cipher suite");
         }
         Note::Deprecated { name, instead } => {
             tracing::warn!(

@@ -2,8 +2,11 @@
 //!
 //! Invariant: the filter runs once per call site, not for each event.
 
+use std::thread::{self, ThreadId};
+
 use jiff::Timestamp;
 use node_config::{LogConfig, LogFormat, LogLevel};
+use parking_lot::RwLock;
 use tracing::{Event, Level, Metadata, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::layer::{Context, Layer};
 
@@ -12,6 +15,16 @@ use super::{line::LogLine, writer::Writer};
 /// Name prefixes of this workspace's crates. Other crates are logged only at warn level and above, because at debug
 /// level they would log every frame.
 const OWN: [&str; 4] = ["node", "kvstore", "raft", "transport"];
+
+/// The thread that has called [`begin_exit`].
+static EXITING: RwLock<Option<ThreadId>> = RwLock::new(None);
+
+/// Discards all further lines except this thread's fatal ones. The reason for an exit is then the last line of the log,
+/// even though other threads are still running.
+#[doc(hidden)]
+pub fn begin_exit() {
+    *EXITING.write() = Some(thread::current().id());
+}
 
 pub(super) struct ZapLayer {
     level: LogLevel,
@@ -58,6 +71,11 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = LogLine::new(event, Timestamp::now());
+        // Hold the lock until the line is queued, so that it cannot end up after the final one.
+        let exiting = EXITING.read_recursive();
+        if exiting.is_some_and(|id| !line.is_fatal() || id != thread::current().id()) {
+            return;
+        }
         if self.level < LogLevel::Fatal || line.is_fatal() {
             self.writer
                 .write(&line.encode(self.format), line.is_fatal());

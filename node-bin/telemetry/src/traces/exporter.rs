@@ -162,7 +162,10 @@ impl Exporter {
         stop.run_until_cancelled(exporting).await;
         let rest = time::timeout(STOP_DEADLINE, self.export_all()).await;
         if !matches!(rest, Ok(Ok(()))) {
-            tracing::warn!(address = self.url.as_str(), "failed to export the remaining traces before shutdown");
+            tracing::warn!(
+                address = self.url.as_str(),
+                "failed to export the remaining traces before shutdown"
+            );
         }
     }
 

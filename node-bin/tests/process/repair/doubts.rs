@@ -52,10 +52,7 @@ fn a_changed_role_index_or_bucket_is_not_called_whole() {
     });
     let (sound, model) = found.unwrap();
     let (report, output) = repair(&unchecked(&sound, |_| {}), &[]);
-    assert!(
-        report.contains("gives the same keys, leases"),
-        "{report}"
-    );
+    assert!(report.contains("gives the same keys, leases"), "{report}");
     let expected = output.unwrap();
     assert!(
         expected.0.0 == model.committed && expected.0.2 > 0,

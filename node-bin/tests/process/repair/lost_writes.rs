@@ -76,7 +76,10 @@ fn each_database_that_the_log_reaches_is_checked_and_whole() {
         let (sound, model) = written(seed);
         for image in model.images.iter().rev().take(8) {
             let (report, output) = repair(&alone(&sound, image.clone()), &[]);
-            assert!(report.contains("Verified: the database matches"), "{report}");
+            assert!(
+                report.contains("Verified: the database matches"),
+                "{report}"
+            );
             assert_eq!(output.unwrap().0.0, model.committed, "{report}");
         }
     }
@@ -102,5 +105,8 @@ fn a_database_beyond_the_log_needs_salvage_although_an_older_state_is_whole() {
         "{report}"
     );
     let (report, output) = repair(&files, &["--salvage"]);
-    assert!(output.is_some() && report.contains("NOT verified"), "{report}");
+    assert!(
+        output.is_some() && report.contains("NOT verified"),
+        "{report}"
+    );
 }

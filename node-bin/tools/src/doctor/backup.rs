@@ -25,6 +25,7 @@ use crate::{
     cleanup::Cleanup,
     client::{Connection, SHORT},
     password::Input,
+    snapshot_file,
 };
 
 pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagnosis, ToolError> {
@@ -42,12 +43,13 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
             return Err(no_place(&source));
         }
         Err(error) => {
+            let error = snapshot_file::explain(&error, file);
             return Ok(Diagnosis {
                 text: format!(
                     "PROBLEM  {} cannot be restored: {error}\n  Do: Take a new backup now.",
                     file.display()
                 ),
-                json: json!({ "verdict": "problem", "restores": false, "why": error.to_string() }),
+                json: json!({ "verdict": "problem", "restores": false, "why": error }),
                 status: PROBLEMS,
             });
         }

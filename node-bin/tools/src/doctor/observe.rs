@@ -34,7 +34,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a member's response, unless `--command-timeout` is set. It equals etcdctl's dial timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of an error message from a member, in characters. Longer messages are truncated.
-const REASON_CHARS_MAX: usize = 200;
+const REASON_CHARS_MAX: usize = 300;
 const LIST: MemberListRequest = MemberListRequest {
     linearizable: false,
 };
@@ -291,7 +291,9 @@ impl Observer<'_> {
                 "the password is not sent to {} unless it is listed in `--endpoints`",
                 route.url
             ),
-            false if scrape.reading.has_leader == Some(false) => "password authentication needs a leader".into(),
+            false if scrape.reading.has_leader == Some(false) => {
+                "password authentication needs a leader".into()
+            }
             false => return None,
         };
         Some(Observation::without_status(why, scrape))

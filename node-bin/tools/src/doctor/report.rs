@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeMap, fmt::Write};
 
-use node_checks::{Cluster, Finding, Level, Report};
+use node_checks::{Cluster, Finding, Level, Member, Report};
 
-/// Lines are wrapped at this many characters.
-const WIDTH: usize = 100;
+use crate::{columns::output_width, wrap::hanging};
+
+/// Maximum line width. A narrower terminal reduces it.
+const WIDTH_MAX: usize = 100;
 
 /// Formats the report. `watched` is the interval between the two samples.
 pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watched: &str) -> String {
@@ -19,9 +21,15 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
         count if count == all => "all".into(),
         count => count.to_string(),
     };
+    // A learner never forgets its last leader.
+    let knows_leader =
+        |member: &Member| !member.is_learner && member.value(|now| now.has_leader) == Some(true);
     let leader = match cluster.leader() {
         Some(leader) => format!("{} is the leader", leader.name),
-        None => "no leader found".to_owned(),
+        None if cluster.members.iter().any(knows_leader) => {
+            "the leader cannot be reached from here".into()
+        }
+        None => "no reachable member reports a leader".into(),
     };
     let mut text = format!(
         "{}, {answering} reachable; {leader}. Sampled for {watched}.\n",
@@ -37,10 +45,8 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
     if let Some(why) = &cluster.unlisted {
         add_lines(&mut text, "", why);
     }
-    report
-        .findings
-        .iter()
-        .for_each(|finding| add_finding(&mut text, finding));
+    text.extend(matching_hashes(cluster));
+    add_findings(&mut text, &report.findings);
 
     let mut counts = vec![format!("{} passed", report.fine)];
     for (level, word) in [
@@ -95,34 +101,91 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
     text
 }
 
-fn add_finding(text: &mut String, finding: &Finding) {
-    let level = format!("{:?}", finding.level).to_uppercase();
-    let (head, width) = (
-        format!("{level:<8} {}", finding.says),
-        WIDTH - finding.id.len() - 3,
-    );
-    let _ = writeln!(text, "\n{head:<width$} [{}]", finding.id);
-    add_lines(text, "", &finding.because);
-    finding
-        .steps
+/// Confirms that the hashes match, if `--hash` was given and they do. A mismatch is reported as a finding.
+fn matching_hashes(cluster: &Cluster) -> Option<String> {
+    let members = &cluster.members;
+    let hashes: Vec<_> = members
         .iter()
-        .for_each(|step| add_lines(text, "Do: ", step));
+        .filter_map(|member| member.hash.clone()?.ok())
+        .collect();
+    let (first, count, all) = (hashes.first()?, hashes.len(), members.len());
+    hashes
+        .iter()
+        .all(|hash| hash == first)
+        .then(|| match count {
+            1 => {
+                "Only one member returned a hash, so there is nothing to compare it with.\n".into()
+            }
+            _ if count == all => {
+                format!("The hashes match: all {all} members have the same data.\n")
+            }
+            _ => format!(
+                "The hashes match on {count} of {all} members; the rest returned no hash.\n"
+            ),
+        })
+}
+
+/// Appends the findings. Those of one check that have the same advice are listed together, followed by that advice.
+fn add_findings(text: &mut String, findings: &[Finding]) {
+    for (at, first) in findings.iter().enumerate() {
+        let earlier = &findings[..at];
+        let is_alike = |other: &Finding| other.id == first.id && other.steps == first.steps;
+        if earlier.iter().any(is_alike) {
+            continue;
+        }
+        text.push('\n');
+        let group: Vec<_> = findings.iter().filter(|other| is_alike(other)).collect();
+        for same in group.chunk_by(|a, b| a.because == b.because) {
+            same.iter().for_each(|finding| add_heading(text, finding));
+            add_lines(text, "", &same[0].because);
+        }
+        // Different checks can start with the same procedure, as `space-alarm` and `quota` do.
+        let shared = earlier.iter().find_map(|other| {
+            let pairs = other.steps.iter().zip(&first.steps);
+            let count = pairs.take_while(|(a, b)| a == b).count();
+            (count > 1).then_some((count, other.id))
+        });
+        if let Some((count, id)) = shared {
+            add_lines(
+                text,
+                "Do: ",
+                &format!("Follow the first {count} steps under [{id}] above."),
+            );
+        }
+        for step in &first.steps[shared.map_or(0, |(count, _)| count)..] {
+            add_lines(text, "Do: ", step);
+        }
+        add_lines(
+            text,
+            "Runbook: ",
+            &format!("node-bin/docs/{}.md", first.runbook()),
+        );
+    }
+}
+
+fn add_heading(text: &mut String, finding: &Finding) {
+    let level = format!("{:<9}", format!("{:?}", finding.level).to_uppercase());
+    let (says, id) = (&finding.says, finding.id);
+    let room = width().saturating_sub(level.len() + id.len() + 3);
+    let heading = if says.chars().count() <= room {
+        format!("{level}{says:<room$} [{id}]")
+    } else {
+        hanging(&level, &format!("{says} [{id}]"), width())
+    };
+    let _ = writeln!(text, "{heading}");
 }
 
 /// Appends an indented paragraph that starts with a label.
 fn add_lines(text: &mut String, label: &str, paragraph: &str) {
-    let (mut line, mut is_empty) = (format!("  {label}"), true);
-    for word in paragraph.split(' ') {
-        if !is_empty && line.chars().count() + word.chars().count() >= WIDTH {
-            let _ = writeln!(text, "{line}");
-            line = " ".repeat(2 + label.len().max(2));
-        } else if !is_empty {
-            line.push(' ');
-        }
-        line += word;
-        is_empty = false;
-    }
-    let _ = writeln!(text, "{line}");
+    let _ = writeln!(
+        text,
+        "{}",
+        hanging(&format!("  {label}"), paragraph, width())
+    );
+}
+
+fn width() -> usize {
+    output_width().min(WIDTH_MAX)
 }
 
 pub(super) fn counted(count: usize, thing: &str) -> String {

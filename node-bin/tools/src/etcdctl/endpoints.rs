@@ -150,6 +150,10 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
     });
     let read = read.await;
     let took = duration::format(began.elapsed());
+    // The result uses etcd's wording, which omits the cause of a timeout.
+    if let Err(node_client::Error::Timeout(Some(cause))) = &read {
+        eprintln!("Warning: {cause}");
+    }
     let error = match read {
         // A permission error still shows that the member is healthy, because it is returned only after a quorum has
         // confirmed the read.

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use node_client::Error;
 
-use crate::{ToolError, client::ClientError};
+use crate::{ToolError, client::ClientError, wrap::fit_terminal};
 
 /// Exit status when standard output is closed. A shell reports the same status for SIGPIPE.
 const NO_READER: u8 = 141;
@@ -89,7 +89,7 @@ pub(super) fn usage_failure(error: clap::Error) -> Failure {
     };
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            let printed = print(error.to_string());
+            let printed = print(fit_terminal(&error.to_string()));
             printed.err().unwrap_or_else(|| Failure::new(0, ""))
         }
         ErrorKind::UnknownArgument => Failure::new(

@@ -51,7 +51,8 @@ pub(crate) async fn undelete(mut cx: Context) -> Outcome {
     let mut prefixes = disjoint(cx.given.list(List::Prefix));
     let namespace = match (cx.given.option(Text::KubernetesNamespace), &prefixes[..]) {
         ("", []) => {
-            let text = "undelete needs --prefix or --kubernetes-namespace; use --prefix='' for all keys";
+            let text =
+                "undelete needs --prefix or --kubernetes-namespace; use --prefix='' for all keys";
             return Err(Failure::arguments(text));
         }
         ("", _) => None,

@@ -174,7 +174,9 @@ impl<'e> Choice<'e> {
 /// Chooses between two candidates, and returns `first` if they agree. Otherwise returns the one with more revisions,
 /// because a database with stale pages is missing records. If both have equally many, returns `witness`.
 fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
-    let verdict = progress::step("comparing the rebuilt databases", 0, |_| verdict(&first, &witness))?;
+    let verdict = progress::step("comparing the rebuilt databases", 0, |_| {
+        verdict(&first, &witness)
+    })?;
     let is_refuted =
         matches!(verdict, Some(Comparison::Differs(_))) && first.revision() <= witness.revision();
     let (kept, other) = if is_refuted {

@@ -126,10 +126,7 @@ impl Evidence {
             if !has_database && evidence.bases.is_empty() {
                 return Err(RepairError::NoMember(data_dir.into()));
             }
-            evidence.note(
-                &wal_dir,
-                "no WAL files found",
-            );
+            evidence.note(&wal_dir, "no WAL files found");
         }
         // Reject a WAL that belongs to another cluster. It could be intact, and replaying it would recover the wrong
         // data.
@@ -298,9 +295,13 @@ impl Evidence {
             ));
         }
         if stored.is_restored() && !(is_own_log && is_restored_log) {
-            return Some("the database was restored from a backup, and the WAL may predate the restore".into());
+            return Some(
+                "the database was restored from a backup, and the WAL may predate the restore"
+                    .into(),
+            );
         }
-        (self.is_foreign(stored)).then(|| "the database and the WAL belong to different clusters".into())
+        (self.is_foreign(stored))
+            .then(|| "the database and the WAL belong to different clusters".into())
     }
 
     /// Whether this state contains none of the members that the WAL mentions.

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use kvstore::{
     membership::{Member, Membership},
-    pb::etcdserverpb::RangeRequest,
     salvage::keys_of,
 };
 use raft_node::wal::salvage::Flaw;
@@ -21,6 +20,9 @@ const FLAWS_MAX: usize = 10;
 const KEYS_MAX: usize = 20;
 
 fn section(title: &str, lines: &[String]) -> String {
+    if lines.is_empty() {
+        return String::new();
+    }
     let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
     format!("\n{title}\n{lines}")
 }
@@ -35,6 +37,11 @@ fn flaws(base: &Base) -> Vec<String> {
 
 /// Formats the section of the report that describes the damage.
 pub(super) fn findings(evidence: &Evidence) -> String {
+    section("Damage", &damage(evidence))
+}
+
+/// Lists the damage in the member's files.
+pub(super) fn damage(evidence: &Evidence) -> Vec<String> {
     let of_files = evidence.findings.iter().cloned();
     let of_log = evidence
         .log
@@ -87,10 +94,7 @@ pub(super) fn findings(evidence: &Evidence) -> String {
             reach + 1
         ));
     }
-    if lines.is_empty() {
-        lines.push("none in the structure of the files".into());
-    }
-    section("Damage", &lines)
+    lines
 }
 
 fn members(evidence: &Evidence, membership: &Membership) -> String {
@@ -119,49 +123,41 @@ pub(super) fn without_state(evidence: &Evidence) -> String {
     members(evidence, &evidence.membership())
 }
 
-/// Describes the members, how the recovered state was built, and what is missing from it.
-pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
-    let reader = best.store.reader();
-    let membership = match reader.membership() {
+/// Returns the most recent known membership.
+pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membership {
+    match best.store.reader().membership() {
         known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit() => {
             (*known).clone()
         }
         known => Some(evidence.membership())
             .filter(|newest| newest.members().len() > 0)
             .unwrap_or_else(|| (*known).clone()),
-    };
-    let data = section("Data", &data(best));
-    let losses = section("What would be lost", &losses(evidence, best, &membership));
-    members(evidence, &membership) + &data + &losses
+    }
+}
+
+/// Describes what is missing from the recovered state, how it was built, and the members.
+pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
+    section("What would be lost", &losses(evidence, best))
+        + &section("How the data was checked", &data(best))
+        + &members(evidence, &membership(evidence, best))
 }
 
 fn data(best: &Candidate<'_>) -> Vec<String> {
     let (reader, base) = (best.store.reader(), best.base);
-    let all = RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        count_only: true,
-        ..RangeRequest::default()
-    };
-    let (revision, keys) = (
-        reader.revision(),
-        reader.range(&all).map_or(0, |all| all.count),
-    );
-    let mut lines = vec![match best.is_proved() {
-        true => format!("The data is whole up to revision {revision}, with {keys} key(s)."),
-        false => format!(
-            "The data is NOT whole. What can be read ends at revision {revision}, with {keys} key(s)."
-        ),
-    }];
+    let mut lines = Vec::new();
     let applied = best.store.applied().0 - base.index();
     lines.push(format!(
         "Rebuilt from {} by replaying {applied} WAL entries.",
         base.name
     ));
     if let Some(first) = base.checked_from {
+        let older = if first > 1 {
+            " Older records could not be compared with the WAL."
+        } else {
+            ""
+        };
         lines.push(format!(
-            "Verified: the database matches WAL entries {first} to {}. Older records could not be compared with the \
-             WAL.",
+            "Verified: the database matches WAL entries {first} to {}.{older}",
             base.index()
         ));
     }
@@ -205,6 +201,7 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
              value in them may go undetected."
         ));
     }
+    lines.push("Not checked: a WAL does not record its length, so the loss of its last entries can go undetected.".into());
     for alarm in reader.alarms() {
         let name = alarm.alarm().as_str_name();
         lines.push(format!(
@@ -215,7 +212,8 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
     lines
 }
 
-fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) -> Vec<String> {
+/// Lists what the recovered state is, or may be, missing.
+pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
     let (applied, commit) = (best.store.applied().0, evidence.commit());
     let mut lines = flaws(best.base);
     lines.extend(
@@ -305,13 +303,6 @@ fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) ->
         lines.extend(
             (keys.len() > KEYS_MAX).then(|| format!("  and {} more keys", keys.len() - KEYS_MAX)),
         );
-    }
-    if lines.is_empty() {
-        lines.push("Nothing that these files show.".into());
-    }
-    lines.push("If the log has lost its end, later writes have left no trace.".into());
-    if membership.members().len() > 1 {
-        lines.push("Other members may have more. If a majority of them works, replace this member instead.".into());
     }
     lines
 }

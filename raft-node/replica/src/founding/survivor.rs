@@ -43,7 +43,10 @@ impl Survivor {
         let options = settings.log(&SharedRecorder::default());
         let log = directory::open(&settings, &options, false)?.filter(|log| !log.is_empty());
         let log = log.ok_or_else(|| {
-            StartError::Settings(format!("`recover_from` found no Raft log in {}", dir.display()))
+            StartError::Settings(format!(
+                "`recover_from` found no Raft log in {}",
+                dir.display()
+            ))
         })?;
         let snapshots = Snapshots {
             disk: options.disk,

@@ -68,9 +68,9 @@ impl Writing {
         match self.result.recv_timeout(within) {
             Ok(written) => Some(written),
             Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => {
-                Some(Err(io::Error::other("the background snapshot writer panicked")))
-            }
+            Err(RecvTimeoutError::Disconnected) => Some(Err(io::Error::other(
+                "the background snapshot writer panicked",
+            ))),
         }
     }
 }

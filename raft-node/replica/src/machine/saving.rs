@@ -136,14 +136,14 @@ impl<S: Application> Machine<S> {
         // snapshot. In a tie, the leader still sends one, because no other state is more likely to be correct and the
         // cluster may need the recipient.
         if *self.shared.standing.borrow() == HashAgreement::Outvoted {
-            return Err(not_yet(
-                "this member's state differs from the majority's",
-            ));
+            return Err(not_yet("this member's state differs from the majority's"));
         }
         self.finish_writing(Duration::ZERO)?;
         if self.sendable().is_none() && self.saved.writing.is_none() {
             if self.is_pausing() {
-                return Err(not_yet("the previous attempt to write a snapshot failed; waiting before retrying"));
+                return Err(not_yet(
+                    "the previous attempt to write a snapshot failed; waiting before retrying",
+                ));
             } else if self.is_ahead() {
                 return Err(not_yet("the log is still being replayed"));
             }

@@ -65,7 +65,8 @@ impl TlsConnector {
         let validity = shown
             .first()
             .and_then(|own| Fields::read(own).ok()?.validity());
-        let [_, end] = validity.ok_or_else(|| io::Error::other("cannot read the certificate's expiry time"))?;
+        let [_, end] = validity
+            .ok_or_else(|| io::Error::other("cannot read the certificate's expiry time"))?;
         Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(end.as_secs()))
     }
 

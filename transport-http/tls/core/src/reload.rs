@@ -172,10 +172,18 @@ impl Tls {
     /// certificates, which are never verified.
     #[doc(hidden)]
     pub async fn lifetimes(&self) -> Vec<(&'static str, Lifetime)> {
+        if !self.settings().self_signed {
+            self.current().await;
+        }
+        self.loaded_lifetimes()
+    }
+
+    /// Like [`lifetimes`](Self::lifetimes), but does not check for changed files.
+    #[doc(hidden)]
+    pub fn loaded_lifetimes(&self) -> Vec<(&'static str, Lifetime)> {
         if self.settings().self_signed {
             return Vec::new();
         }
-        self.current().await;
         self.0.loaded.lock().contents.lifetimes(self.settings())
     }
 
@@ -224,7 +232,7 @@ impl TlsState {
         match found {
             Ok(None) => loaded.rejected = None,
             Ok(Some((contents, configs))) => {
-                tracing::info!(settings = ?self.settings, "reloaded changed TLS files");
+                tracing::info!(settings = %self.settings.summary(), "reloaded changed TLS files");
                 loaded.contents = contents;
                 loaded.configs = Arc::new(configs);
                 loaded.rejected = None;

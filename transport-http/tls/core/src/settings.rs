@@ -77,6 +77,21 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
+    /// Describes the settings for the log, in the format of etcd's `tls-info` field.
+    #[doc(hidden)]
+    pub fn summary(&self) -> String {
+        format!(
+            "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
+            shown(&self.cert_file),
+            shown(&self.key_file),
+            shown(&self.client_cert_file),
+            shown(&self.client_key_file),
+            shown(&self.trusted_ca_file),
+            self.client_cert_auth,
+            shown(&self.crl_file),
+        )
+    }
+
     /// Whether neither a certificate nor a key is set, in which case the member cannot accept TLS connections.
     pub fn is_empty(&self) -> bool {
         self.cert_file.is_none() && self.key_file.is_none()

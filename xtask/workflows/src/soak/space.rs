@@ -171,7 +171,10 @@ fn live_data(cluster: &mut Cluster) -> Result<()> {
         cluster.start(0)?;
         if alarmed > 0 {
             eventually(NAMED_DEADLINE, || {
-                has_logged(&cluster.members[0], "another member's NOSPACE alarm is still active")
+                has_logged(
+                    &cluster.members[0],
+                    "another member's NOSPACE alarm is still active",
+                )
             })?;
             println!("{alarmed} alarms of Go's members stay, and our log says so");
         }

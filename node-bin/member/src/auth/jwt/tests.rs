@@ -224,7 +224,10 @@ fn an_empty_key_file_is_refused() {
     ];
     let options = options.map(|(name, value)| (name.to_string(), value.to_string()));
     let refused = JwtTokens::from_options(&options).err().unwrap();
-    assert_eq!(refused, "sign-method HS256: this signing method needs priv-key");
+    assert_eq!(
+        refused,
+        "sign-method HS256: this signing method needs priv-key"
+    );
 }
 
 proptest! {

@@ -173,7 +173,7 @@ impl<'a> Observer<'a> {
     ) -> Result<Observer<'a>, ToolError> {
         let mut reasons: Vec<_> = errors
             .iter()
-            .map(|error| printable(error.to_string(), REASON_CHARS_MAX))
+            .map(|error| printable(error.cause().to_string(), REASON_CHARS_MAX))
             .collect();
         reasons.dedup();
         let reasons = reasons.join("; ");
@@ -185,14 +185,22 @@ impl<'a> Observer<'a> {
             false if reasons.contains("unknown authority") => {
                 ". Pass the cluster's CA certificate in `--cacert`"
             }
+            false if reasons.contains("certificate required") => {
+                ". Pass a client certificate with `--cert` and `--key`"
+            }
             false if reasons.contains("tls:") => "",
-            false if reasons.contains("no answer") || reasons.contains("deadline") => {
+            false if reasons.contains("connection refused") => {
+                ". Check that the member is running, and that `--endpoints` is its client URL"
+            }
+            false if reasons.contains("no response") || reasons.contains("deadline") => {
                 ". After starting, an etcd member serves no clients until it reaches a quorum. Check its log: a peer \
                  certificate may have expired"
             }
             false => "",
         };
-        let failure = ToolError::Doctor(format!("no member could be asked: {reasons}{renew}"));
+        let failure = ToolError::Doctor(format!(
+            "cannot query any member, so the cluster's health is unknown: {reasons}{renew}"
+        ));
         // Give up if authentication failed, or if no endpoint accepted a connection. Further requests would fail in the
         // same way.
         let is_hopeless = |error: &Error| matches!(error.cause(), Error::Connect { .. });

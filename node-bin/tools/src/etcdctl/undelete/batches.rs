@@ -124,8 +124,7 @@ impl Batches<'_> {
                 return Err(explained(error));
             }
             if !has_warned {
-                let text =
-                    "retrying. Keys that the failed attempt did write will be reported as unchanged";
+                let text = "retrying. Keys that the failed attempt did write will be reported as unchanged";
                 self.bar
                     .suspend(|| note(&format!("Warning: {error}; {text}")));
                 has_warned = true;

@@ -47,8 +47,10 @@ pub(super) enum RecordError {
         "cannot buffer the values in TMPDIR: {0}; set TMPDIR to a writable directory with enough space"
     )]
     Spool(#[from] io::Error),
-    #[error("a key that was listed at revision {0} can no longer be read; the cluster may have been restored while \
-        this command ran")]
+    #[error(
+        "a key that was listed at revision {0} can no longer be read; the cluster may have been restored while \
+        this command ran"
+    )]
     Missing(i64),
 }
 
@@ -76,11 +78,14 @@ impl Source {
         }
         let _spinner = progress::spinner("checking the file");
         let file = SnapshotReader::open(Path::new(path));
+        let file = file.map_err(|error| crate::snapshot_file::explain(&error, Path::new(path)));
         let file = file.map_err(|error| Failure::new(1, format!("cannot use --from: {error}")))?;
         let (first, last) = file.revisions().into_inner();
         let revision = revision.unwrap_or(last);
         if !(first..=last).contains(&revision) {
-            let text = format!("{path} does not contain revision {revision}; it covers revisions {first} to {last}");
+            let text = format!(
+                "{path} does not contain revision {revision}; it covers revisions {first} to {last}"
+            );
             return Err(Failure::new(1, text));
         }
         Ok(Source::File(Box::new(file), revision))

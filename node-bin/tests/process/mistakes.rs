@@ -1,0 +1,94 @@
+//! Ordinary mistakes, for which the output must name the real cause.
+
+use std::{fs, io::Write};
+
+use flate2::{Compression, write::GzEncoder};
+use testkit::authority::{Authority, Files, LEAF, Leaf};
+
+use crate::{
+    member::{MemberProcess, Ports, command, patiently, program, url},
+    tool::{error_of, etcdctl},
+};
+
+/// Checks the tools' errors for an endpoint. On a busy machine, an attempt can time out before it finds the cause.
+fn assert_diagnosed(endpoint: &str, cause: &str) {
+    for tool in ["etcdctl get key", "etcdctl endpoint health", "doctor"] {
+        patiently(cause, || {
+            let line = format!("{tool} --command-timeout=500ms --endpoints={endpoint}");
+            let errors = String::from_utf8(program(&line).output().unwrap().stderr).unwrap();
+            eprintln!("{errors}");
+            errors.contains(cause) && !errors.contains("quorum")
+        });
+    }
+}
+
+#[test]
+fn a_peer_port_and_a_port_without_tls_are_recognized() {
+    let member = MemberProcess::fresh(&[]);
+    assert_diagnosed(&url(member.ports.peer), "looks like a peer port");
+    assert_diagnosed(
+        &format!("https://127.0.0.1:{}", member.ports.client),
+        "does not use TLS",
+    );
+}
+
+#[test]
+fn an_expired_certificate_and_a_port_with_tls_are_recognized() {
+    let files = Files::new(
+        &Authority::new("ca"),
+        Leaf {
+            expired: true,
+            ..LEAF
+        },
+    );
+    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let mut command = command("m", data.path(), ports);
+    command.arg(format!(
+        "--listen-client-urls=https://127.0.0.1:{}",
+        ports.client
+    ));
+    command.arg("--cert-file").arg(files.path("cert.pem"));
+    command.arg("--key-file").arg(files.path("key.pem"));
+    let mut member = MemberProcess::spawn(command, ports);
+    member.until(
+        "this member's own certificate has expired; TLS connections that verify it will fail",
+    );
+    assert_diagnosed(&url(ports.client), "requires TLS");
+}
+
+#[test]
+fn skipping_the_hash_check_is_not_advised_for_a_truncated_or_compressed_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let [file, data] = ["snapshot", "data"].map(|name| dir.path().join(name).display().to_string());
+    MemberProcess::fresh(&[]).etcdctl(&format!("snapshot save {file}"));
+    let snapshot = fs::read(&file).unwrap();
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(&snapshot).unwrap();
+    for (bytes, cause) in [
+        (&gzip.finish().unwrap()[..], "compressed with gzip"),
+        (&snapshot[..0], "is empty"),
+        (&snapshot[..8192], "truncated"),
+        (&snapshot[..8192 + 32], "truncated"),
+        (&snapshot[..snapshot.len() - 1], "truncated"),
+    ] {
+        fs::write(&file, bytes).unwrap();
+        let error = error_of(&["snapshot", "restore", &file, "--data-dir", &data]);
+        assert!(
+            error.contains(cause) && !error.contains("--skip-hash-check"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn undelete_suggests_the_prefix_option() {
+    let output = etcdctl(Ports::free(), "undelete /config/")
+        .output()
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        error.contains("did you mean `--prefix /config/`?"),
+        "{error}"
+    );
+    assert_eq!(output.status.code(), Some(128));
+}
