@@ -20,7 +20,7 @@ use super::{
     Environment,
     failure::{classified, is_of_request, is_refusal},
     http::{Client, Dialer},
-    variables::{origin, printable, switch},
+    variables::{origin, origin_and_path, printable, switch},
 };
 use crate::{envelope::read_keys, error::BackupError};
 
@@ -84,7 +84,8 @@ fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Bui
             .with_config(Key::WebIdentityTokenFile, file)
             .with_config(Key::RoleArn, needed("AWS_ROLE_ARN")?)
             .with_config(Key::RoleSessionName, session)
-            .with_config(Key::StsEndpoint, origin(STS, &sts)?));
+            // The MinIO Operator selects the tenant by the path.
+            .with_config(Key::StsEndpoint, origin_and_path(STS, &sts)?));
     }
     const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
     if let Some(path) = environment(RELATIVE) {

@@ -17,6 +17,20 @@ pub(super) fn origin(variable: &'static str, text: &str) -> Result<String, Backu
     Ok(text.strip_suffix(port).unwrap_or(&text).into())
 }
 
+/// Normalises an endpoint like [`origin`], but allows a path, which is kept as it is.
+pub(super) fn origin_and_path(variable: &'static str, text: &str) -> Result<String, BackupError> {
+    let path_start = text.match_indices('/').nth(2);
+    let (start, path) = text.split_at(path_start.map_or(text.len(), |(at, _)| at));
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%:".contains(&byte);
+    match origin(variable, start) {
+        Ok(origin) if path.bytes().all(is_plain) => Ok(origin + path),
+        _ => Err(BackupError::Variable(
+            variable,
+            "must have the form http[s]://HOST[:PORT][/PATH]",
+        )),
+    }
+}
+
 pub(super) fn switch(
     environment: Environment<'_>,
     variable: &'static str,

@@ -25,7 +25,7 @@ fn with_role() -> Arc<StandIn> {
             request.header("authorization"),
         );
         let body = match &request.path[..] {
-            "/" if token.is_some_and(|token| token == TOKEN) => AS_XML,
+            "/" | "/sts/Tenant-1" if token.is_some_and(|token| token == TOKEN) => AS_XML,
             "/pod" if signature == TOKEN => AS_JSON,
             "/task" | "/latest/meta-data/iam/security-credentials/role" => AS_JSON,
             "/latest/api/token" | "/latest/meta-data/iam/security-credentials/" => "role",
@@ -69,6 +69,31 @@ async fn each_kind_of_role_gives_keys_and_only_its_service_is_asked() {
                 .all(|own| own == asked || own == "s3.test:80")
         );
     }
+}
+
+#[tokio::test]
+async fn an_sts_endpoint_may_have_a_path() {
+    let (dir, service) = (tempfile::tempdir().unwrap(), with_role());
+    let file = dir.path().join("token").display().to_string();
+    fs::write(&file, TOKEN).unwrap();
+    let web = |endpoint| {
+        [
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", &file[..]),
+            ("AWS_ROLE_ARN", "arn"),
+            ("AWS_ENDPOINT_URL_STS", endpoint),
+        ]
+    };
+    for invalid in [
+        "sts.test/sts/a/b",
+        "http://sts.test/a b",
+        "http://sts.test/a?b",
+    ] {
+        let error = service.destination(&web(invalid)).err().unwrap();
+        assert!(error.to_string().contains("[/PATH]"), "{error}");
+    }
+    round_trip(small(), &service, &web("http://sts.test:4223/sts/Tenant-1")).await;
+    assert_eq!(service.dialled.lock()[0], "sts.test:4223");
+    assert_eq!(service.requests.lock()[0].path, "/sts/Tenant-1");
 }
 
 #[tokio::test]
