@@ -169,6 +169,16 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
 
+  - name: EtcdMembersFileDiffers, but not while the cluster is scaling
+    interval: 1m
+    input_series:
+      - { series: 'node_bin_members_file_differs{job="etcd", instance="a"}', values: 1+0x30 }
+      - { series: 'node_bin_members_file_differs{job="etcd-below", instance="a"}', values: 0+0x10 1+0x19 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdMembersFileDiffers", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
   - name: EtcdPrefixFull
     interval: 1m
     input_series:
@@ -242,3 +252,15 @@ tests:
       - expr: count by (job) (ALERTS{alertname="EtcdBackupBehind", alertstate="firing"})
         eval_time: 40m
         exp_samples: [{ labels: '{job="etcd"}', value: 3 }]
+
+  - name: EtcdBackupBehind, for a replaced pod only if its backup has not resumed
+    interval: 1m
+    input_series:
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="a", pod="p0"}', values: 0+60x10 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="b", pod="p0"}', values: _x11 660+60x30 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="c", pod="p1"}', values: 0+60x10 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="d", pod="p1"}', values: _x11 0+0x30 }
+    promql_expr_test:
+      - expr: group by (pod) (ALERTS{alertname="EtcdBackupBehind", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{ labels: '{pod="p1"}', value: 1 }]

@@ -147,9 +147,11 @@ groups:
           runbook_url: node-bin/docs/runbooks/stale-backup.md
 
       # The series disappears if the member is down or restarts without the backup flags. After a restart, it is 0 until
-      # the first base snapshot is stored.
+      # the first base snapshot is stored. A pod that has been replaced may continue under another `instance`.
       - alert: EtcdBackupBehind
-        expr: time() - max_over_time(node_bin_backup_covered_timestamp_seconds{job=~".*etcd.*"}[26h]) > 900
+        expr: |
+          time() - max_over_time(node_bin_backup_covered_timestamp_seconds{job=~".*etcd.*"}[26h]) > 900
+          unless ignoring (instance) time() - max_over_time(node_bin_backup_covered_timestamp_seconds{pod!=""}[26h]) <= 900
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -183,6 +185,14 @@ groups:
         annotations:
           summary: "Self-healing on {{ $labels.instance }} is stuck at step {{ $labels.step }}. Its log gives the reason."
           runbook_url: node-bin/docs/runbooks/self-healing.md
+
+      - alert: EtcdMembersFileDiffers
+        expr: node_bin_members_file_differs{job=~".*etcd.*"} == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The members file on {{ $labels.instance }} is unusable or differs from the cluster's membership. Run etcdctl doctor."
+          runbook_url: node-bin/docs/runbooks/members-file-differs.md
 
       - alert: EtcdPrefixFull
         expr: |

@@ -134,7 +134,9 @@ spec:
             summary: "No snapshot of {{ $labels.job }} has been saved in 26 hours. Run etcdctl snapshot save."
             runbook_url: node-bin/docs/runbooks/stale-backup.md
         - alert: EtcdBackupBehind
-          expr: time() - max_over_time(node_bin_backup_covered_timestamp_seconds{job=~".*etcd.*"}[26h]) > 900
+          expr: |
+            time() - max_over_time(node_bin_backup_covered_timestamp_seconds{job=~".*etcd.*"}[26h]) > 900
+            unless ignoring (instance) time() - max_over_time(node_bin_backup_covered_timestamp_seconds{pod!=""}[26h]) <= 900
           for: 5m
           labels: { severity: warning }
           annotations:
@@ -164,6 +166,13 @@ spec:
           annotations:
             summary: "Self-healing on {{ $labels.instance }} is stuck at step {{ $labels.step }}. Its log gives the reason."
             runbook_url: node-bin/docs/runbooks/self-healing.md
+        - alert: EtcdMembersFileDiffers
+          expr: node_bin_members_file_differs{job=~".*etcd.*"} == 1
+          for: 15m
+          labels: { severity: warning }
+          annotations:
+            summary: "The members file on {{ $labels.instance }} is unusable or differs from the cluster's membership. Run etcdctl doctor."
+            runbook_url: node-bin/docs/runbooks/members-file-differs.md
         - alert: EtcdPrefixFull
           expr: |
             (

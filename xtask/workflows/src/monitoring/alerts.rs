@@ -31,7 +31,7 @@ const MEGABYTE: usize = 1_000_000;
 type Case = (&'static str, fn(&mut Stage) -> Result<()>, &'static str);
 
 #[rustfmt::skip]
-const CASES: [(&str, Case); 15] = [
+const CASES: [(&str, Case); 16] = [
     ("light: paused follower", ("", paused_follower, "etcdMemberCommunicationSlow")),
     ("light: restarts", ("--metrics-prefix=key", restarts, "EtcdReconnecting EtcdNoBackup")),
     ("light: no majority", ("--metrics=extensive", no_majority,
@@ -43,6 +43,7 @@ const CASES: [(&str, Case); 15] = [
     ("light: wrong ways", ("", wrong_ways, "EtcdOneWayLink EtcdCertificates EtcdCertificateEnds")),
     ("light: quota", ("--quota-backend-bytes=16000000 --auto-defrag=false", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
     ("light: wiped member", ("--self-heal", wiped_member, "EtcdHealingWaits EtcdMemberHealed")),
+    ("light: absent member", ("", absent_member, "EtcdMembersFileDiffers")),
     ("light: full prefix", ("--quota-prefix=full/=1", full_prefix, "EtcdPrefixFull")),
     ("light: backup away", ("", backup_away, "EtcdBackupBehind")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
@@ -297,6 +298,22 @@ fn wiped_member(stage: &mut Stage) -> Result<()> {
     stage.cluster.wipe(LAST)?;
     stage.cluster.start(LAST)?;
     stage.until_fired(|_| Ok(()))
+}
+
+/// Restarts one member with a members file that also lists a member that does not exist.
+fn absent_member(stage: &mut Stage) -> Result<()> {
+    let members = &stage.cluster.members;
+    let entries = members
+        .iter()
+        .map(|member| format!("{}={}", member.name, member.peer_url));
+    let list = entries.collect::<Vec<_>>().join(",");
+    let file = members[LAST].log.with_file_name("members");
+    let port = free_ports(1)?[0];
+    workspace::write(&file, format!("{list},absent=http://127.0.0.1:{port}"))?;
+    stage.cluster.discovery = vec![format!("--members-file={}", file.display())];
+    restart(stage.cluster, LAST)?;
+    stage.until_fired(|_| Ok(()))?;
+    workspace::write(&file, list)
 }
 
 fn full_prefix(stage: &mut Stage) -> Result<()> {
