@@ -1,15 +1,20 @@
 # The guide to this chart is node-bin/docs/helm.md.
 
 # Number of members. Change it with `helm upgrade`, not with `kubectl scale`, and remove fewer than half of the members
-# in one step. A cluster needs at least three members to heal.
+# in one step. A cluster needs at least three members to heal. 0 stops the cluster, and keeps its membership and volumes.
 replicas: 3
 
 # Whether members with empty volumes may create a cluster, either empty or from a snapshot. Set this to false once the
 # cluster is running, so that losing every volume cannot silently produce an empty or outdated cluster.
 allowBootstrap: true
 
+# If the volumes belong to two clusters, the ID of the one to keep, as it appears in the log. See Troubleshoot in the guide.
+clusterId: ""
+
 image:
   repository: localhost/node-bin
+  # Whether a parent chart's global.imageRegistry replaces the registry in `repository`.
+  useGlobalRegistry: false
   # Defaults to the chart's appVersion.
   tag: ""
   # Takes precedence over the tag, as in sha256:0123….
@@ -32,6 +37,13 @@ storage:
   # null selects the default StorageClass, and "" selects volumes that have no class.
   className: null
 
+# Discards old revisions. Recommended unless your application compacts, because the history otherwise fills the quota.
+autoCompaction:
+  # How much history to keep: a duration such as 1h, or a number of revisions in `revision` mode. Empty disables it.
+  retention: ""
+  # `periodic` or `revision`.
+  mode: periodic
+
 # To enable TLS on a port, set either existingSecret or certManager.issuerRef.
 tls:
   client:
@@ -45,14 +57,20 @@ tls:
       # Added to the names of the Service and the pods. `kubectl exec … etcdctl` connects to 127.0.0.1.
       dnsNames: [localhost]
       ipAddresses: [127.0.0.1]
+      # Only for issuers that require one. The server treats it as a user name, so do not create a user with this name.
+      commonName: ""
+      # For example {algorithm: RSA, size: 2048}. The default is ECDSA with P-256.
+      privateKey: {}
   # Peer TLS is always mutual. It is part of the peer URLs, so it cannot be enabled or disabled after installation.
   peer:
     existingSecret: ""
     certManager:
       issuerRef: {}
+      commonName: ""
+      privateKey: {}
 
-# Creates the user root and enables authentication when the cluster is created. Changing the Secret later does not
-# change the password.
+# Creates the user root and enables authentication when the cluster is created or restored. Once the cluster is ready,
+# changing or deleting the Secret has no effect.
 rootPassword:
   existingSecret: ""
   key: password
@@ -69,10 +87,11 @@ backup:
   url: ""
   # age public keys, or [none] for an unencrypted backup.
   recipients: []
-  # A Secret whose keys become environment variables, such as AWS_ENDPOINT_URL and AWS_ACCESS_KEY_ID.
+  # A Secret whose keys become environment variables, such as AWS_ENDPOINT_URL and AWS_ACCESS_KEY_ID. On EKS, set
+  # AWS_REGION in extraEnv instead, or the cluster's own region overrides it.
   existingSecret: ""
 
-# Additional server flags, such as --auto-compaction-retention=1h.
+# Additional server flags, such as --quota-backend-bytes=4294967296.
 extraArgs: []
 # These three use the syntax of a pod specification.
 extraEnv: []
@@ -87,10 +106,13 @@ service:
 # Allows only the members to reach the peer port.
 networkPolicy:
   enabled: true
-  # Who may reach the client port, in the syntax of an ingress rule's `from`. An empty list allows everyone.
+  # Who may reach the client port, in the syntax of an ingress rule's `from`. An empty list allows everyone, even in a
+  # namespace that denies ingress by default.
   clientsFrom: []
   # The same for the metrics port, which also serves the web console.
   metricsFrom: []
+  # Additional ingress rules, for example for a service mesh.
+  extraIngress: []
 
 # Allows one member to be evicted at a time.
 podDisruptionBudget:
@@ -133,7 +155,9 @@ podLabels: {}
 # An existing ServiceAccount, for example one that is bound to a cloud role for backups. Its API token is not mounted.
 serviceAccountName: ""
 
-# These defaults satisfy the restricted Pod Security level. If the platform assigns IDs, set the three IDs to null.
+# Omits runAsUser, runAsGroup and fsGroup from podSecurityContext, for platforms that assign them, such as OpenShift.
+platformAssignsIds: false
+# These defaults satisfy the restricted Pod Security level.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 1001
@@ -149,6 +173,7 @@ securityContext:
     drop: [ALL]
 
 # The name of the StatefulSet and the Service. Defaults to RELEASE-etcd, or to RELEASE if that contains "etcd".
+# If a parent chart includes this chart twice, give each alias its own name.
 # Both of these are part of the peer URLs, so they cannot change after installation.
 fullnameOverride: ""
 clusterDomain: cluster.local

@@ -32,6 +32,14 @@ Instead, require a certificate for this release's pods. That also keeps out clie
 - --peer-skip-client-san-verification
 - --peer-cert-allowed-hostname={{ include "node-bin.name" . }}-0.{{ $domain }}
 {{- end }}
+{{- with .Values.clusterId }}
+- --self-heal-cluster-id={{ . }}
+{{- end }}
+{{- /* `helm upgrade --reuse-values` does not supply the defaults of values that the previous chart did not have. */}}
+{{- with (.Values.autoCompaction).retention }}
+- --auto-compaction-mode={{ $.Values.autoCompaction.mode | default "periodic" }}
+- --auto-compaction-retention={{ ternary . (int64 .) (kindIs "string" .) }}
+{{- end }}
 {{- if .Values.rootPassword.existingSecret }}
 - --initial-root-password-file=/etc/etcd/root-password/password
 {{- end }}

@@ -32,11 +32,17 @@
 
 {{- define "node-bin.image" -}}
 {{- with .Values.image -}}
-{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}
+{{- $repository := .repository -}}
+{{- if and .useGlobalRegistry ($.Values.global).imageRegistry -}}
+  {{- /* The first component is a registry if it is localhost, or has a dot or a port. */ -}}
+  {{- $path := regexReplaceAll "^(localhost|[^/]*[.:][^/]*)/" .repository "" -}}
+  {{- $repository = printf "%s/%s" (trimSuffix "/" $.Values.global.imageRegistry) $path -}}
+{{- end -}}
+{{ $repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}
 {{- end -}}
 {{- end }}
 
-{{/* The chart's name is its alias in a parent chart, which keeps two clusters in one release apart. */}}
+{{/* The chart's name is its alias in a parent chart, which keeps the pods of two clusters in one release apart. */}}
 {{- define "node-bin.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

@@ -20,6 +20,12 @@
   {{- fail "backup.recipients is set, but nothing is backed up without backup.url; set both or neither" -}}
 {{- end -}}
 
+{{- with .Values.autoCompaction -}}
+  {{- if and (eq (toString .mode) "revision") (regexMatch "[hms]$" (toString .retention)) -}}
+    {{- fail "autoCompaction.retention must be a number of revisions if autoCompaction.mode is `revision`" -}}
+  {{- end -}}
+{{- end -}}
+
 {{- /* On every pod at once, --force-new-cluster would split the cluster into clusters of one. */ -}}
 {{- $reserved := list "--initial-cluster" "--config-file" "--force-new-cluster" -}}
 {{- range include "node-bin.flags" . | fromYamlArray -}}
@@ -27,12 +33,12 @@
 {{- end -}}
 {{- range .Values.extraEnv -}}
   {{- if and (hasPrefix "ETCD_" .name) (has (trimPrefix "ETCD_" .name | lower | replace "_" "-" | print "--") $reserved) -}}
-    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraEnv, and see values.yaml for the supported settings. After a quorum loss, see Troubleshoot in the chart's guide" .name) -}}
+    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraEnv, and see values.yaml for the supported settings. The chart's guide shows how to recover from quorum loss" .name) -}}
   {{- end -}}
 {{- end -}}
 {{- range .Values.extraArgs -}}
   {{- if has (splitList "=" . | first) $reserved -}}
-    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraArgs, and see values.yaml for the supported settings. After a quorum loss, see Troubleshoot in the chart's guide" .) -}}
+    {{- fail (printf "%s conflicts with the flags that the chart sets; remove it from extraArgs, and see values.yaml for the supported settings. The chart's guide shows how to recover from quorum loss" .) -}}
   {{- end -}}
 {{- end -}}
 

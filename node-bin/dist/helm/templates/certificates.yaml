@@ -10,12 +10,13 @@ spec:
   secretName: {{ include "node-bin.issuedSecret" (list $ $port) }}
   issuerRef:
     {{- toYaml $tls.certManager.issuerRef | nindent 4 }}
-  # No common name, because the server would treat it as a user name.
+  {{- with $tls.certManager.commonName }}
+  commonName: {{ quote . }}
+  {{- end }}
   subject:
     organizations: [{{ $name }}]
   privateKey:
-    algorithm: ECDSA
-    size: 256
+    {{- $tls.certManager.privateKey | default (dict "algorithm" "ECDSA" "size" 256) | toYaml | nindent 4 }}
     rotationPolicy: Always
   usages: [digital signature, server auth, client auth]
   dnsNames:

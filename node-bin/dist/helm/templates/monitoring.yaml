@@ -18,6 +18,10 @@ spec:
         - action: replace
           targetLabel: job
           replacement: etcd/{{ $.Release.Namespace }}/{{ include "node-bin.name" $ }}
+        # The default is the pod's IP address, which would start new series whenever a pod is replaced.
+        - action: replace
+          sourceLabels: [__meta_kubernetes_pod_name]
+          targetLabel: instance
 {{- end }}
 {{- end }}
 {{- with .Values.monitoring.prometheusRule }}

@@ -17,6 +17,16 @@ spec:
   serviceName: {{ $name }}-headless
   # No member becomes ready without a quorum, so the pods must not wait for each other.
   podManagementPolicy: Parallel
+  {{- /*
+  These versions enable MaxUnavailableStatefulSet by default. Without that feature gate, the API server drops the field,
+  which GitOps tools report as drift. If an administrator enables the gate on another version, the field defaults to 1.
+  */}}
+  {{- if semverCompare ">=1.35.0-0 <1.35.4-0 || >=1.37.0-0" .Capabilities.KubeVersion.Version }}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      maxUnavailable: 1
+  {{- end }}
   minReadySeconds: {{ .Values.minReadySeconds }}
   selector:
     matchLabels:
@@ -34,7 +44,11 @@ spec:
       # A Service named etcd would inject ETCD_* variables, which the server reads as settings.
       enableServiceLinks: false
       securityContext:
+        {{- if .Values.platformAssignsIds }}
+        {{- omit (.Values.podSecurityContext | default dict) "runAsUser" "runAsGroup" "fsGroup" | toYaml | nindent 8 }}
+        {{- else }}
         {{- toYaml .Values.podSecurityContext | nindent 8 }}
+        {{- end }}
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:
         {{- range . }}
@@ -153,6 +167,8 @@ spec:
         - name: root-password
           secret:
             secretName: {{ quote . }}
+            # Only a new cluster needs the password, and it waits for the file.
+            optional: true
             items:
               - {key: {{ quote $.Values.rootPassword.key }}, path: password}
         {{- end }}

@@ -5,11 +5,13 @@ image:
 storage: {className: fast}
 tls:
   client: {certManager: {issuerRef: {name: clients}, dnsNames: [etcd.example.com]}}
-  peer: {certManager: {issuerRef: {name: peers, kind: ClusterIssuer}}}
+  peer: {certManager: {issuerRef: {name: peers, kind: ClusterIssuer}, commonName: etcd, privateKey: {algorithm: RSA}}}
 rootPassword: {existingSecret: root, key: etcd-root-password}
 restore: {enabled: true, path: /snapshots/backup.db}
 backup: {url: "s3://bucket/etcd", recipients: [none], existingSecret: s3}
-extraArgs: [--auto-compaction-retention=1h]
+clusterId: cdf818194e3a8c32
+autoCompaction: {retention: 1h}
+extraArgs: [--quota-backend-bytes=4294967296]
 extraEnv: [{name: AWS_REGION, value: eu-west-1}]
 extraVolumes: [{name: snapshots, persistentVolumeClaim: {claimName: snapshots}}]
 extraVolumeMounts: [{name: snapshots, mountPath: /snapshots}]
@@ -17,6 +19,7 @@ service: {type: NodePort, annotations: {team: storage}}
 networkPolicy:
   clientsFrom: [{podSelector: {matchLabels: {app: patroni}}}]
   metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+  extraIngress: [{ports: [{port: 15008}]}]
 monitoring:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}
   prometheusRule: {enabled: true, labels: {release: prometheus}}

@@ -1,6 +1,6 @@
 //! `cargo xtask helm --lint`: the checks of the chart that need no cluster.
 
-use std::path::Path;
+use std::{fs, os::unix::fs::symlink, path::Path};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -16,8 +16,16 @@ const ALL_FEATURES: &str = include_str!("all-features.yaml");
 const DEFAULT_KINDS: &str =
     "ConfigMap NetworkPolicy PodDisruptionBudget Service Service StatefulSet";
 /// Valid values, and the kinds of objects that they add.
-const VALID: [(&str, &str); 4] = [
+const VALID: [(&str, &str); 6] = [
     ("{}", ""),
+    ("replicas: 0", ""),
+    // `helm upgrade --reuse-values` leaves out the values that the previous chart did not have.
+    (
+        "{autoCompaction: null, clusterId: null, platformAssignsIds: null, image: {useGlobalRegistry: null}, \
+         networkPolicy: {extraIngress: null}, \
+         tls: {peer: {certManager: {issuerRef: {name: a}, commonName: null, privateKey: null}}}}",
+        "Certificate",
+    ),
     (
         "{enabled: true, global: {}, replicas: 1, allowBootstrap: false}",
         "",
@@ -32,8 +40,22 @@ const VALID: [(&str, &str); 4] = [
     ),
 ];
 /// Invalid values, and what the error must mention.
-const INVALID: [(&str, &str); 12] = [
-    ("replicas: 0", "replicas"),
+const INVALID: [(&str, &str); 17] = [
+    ("replicas: -1", "replicas"),
+    ("clusterId: production", "clusterId"),
+    ("autoCompaction: {retention: 1d}", "retention"),
+    (
+        "autoCompaction: {retention: 1h, mode: revision}",
+        "number of revisions",
+    ),
+    (
+        "{autoCompaction: {retention: 1h}, extraArgs: [--auto-compaction-retention=2h]}",
+        "extraArgs",
+    ),
+    (
+        "tls: {peer: {certManager: {privateKey: {size: 2048}}}}",
+        "algorithm",
+    ),
     ("replicaCount: 3", "replicaCount"),
     ("allowBootstrap: 'false'", "allowBootstrap"),
     ("storage: {size: 8GB}", "size"),
@@ -51,6 +73,24 @@ const INVALID: [(&str, &str); 12] = [
     ("extraArgs: [--data-dir=/tmp]", "extraArgs"),
     ("extraEnv: [{name: ETCD_FORCE_NEW_CLUSTER}]", "extraEnv"),
     ("extraArgs: [--force-new-cluster]", "extraArgs"),
+];
+/// Values, and text that they must render, with each run of white space reduced to one space.
+#[rustfmt::skip]
+const RENDERED: [(&str, &str); 14] = [
+    ("replicas: 0", "replicas: 0"),
+    ("autoCompaction: {retention: 2000000, mode: revision}", "mode=revision - --auto-compaction-retention=2000000 "),
+    ("extraArgs: [--auto-compaction-retention=2h]", ":2380 - --auto-compaction-retention=2h env:"),
+    ("global: {imageRegistry: mirror.test}", "image: \"localhost/node-bin:"),
+    ("image: {useGlobalRegistry: true}", "image: \"localhost/node-bin:"),
+    ("{global: {imageRegistry: mirror.test}, image: {useGlobalRegistry: true, repository: a/b}}", "\"mirror.test/a/b:"),
+    ("{global: {imageRegistry: mirror.test}, image: {useGlobalRegistry: true, repository: 'a:5000/b'}}", "\"mirror.test/b:"),
+    (ALL_FEATURES, "--self-heal-cluster-id=cdf818194e3a8c32 - --auto-compaction-mode=periodic - --auto-compaction-retention=1h"),
+    (ALL_FEATURES, "secretName: \"root\" optional: true"),
+    (ALL_FEATURES, "commonName: \"etcd\""),
+    (ALL_FEATURES, "algorithm: RSA rotationPolicy:"),
+    (ALL_FEATURES, "algorithm: ECDSA size: 256"),
+    (ALL_FEATURES, "- ports: - port: 15008"),
+    (ALL_FEATURES, "[__meta_kubernetes_pod_name] targetLabel: instance"),
 ];
 /// Template text that would bring in a script, or make `helm template` differ from `helm install`.
 const FORBIDDEN: [&str; 5] = [
@@ -84,6 +124,8 @@ pub fn run() -> Result<()> {
         );
     }
     println!("{} sets of invalid values are rejected.", INVALID.len());
+    check_settings(&source)?;
+    check_subchart(&source)?;
     let rendered = helm("template", &source, ALL_FEATURES)?;
     check_monitoring(&source, &rendered)?;
     check_package(&rendered)
@@ -137,6 +179,67 @@ fn check_objects(source: &Path, values: &str, added_kinds: &str) -> Result<()> {
         four != three && unchanged.eq(three.lines()),
         "scaling must change only the members file and the replica count; compare `helm template` for 3 and 4 replicas"
     );
+    Ok(())
+}
+
+fn check_settings(source: &Path) -> Result<()> {
+    for (values, expected) in RENDERED {
+        let rendered = helm("template", source, values)?;
+        let lines = rendered
+            .lines()
+            .filter(|line| !line.trim().starts_with('#'));
+        let words: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
+        ensure!(
+            words.join(" ").contains(expected),
+            "the chart does not render `{expected}` with the values {values}"
+        );
+    }
+    for (version, is_supported) in [
+        ("1.34.9", false),
+        ("1.35.3-gke.1", true),
+        ("1.35.4", false),
+        ("1.37.0", true),
+    ] {
+        let rendered = helm(&format!("template --kube-version={version}"), source, "{}")?;
+        ensure!(
+            rendered.contains("rollingUpdate:") == is_supported,
+            "Kubernetes {version}: set rollingUpdate.maxUnavailable exactly where its feature gate is on by default"
+        );
+    }
+    Ok(())
+}
+
+/// Renders the chart under two aliases. Helm treats a parent's values differently from those on the command line.
+fn check_subchart(source: &Path) -> Result<()> {
+    let dir = crate::tempdir()?;
+    let parent = dir.path();
+    fs::create_dir(parent.join("charts"))?;
+    symlink(source, parent.join("charts/node-bin"))?;
+    workspace::write(
+        &parent.join("Chart.yaml"),
+        "{apiVersion: v2, name: parent, version: 1.0.0, dependencies: \
+         [{name: node-bin, version: '*', alias: a}, {name: node-bin, version: '*', alias: b}]}",
+    )?;
+    workspace::write(
+        &parent.join("values.yaml"),
+        "{global: {imageRegistry: mirror.test}, \
+         b: {fullnameOverride: second, platformAssignsIds: true, image: {useGlobalRegistry: true}}}",
+    )?;
+    let rendered = helm("template", parent, "{}")?;
+    for text in [
+        "serviceName: release-name-etcd-headless",
+        "serviceName: second-headless",
+        "mirror.test/node-bin:",
+        "runAsUser:",
+        "runAsGroup:",
+        "fsGroup:",
+    ] {
+        ensure!(
+            rendered.matches(text).count() == 1,
+            "exactly one of the two subcharts must render `{text}`"
+        );
+    }
+    println!("The values have the expected effects, also in a subchart.");
     Ok(())
 }
 

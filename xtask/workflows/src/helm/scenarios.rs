@@ -114,7 +114,8 @@ pub fn recover(namespace: &Namespace, image: &Image) -> Result<()> {
     let mut workload = deploy(&release)?;
     workload.verify(&release)?;
 
-    release.report("deleting all pods");
+    release.report("deleting the password Secret and all pods");
+    namespace.kubectl(&format!("delete secret {}-root", release.name))?;
     release.delete_pods(&release.pod_names())?;
     workload.verify(&release)?;
 

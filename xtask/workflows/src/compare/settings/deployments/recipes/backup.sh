@@ -34,3 +34,15 @@ prints '2 would be created' manual 'etcdctl undelete --kubernetes-namespace shop
 manual 'etcdctl undelete --kubernetes-namespace shop --yes'
 prints '"metadata":..}$' etcdctl get /registry/namespaces/shop
 prints '^pod$' etcdctl get /registry/pods/shop/web
+
+# The commands that helm.md runs inside a pod to restore from the backup, or from a volume.
+kubectl() {
+  while [[ $1 != -- ]]; do shift; done
+  "${@:2}"
+}
+prints "$history" manual 'kubectl exec new-etcd-0 -- etcdutl backup list' s3://bucket/etcd $url
+manual 'kubectl exec -i new-etcd-0 -- etcdutl backup export' s3://bucket/etcd $url HISTORY "$history"
+etcdutl snapshot status /var/lib/etcd/restore.db
+stop n1
+manual 'kubectl exec new-etcd-0 -- etcdutl repair' /var/lib/etcd/restore.db repaired.db /source/data /var/lib/etcd
+etcdutl snapshot status repaired.db

@@ -15,6 +15,7 @@ kubectl() {
 prints OK manual 'kubectl exec etcd-0 -- etcdctl put'
 prints n3 manual 'kubectl exec etcd-0 -- etcdctl member list'
 prints '"Count" : 1' manual 'kubectl exec new-etcd-0 -- etcdctl get'
+prints '"Count" : 1' manual 'kubectl exec etcd-recover -- etcdctl get'
 prints saved manual 'kubectl exec new-etcd-0 -- etcdctl --endpoints=http://etcd:' //etcd: //10.0.0.1:
 
 password=secret
