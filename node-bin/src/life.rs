@@ -73,7 +73,10 @@ impl Failure {
     /// Returns recovery advice for the operator if the member's data is corrupt or lost.
     pub fn help(&self) -> Option<&'static str> {
         let is_damage = match self {
-            // This error names its own next step.
+            // These errors name their own next step.
+            Failure::Start(EmbedError::Start(StartError::Log(DurableLogError::Rescued(_)))) => {
+                false
+            }
             Failure::Start(EmbedError::Start(StartError::Boot(BootError::Log(
                 DurableLogError::Lost(_),
             )))) => false,
@@ -82,8 +85,7 @@ impl Failure {
             _ => false,
         };
         is_damage.then_some(
-            "run `etcdutl repair --data-dir DIR` to see what is damaged; it changes no files. Then see \"Repair \
-             a data directory\" in the manual",
+            "run `etcdutl repair --data-dir DIR`, which changes no files, and prints what is damaged and the next step",
         )
     }
 }

@@ -133,9 +133,6 @@ async fn run(config: Config) -> ExitCode {
 /// Returns the reason for a failure and a hint, such that the two do not give competing advice.
 fn explain(failure: &Failure) -> (String, Option<&'static str>) {
     let reason = failure.to_string();
-    if reason.contains("Runbook: ") {
-        return (reason, None);
-    }
     let boot_error = match failure {
         Failure::Start(EmbedError::Start(StartError::Boot(error))) => Some(error),
         _ => None,

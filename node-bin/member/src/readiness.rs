@@ -86,8 +86,9 @@ impl ReadinessGate {
         action();
     }
 
-    pub(crate) fn has_opened_early(&self) -> bool {
-        self.has_opened_early.load(SeqCst)
+    /// Whether the client ports are open although the member has not been admitted.
+    pub fn is_local_only(&self) -> bool {
+        self.has_opened_early.load(SeqCst) && *self.admission.borrow() != Admission::Admitted
     }
 
     /// Whether the member may elect itself if its data says that it is the only voter.

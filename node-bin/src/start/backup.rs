@@ -80,7 +80,7 @@ pub(super) fn spawn(sender: Sender, running: &Running) {
     let stop = running.stop_peers.clone();
     let gate = running.gate.clone();
     running.tasks.spawn(async move {
-        // A volume that the listed members object to must not add its history to their backup.
+        // Do not start a history while the listed members object to this volume. A missing quorum is no objection.
         tokio::select! {
             biased;
             () = gate.unblocked() => sender.run(read_index, stop.clone()).await,

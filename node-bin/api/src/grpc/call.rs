@@ -14,8 +14,8 @@ use std::{
 
 use bytes::Bytes;
 use kvstore::pb::{
-    etcdserverpb::{RangeRequest, TxnRequest},
-    method_table::{AtLearner, Traffic, WhenBehind},
+    etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest, request_op},
+    method_table::{AtLearner, Effect, Traffic, WhenBehind},
 };
 use node_member::backend::ServerBackend;
 use prost::Message;
@@ -67,7 +67,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let mut record = record.with(caller.span());
         record.received(message, &request);
         let handled = async {
-            services.admit(method, caller, (&request as &dyn Any).downcast_ref())?;
+            services.admit(method, caller, &request)?;
             let served = pin!(service(request));
             let response = match caller.deadline().map(|deadline| (Instant::now(), deadline)) {
                 None => served.await?,
@@ -166,7 +166,7 @@ impl<B: ServerBackend> Services<B> {
         let record = Record::begin(method, caller.remote(), self.options.slow);
         let mut record = record.with(caller.span());
         let (rule, traffic) = (method.properties.when_behind, method.properties.traffic);
-        let admitted = self.admit(method, &caller, None);
+        let admitted = self.admit(method, &caller, &());
         if let Some(error) = admitted.err().or_else(|| self.interruptions.refusal(rule)) {
             self.count_unread(method.path, caller.remote());
             record.failed(&error);
@@ -197,16 +197,11 @@ impl<B: ServerBackend> Services<B> {
         Ok(Reply::Stream(Box::new(stream)))
     }
 
-    /// Runs the checks that apply to every RPC. `range` is the request if this is a unary Range RPC.
-    fn admit(
-        &self,
-        method: &MethodMetrics,
-        caller: &Caller,
-        range: Option<&RangeRequest>,
-    ) -> Result<()> {
+    /// Runs the checks that apply to every RPC. `request` is `()` for a streaming RPC.
+    fn admit(&self, method: &MethodMetrics, caller: &Caller, request: &dyn Any) -> Result<()> {
         let is_for_learners = || match method.properties.at_learner {
             AtLearner::Serves => true,
-            AtLearner::Serializable => range.is_some_and(|range| range.serializable),
+            AtLearner::Serializable => request.downcast_ref().is_some_and(is_serializable),
             AtLearner::Refuses => false,
         };
         if self.backend.is_learner() && !is_for_learners() {
@@ -217,6 +212,31 @@ impl<B: ServerBackend> Services<B> {
         if caller.requires_leader() && !self.backend.has_or_expects_leader() {
             return Err(ServerError::NoLeader);
         }
+        // A quorum can form before the member has found out whether it is the right one.
+        if self.gate.get().is_some_and(|gate| gate.is_local_only())
+            && !is_local(method.properties.effect, request)
+        {
+            return Err(ServerError::NoLeader);
+        }
         Ok(())
+    }
+}
+
+fn is_serializable(range: &RangeRequest) -> bool {
+    range.serializable
+}
+
+/// Whether a request is served without the other members.
+fn is_local(effect: Effect, request: &dyn Any) -> bool {
+    match effect {
+        Effect::LocalRead | Effect::LocalWrite => true,
+        Effect::Read | Effect::Write | Effect::OfAlarm => false,
+        Effect::OfRange => request.downcast_ref().is_some_and(is_serializable),
+        Effect::OfMemberList => request.downcast_ref().is_some_and(|it: &MemberListRequest| !it.linearizable),
+        Effect::OfTxn => request.downcast_ref().is_some_and(|txn: &TxnRequest| {
+            txn.success.iter().chain(&txn.failure).all(|op| {
+                matches!(&op.request, Some(request_op::Request::RequestRange(it)) if it.serializable)
+            })
+        }),
     }
 }

@@ -92,7 +92,7 @@ pub enum BootError {
         own: MemberId,
     },
     /// A blocking operation panicked.
-    #[error("a task of the start panicked: {0}")]
+    #[error("a startup task panicked: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
     /// The log cannot be opened or created.
     #[error(transparent)]

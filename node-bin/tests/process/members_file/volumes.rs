@@ -79,9 +79,26 @@ fn a_stray_member_without_a_quorum_gives_way_even_if_it_starts_first() {
     patiently("serves local reads", || {
         stray.call(StatusRequest {}).is_ok()
     });
+    assert_eq!(
+        stray.put("key", "value").unwrap_err().message(),
+        "etcdserver: no leader"
+    );
     let _live = machines.start([0, 1]);
     waits_for(&stray, "was serving first");
     stray.until("members file: restarting the member to disconnect its clients");
+}
+
+#[test]
+fn an_unusable_file_does_not_hide_another_cluster() {
+    let machines = Machines::listing(&[0, 1]);
+    for mut member in machines.start([0, 1]) {
+        member.terminate();
+    }
+    fs::remove_dir_all(machines.path("n0")).unwrap();
+    machines.list(&[0]);
+    let _live = machines.start([0]);
+    fs::remove_file(machines.path("members")).unwrap();
+    waits_for(&machines.spawn(1), "was serving first");
 }
 
 #[test]

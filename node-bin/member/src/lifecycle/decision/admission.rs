@@ -13,7 +13,8 @@ use crate::lifecycle::{
 /// A starting member, and everything that the listed members have told it so far.
 pub(in crate::lifecycle) struct Applicant {
     cluster: ClusterId,
-    /// Whether the operator has chosen this cluster with `--self-heal-cluster-id`.
+    /// Whether the operator has chosen this cluster with `--self-heal-cluster-id`, which overrides the records of
+    /// earlier runs and of peers.
     is_pinned: bool,
     /// The latest response from each URL, which outlasts silence.
     known: Survey,
@@ -26,12 +27,22 @@ impl Applicant {
         pinned: Option<ClusterId>,
         conflicts: Conflicts,
     ) -> Applicant {
+        let is_pinned = pinned == Some(cluster);
+        let conflicts = if is_pinned {
+            Conflicts::new()
+        } else {
+            conflicts
+        };
         Applicant {
             cluster,
-            is_pinned: pinned == Some(cluster),
+            is_pinned,
             known: Survey::default(),
             conflicts,
         }
+    }
+
+    pub(in crate::lifecycle) fn has_heard_any(&self) -> bool {
+        !self.known.0.is_empty()
     }
 
     /// Takes in one round of responses.
@@ -41,19 +52,23 @@ impl Applicant {
             .0
             .iter()
             .filter(|it| survey.at(&it.urls).cluster() == Some(own));
+        let is_serving = survey.running_in(own).any(|peer| peer.is_admitted);
         let is_majority = 2 * (1 + peers.count()) > list.0.len();
         self.known.0.retain(|_, earlier| match earlier.running() {
             // A minority that is down must not keep the majority from starting.
             Some(peer) if peer.cluster == own.0 => !is_majority || !peer.conflicts.is_empty(),
-            _ => !self.is_pinned,
+            _ => true,
         });
         self.known
             .0
             .extend(survey.0.into_iter().filter(|(_, it)| !it.is_silent()));
 
         let known = &self.known;
+        // An operator has chosen this cluster if it is serving anyway, and the other one is no longer listed.
+        let is_dismissed =
+            |url: &String| is_serving && !list.0.iter().any(|it| it.urls.contains(url));
         self.conflicts
-            .retain(|url, _| !self.is_pinned && !answers_for(known, url, own));
+            .retain(|url, _| !answers_for(known, url, own) && !is_dismissed(url));
         for url in list.0.iter().flat_map(|listed| &listed.urls) {
             let admitted = known.0.get(url).filter(|it| it.is_admitted());
             if let Some(other) = admitted.and_then(Response::cluster).filter(|id| *id != own) {

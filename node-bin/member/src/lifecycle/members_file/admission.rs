@@ -1,20 +1,29 @@
 //! The checks that a starting member passes before it publishes its client URLs and becomes ready.
 
-use std::{future::pending, sync::Arc};
+use std::{future::pending, sync::Arc, time::Duration};
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{MembersFile, root_user};
 use crate::{
     bootstrap::{boot::blocking, lost_data},
     lifecycle::{
-        context::RETRY, data_dir::Conflicts, decision::admission::Applicant, error::HealError,
-        list::MemberList, report::Survey, view::has_started,
+        context::RETRY,
+        data_dir::Conflicts,
+        decision::admission::Applicant,
+        error::HealError,
+        list::{ListedMember, MemberList},
+        report::Survey,
+        view::has_started,
     },
     readiness::{Admission, ReadinessGate},
     server::RunningMember,
 };
+
+/// How long a sole voter waits for a response from any other listed member. They have either not been added yet, or its
+/// data is from before they were, and only they can tell. The wait is bounded because they may never start.
+const SOLE_VOTER_GRACE: Duration = Duration::from_secs(15);
 
 pub(super) fn has_published(member: &RunningMember) -> bool {
     (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
@@ -78,10 +87,14 @@ async fn check_until_admitted(
             saved.clone(),
         ),
     };
-    let mut list = Arc::new(MemberList(Vec::new()));
+    let grace_ends = Instant::now() + SOLE_VOTER_GRACE / member.config.upkeep_speed;
+    let mut last_list = None;
     loop {
-        // A broken file neither keeps an intact member out of service, nor clears an objection.
-        list = mode.file.loaded().await.unwrap_or(list);
+        // A broken file neither keeps an intact member out of service, nor turns the checks off.
+        last_list = mode.file.loaded().await.ok().or(last_list);
+        let list = last_list.clone().unwrap_or_else(|| stored_list(member));
+        // The deciding survey must start after the quorum has formed, because any member of it may have an objection.
+        let has_quorum = caught_up.is_cancelled();
         applicant.observe(&list, Survey::by_member(member, Some(&list)).await);
         if saved != applicant.conflicts && save(mode, member, applicant.conflicts.clone()).await {
             saved.clone_from(&applicant.conflicts);
@@ -93,14 +106,17 @@ async fn check_until_admitted(
                 (conflict.is_some(), applicant.conflicts.clone());
             applicant.newer_membership(&list, checks.membership_index(member))
         };
+        let outdated = outdated.or_else(|| {
+            let is_sole = has_published(member) && member.voters().len() == 1;
+            (is_sole && list.0.len() > 1 && !applicant.has_heard_any() && Instant::now() < grace_ends)
+                .then(|| "waiting briefly for the other listed members, in case this member's data is outdated".into())
+        });
         gate.set_may_campaign_alone(outdated.is_none());
         let mut objection = conflict.or(outdated);
-        if objection.is_none() && !caught_up.is_cancelled() {
-            // Keep surveying without a quorum, because the members that are missing may have objections.
+        if objection.is_none() && !has_quorum {
             gate.set(Admission::AwaitingLeader);
-            if timeout(RETRY, caught_up.cancelled()).await.is_err() {
-                continue;
-            }
+            let _ = timeout(RETRY, caught_up.cancelled()).await;
+            continue;
         }
         if let (None, Some(path)) = (&objection, &mode.settings.root_password_file) {
             objection = root_user::ensure(member, path).await.err();
@@ -114,13 +130,25 @@ async fn check_until_admitted(
             tracing::warn!("members file: not ready: {reason}");
         }
         gate.set(Admission::Blocked(reason));
-        if gate.has_opened_early() {
+        if gate.is_local_only() {
             tracing::warn!("members file: restarting the member to disconnect its clients");
             *mode.interrupted.lock() = Some((member.ids, applicant));
             return Ok(false);
         }
         sleep(RETRY).await;
     }
+}
+
+fn stored_list(member: &RunningMember) -> Arc<MemberList> {
+    let members = member.reader.members().into_iter();
+    Arc::new(MemberList(
+        members
+            .map(|it| ListedMember {
+                name: it.name,
+                urls: it.peer_urls,
+            })
+            .collect(),
+    ))
 }
 
 /// A failure is not fatal, because exiting would lose the record in memory too.
