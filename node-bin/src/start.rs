@@ -159,7 +159,7 @@ pub(crate) async fn launch(
     let (checked, log) = boot::blocking(move || (store::check(&checked, &log), log)).await?;
     let (stored, own) = checked?;
     if let Some(data) = mode
-        .check_stored(&plan, own)
+        .check_stored(&config, &plan, own)
         .await
         .map_err(LaunchError::Lifecycle)?
     {

@@ -115,7 +115,7 @@ pub(crate) enum LaunchError {
     /// The files are intact, but the listed members must be asked before Raft starts on them.
     #[error("the listed members have not confirmed this data directory")]
     Unconfirmed(Data),
-    /// The mode's own files cannot be read.
+    /// The mode rejects the data, or cannot read its own files.
     #[error(transparent)]
     Lifecycle(HealError),
 }

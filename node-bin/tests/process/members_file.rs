@@ -241,6 +241,9 @@ fn a_member_that_was_dropped_by_force_keeps_its_data_until_an_operator_decides()
     let (log, code) = machines.spawn(1).end();
     assert!(code == Some(1) && format!("{log:?}").contains("may be missing writes"));
     assert_eq!(machines.kept_directories("n1"), 0);
+    drop(n0);
+    assert_eq!(machines.spawn(1).end().1, Some(1), "it remembers that");
+    let [n0] = machines.start([0]);
     fs::rename(machines.path("n1"), machines.path("aside")).unwrap();
     let _n1 = machines.spawn(1);
     converges(&n0, "n0 n1");

@@ -91,7 +91,7 @@ fn explain(reason: &str, name: &str) -> (String, &'static str) {
         ),
         "other_cluster" => (
             format!("{name} belongs to a different cluster."),
-            "If that cluster is not needed, stop the member, move its data directory aside, and start it again.",
+            "If that cluster is not needed, stop the member, move its data and WAL directories aside, and start it again.",
         ),
         "not_joining" => (
             format!("{name} is running, but has not asked to join."),

@@ -6,12 +6,14 @@ use node_config::{Config, healing::HealingConfig};
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
 use parking_lot::Mutex;
 use raft_node::wal::Metadata;
+use transport_core::MemberId;
 use transport_http::net::Connector;
 
 use super::{
     data_dir::{self, DataDir, FileIdentity, Identities},
     error::HealError,
 };
+use crate::bootstrap::{boot::blocking, lost_data};
 
 /// Delay before querying the other members again.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
@@ -73,6 +75,19 @@ impl Context {
     fn replace_status(&self, step: &'static str, text: &str) -> bool {
         self.metrics.lock().enter(Some(step));
         std::mem::replace(&mut *self.status.lock(), text.into()) != text
+    }
+
+    /// Makes an exit permanent if `--force-new-cluster` has dropped this member. The dropped members could otherwise
+    /// revive the old cluster while the forced one is down.
+    pub(super) async fn fence_if_dropped(&self, id: MemberId, error: &HealError) {
+        if let HealError::Dropped(by) = error {
+            let reason = format!(
+                "member {by} has removed this member with --force-new-cluster, and may be missing writes that it has"
+            );
+            let config = self.config.clone();
+            // A failure to write the marker is logged, and the process exits in any case.
+            let _ = blocking(move || lost_data::record(&config, id, reason)).await;
+        }
     }
 
     pub(super) fn record_running(&self, ids: Metadata) {

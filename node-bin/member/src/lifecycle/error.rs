@@ -111,7 +111,7 @@ pub enum HealError {
     /// Another member has removed this one without a quorum.
     #[error(
         "member {0} has removed this member with --force-new-cluster, and may be missing writes that this member \
-         has. To rejoin without those writes, move this data directory aside and start again; see \"Quorum \
+         has. To rejoin without those writes, move its data and WAL directories aside and start again; see \"Quorum \
          loss\" in the manual"
     )]
     #[doc(hidden)]

@@ -202,7 +202,10 @@ impl MembersFile {
     /// again. A rejected Raft request alone proves nothing, because a proxy can also respond with status 403.
     pub(super) async fn confirm_removal(&self, member: &RunningMember) -> Result<Data, HealError> {
         let (survey, cluster) = (self.survey(member).await, member.ids.cluster_id);
-        survey.check_not_dropped(cluster)?;
+        if let Err(error) = survey.check_not_dropped(cluster) {
+            self.cx.fence_if_dropped(member.id(), &error).await;
+            return Err(error);
+        }
         let is_confirmed =
             member.reader.is_removed(member.id()) || survey.confirms_removal(cluster);
         if is_confirmed {

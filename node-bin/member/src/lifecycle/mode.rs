@@ -14,6 +14,7 @@ use super::{
     context::{Context, RETRY},
     data::Data,
     data_dir::DataDir,
+    decision::members_file::{classify, describe_other_urls},
     error::HealError,
     members_file::{Interruption, MembersFile},
     restore::RestoreSnapshot,
@@ -162,11 +163,21 @@ impl Mode {
     /// Returns the condition of intact files if Raft must not start on them under this plan.
     pub async fn check_stored(
         &self,
+        config: &Config,
         plan: &StartPlan,
         stored: StoredMember,
     ) -> Result<Option<Data>, HealError> {
         match self {
             Mode::MembersFile(mode) => mode.check_stored(plan, stored).await,
+            // A forced start keeps the IDs, and has no peer that could confirm a move.
+            Mode::Static if config.force_new_cluster && config.has_members_file() => {
+                match classify(config, &stored) {
+                    Some(Data::OtherUrls(ids, urls)) => Err(HealError::OtherUrls(
+                        describe_other_urls(config, ids, &urls),
+                    )),
+                    _ => Ok(None),
+                }
+            }
             Mode::Static | Mode::SelfHealing(_) => Ok(None),
         }
     }

@@ -310,7 +310,7 @@ impl Survey {
             let other = self.at(&listed.urls).cluster().filter(|id| self.opposes(*id, own))?;
             Some(format!(
                 "the listed members belong to two clusters, {own} and {other} ({} at {}). Restart the members of \
-                 the unwanted cluster with their data directories moved aside",
+                 the unwanted cluster with their data and WAL directories moved aside",
                 listed.name,
                 listed.urls.join(",")
             ))

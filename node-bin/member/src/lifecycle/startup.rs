@@ -162,7 +162,12 @@ impl Startup<'_> {
                 self.wait("waiting", state, reason).await;
                 Ok(None)
             }
-            Plan::Exit(error) => Err(error),
+            Plan::Exit(error) => {
+                if let Some(owner) = self.local.owner {
+                    self.cx.fence_if_dropped(owner.node_id, &error).await;
+                }
+                Err(error)
+            }
         }
     }
 

@@ -103,7 +103,7 @@ fn an_unusable_file_does_not_hide_another_cluster() {
 
 #[test]
 fn a_clone_never_connects_to_the_original_cluster() {
-    let machines = Machines::listing(&[0, 1]);
+    let mut machines = Machines::listing(&[0, 1]);
     drop(machines.start([0, 1]));
     copy(&machines.path("n0"), &machines.path("n2"));
     let original =
@@ -111,6 +111,8 @@ fn a_clone_never_connects_to_the_original_cluster() {
     machines.list(&[2, 3]);
     waits_for(&machines.spawn(2), "belongs to member");
     machines.list(&[2]);
+    machines.exits_with(2, "etcdutl repair");
+    machines.flags.push("--force-new-cluster".into());
     machines.exits_with(2, "etcdutl repair");
     original.set_nonblocking(true).unwrap();
     assert!(original.accept().is_err());

@@ -159,14 +159,7 @@ fn with_other_urls(
     if members.any(|it| it.id == ids.node_id && are_advertised(config, &it.peer_urls)) {
         return Ok(Plan::Restart);
     }
-    let reason = format!(
-        "the data directory belongs to member {} at {}, but --initial-advertise-peer-urls is {}. A member that moves \
-         needs `etcdctl member update` first, and a clone needs `etcdutl repair` and a restore; see \"Different peer \
-         URLs\" in the manual's page on --members-file",
-        ids.node_id,
-        stored.join(","),
-        url::strings(&config.advertise_peer_urls).join(",")
-    );
+    let reason = describe_other_urls(config, ids, stored);
     match &seen.list {
         Ok(list) if list.0.iter().all(|it| it.name == config.name) => {
             Err(HealError::OtherUrls(reason))
@@ -174,6 +167,21 @@ fn with_other_urls(
         Ok(_) => Ok(wait(format!("waiting, because {reason}"))),
         Err(error) => Ok(wait(error)),
     }
+}
+
+pub(in crate::lifecycle) fn describe_other_urls(
+    config: &Config,
+    ids: Metadata,
+    stored: &[String],
+) -> String {
+    format!(
+        "the data directory belongs to member {} at {}, but --initial-advertise-peer-urls is {}. A member that moves \
+         needs `etcdctl member update` first, and a clone needs `etcdutl repair` and a restore; see \"Different peer \
+         URLs\" in the manual's page on --members-file",
+        ids.node_id,
+        stored.join(","),
+        url::strings(&config.advertise_peer_urls).join(",")
+    )
 }
 
 fn join_or_heal(

@@ -236,7 +236,7 @@ impl View<'_> {
             (_, Some(other), _) if other != self.cluster => (
                 "other_cluster",
                 format!(
-                    "{name} belongs to cluster {other}, not {}; stop it, and move its data directory aside",
+                    "{name} belongs to cluster {other}, not {}; stop it, and move its data and WAL directories aside",
                     self.cluster
                 ),
             ),
