@@ -1,4 +1,4 @@
-//! Reads this process's memory limit from its cgroup, as set by a container or a systemd unit.
+//! Reads this process's memory limit: that of its cgroup, as set by a container or a systemd unit, or the machine's RAM.
 //!
 //! Invariant: an unreadable limit is treated as no limit.
 
@@ -15,7 +15,8 @@ pub const IN_FLIGHT_BYTES: u64 = 512 << 20;
 /// cgroup v1 reports "no limit" as a number just below 2^63.
 const NO_LIMIT: u64 = 1 << 62;
 
-/// Returns the lowest memory limit of this process's cgroup and its ancestors, in bytes.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, or the machine's RAM if that is less, in
+/// bytes.
 pub fn limit() -> Option<u64> {
     limit_below(Path::new("/"))
 }
@@ -36,11 +37,32 @@ fn in_flight_bytes_within(limit: Option<u64>) -> u64 {
 }
 
 fn limit_below(root: &Path) -> Option<u64> {
+    let ram_kib = read_field(&root.join("proc/meminfo"), "MemTotal:");
+    let ram = ram_kib.and_then(|kib| kib.checked_mul(1024));
+    cgroup_limit(root).into_iter().chain(ram).min()
+}
+
+/// Reads the number that follows the word `name` in a file.
+fn read_field(file: &Path, name: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    let mut words = text.split_whitespace().skip_while(|word| *word != name);
+    words.nth(1)?.parse().ok()
+}
+
+fn read_limit(file: &Path) -> Option<u64> {
+    if file.ends_with("memory.stat") {
+        // This includes the limits of ancestors that a container cannot see. cgroup v2 has no equivalent.
+        return read_field(file, "hierarchical_memory_limit");
+    }
+    // cgroup v2 reports "no limit" as `max`, which does not parse as a number.
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
+fn cgroup_limit(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let mounts = root.join("sys/fs/cgroup");
     let files = groups.lines().flat_map(|line| limit_files(&mounts, line));
-    // cgroup v2 reports "no limit" as `max`, which does not parse as a number and is skipped.
-    let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+    let limits = files.filter_map(|file| read_limit(&file));
     limits.filter(|limit| *limit < NO_LIMIT).min()
 }
 
@@ -55,7 +77,10 @@ fn limit_files(mounts: &Path, line: &str) -> Vec<PathBuf> {
         // Above `memory.high`, the kernel throttles the process almost to a halt.
         (mounts.to_owned(), &["memory.max", "memory.high"])
     } else if controllers.split(',').any(|name| name == "memory") {
-        (mounts.join("memory"), &["memory.limit_in_bytes"])
+        (
+            mounts.join("memory"),
+            &["memory.limit_in_bytes", "memory.stat"],
+        )
     } else {
         return Vec::new();
     };
@@ -113,6 +138,25 @@ mod tests {
         assert_eq!(limit_with(groups, &[none]), None);
         let own = ("memory/docker/a:b/memory.limit_in_bytes", "300");
         assert_eq!(limit_with(groups, &[none, own]), Some(300));
+    }
+
+    #[test]
+    fn version_1_reports_the_limit_of_a_hidden_parent() {
+        let own = ("memory/memory.limit_in_bytes", "9223372036854771712");
+        for (limit, expected) in [("300", Some(300)), (own.1, None)] {
+            let stat = format!("rss 7\nhierarchical_memory_limit {limit}\ntotal_rss 9");
+            let files = [own, ("memory/memory.stat", stat.as_str())];
+            assert_eq!(limit_with("4:memory:/task/etcd", &files), expected);
+        }
+    }
+
+    #[test]
+    fn the_ram_counts_if_it_is_less_than_the_limit() {
+        let ram = ("../../../proc/meminfo", "MemTotal:   2 kB\nMemFree:   1 kB");
+        for (max, expected) in [("max", 2048), ("5000", 2048), ("500", 500)] {
+            let files = [("memory.max", max), ram];
+            assert_eq!(limit_with("0::/", &files), Some(expected));
+        }
     }
 
     #[test]
