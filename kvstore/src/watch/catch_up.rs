@@ -12,6 +12,7 @@ use parking_lot::MutexGuard;
 use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
+    notification::Events,
     piece::{Piece, RowSource},
     registry::{Registry, SyncState, WatcherRef},
 };
@@ -174,10 +175,11 @@ impl Registry {
             queued: 0,
             blocked: 0,
         };
+        let events = Events::new(piece.events);
         piece.hits.sort_by_key(|hit| hit.interval);
         for hits in piece.hits.chunk_by(|a, b| a.interval == b.interval) {
             let members = &members[hits[0].interval as usize];
-            delivery.deliver(&piece.events, hits, members, SyncState::Unsynced);
+            delivery.deliver(&events, hits, members, SyncState::Unsynced);
         }
         let queued = delivery.queued;
         for key in members.into_iter().flatten() {

@@ -9,13 +9,12 @@ use slab::Slab;
 
 use super::{
     limits::Limits,
-    notification::{BatchedBytes, EventBatch},
+    notification::{BatchedBytes, EventBatch, Events},
     options::Options,
     piece::Hit,
     queue::State,
     registry::{Stream, SyncState, Watcher},
 };
-use crate::mvcc::Event;
 
 /// A delivery in progress.
 pub(super) struct Delivery<'a> {
@@ -38,7 +37,7 @@ impl Delivery<'_> {
     /// sends the remainder.
     pub(super) fn deliver(
         &mut self,
-        events: &[Event],
+        events: &Events,
         hits: &[Hit],
         members: &[u32],
         sync_state: SyncState,
@@ -88,7 +87,7 @@ impl Delivery<'_> {
 
 /// The event batches for the watchers of one key interval. Each batch is built when the first watcher needs it.
 struct Batches<'a> {
-    events: &'a [Event],
+    events: &'a Events,
     hits: &'a [Hit],
     bytes: usize,
     batched: &'a BatchedBytes,
@@ -106,36 +105,42 @@ impl Batches<'_> {
         let filter = usize::from(options.no_put) | usize::from(options.no_delete) << 1;
         let made = &mut self.made[filter];
         if made.as_ref().is_none_or(|(from, _)| *from != start) {
-            let wanted = hits[start..].iter().map(|hit| &events[hit.event as usize]);
-            let wanted = wanted.filter(|event| options.wants(event.kind()));
-            *made = Some((start, batches(wanted.cloned(), self.bytes, self.batched)));
+            let wanted = hits[start..].iter().map(|hit| hit.event as usize);
+            let wanted = wanted.filter(|at| options.wants(events[*at].kind()));
+            *made = Some((start, batches(events, wanted, self.bytes, self.batched)));
         }
         made.as_ref().map_or(&[], |(_, batches)| batches)
     }
 }
 
+/// Divides the events with the ascending indexes `wanted` into batches of about `bytes`, without splitting a revision.
 fn batches(
-    events: impl Iterator<Item = Event>,
+    events: &Events,
+    mut wanted: impl Iterator<Item = usize> + Clone,
     bytes: usize,
     batched: &BatchedBytes,
 ) -> Vec<Arc<EventBatch>> {
-    let (mut batches, mut batch, mut weight) = (Vec::new(), Vec::<Event>::new(), 0);
-    for event in events {
-        let main = event.revision().main;
-        let ends_revision = batch
-            .last()
-            .is_some_and(|last| last.revision().main != main);
-        if weight >= bytes && ends_revision {
-            batches.push(Arc::new(EventBatch::new(
-                std::mem::take(&mut batch),
-                batched,
-            )));
-            weight = 0;
+    let mut batches = Vec::new();
+    while let Some(first) = wanted.next() {
+        let (mut last, mut count, mut weight) = (first, 1, events[first].weight());
+        for at in wanted.clone() {
+            if weight >= bytes && events[at].revision().main != events[last].revision().main {
+                break;
+            }
+            (last, count, weight) = (at, count + 1, weight + events[at].weight());
         }
-        weight += event.weight();
-        batch.push(event);
-    }
-    if !batch.is_empty() {
+        let others = wanted.by_ref().take(count - 1);
+        let batch = if first + count == last + 1
+            && let Some(shared) = events.share(first..last + 1)
+        {
+            others.for_each(drop);
+            shared
+        } else {
+            let mut copied = Vec::with_capacity(count);
+            copied.push(events[first].clone());
+            copied.extend(others.map(|at| events[at].clone()));
+            Events::Owned(copied)
+        };
         batches.push(Arc::new(EventBatch::new(batch, batched)));
     }
     batches

@@ -263,7 +263,7 @@ mod tests {
             revision::RowKey,
             row::{Put, Row},
         },
-        watch::notification::{BatchedBytes, EventBatch, NO_WATCHER},
+        watch::notification::{BatchedBytes, EventBatch, Events, NO_WATCHER},
     };
 
     pub(super) const HEADER: ResponseHeader = ResponseHeader {
@@ -299,7 +299,10 @@ mod tests {
             .map(|(size, at)| event(at, *size))
             .collect();
         let content = Content::Events {
-            batch: Arc::new(EventBatch::new(events, &BatchedBytes::default())),
+            batch: Arc::new(EventBatch::new(
+                Events::new(events),
+                &BatchedBytes::default(),
+            )),
             prev_kv: false,
             fragment,
         };

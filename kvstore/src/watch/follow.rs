@@ -6,6 +6,8 @@ use parking_lot::MutexGuard;
 
 use super::{
     delivery::Delivery,
+    interval_index::IntervalIndex,
+    notification::Events,
     piece::{Hit, Piece, RowSource},
     registry::{Registry, SyncState},
 };
@@ -69,7 +71,21 @@ fn read_unlocked(
 ) -> Result<Option<Piece>, ApplyError> {
     let (view, limits) = (keyspace.unpinned_view(), registry.limits.step);
     let read = || Piece::read_rows(&view, None, span, limits, RowSource::Disk);
-    let Some(mut piece) = MutexGuard::unlocked(registry, read)? else {
+    let mut piece = MutexGuard::unlocked(registry, read)?;
+    // A large revision is only read for the watchers that exist now, so that unwatched keys take no memory.
+    let last_included = piece.is_none().then_some(registry.created);
+    if piece.is_none() {
+        let groups = registry.groups.iter();
+        let intervals: Vec<_> = groups.map(|(_, group)| group.interval.clone()).collect();
+        piece = MutexGuard::unlocked(registry, || {
+            let mut index = IntervalIndex::default();
+            for (interval, id) in intervals.iter().zip(0..) {
+                index.get_or_insert(interval, || id);
+            }
+            Piece::read_rows(&view, Some(&index), span, limits, RowSource::Disk)
+        })?;
+    }
+    let Some(mut piece) = piece else {
         return Ok(None);
     };
     // The loop terminates, because the chunk is finite and every iteration except the last looks up more of its
@@ -84,6 +100,9 @@ fn read_unlocked(
         piece.find_hits(&registry.index);
         let lacking = piece.lacking_previous(|group| registry.wants_previous(group));
         if lacking.is_empty() {
+            if let Some(serial) = last_included {
+                registry.unsync_created_after(serial, (span.0, piece.reached));
+            }
             return Ok(Some(piece));
         }
         MutexGuard::unlocked(registry, || {
@@ -95,6 +114,19 @@ fn read_unlocked(
 impl Registry {
     fn wants_previous(&self, group: u32) -> bool {
         self.groups[group as usize].prev_kv > 0
+    }
+
+    /// Makes the watchers that are newer than `serial` catch up on revisions `first..=last` by themselves.
+    fn unsync_created_after(&mut self, serial: u64, (first, last): (i64, i64)) {
+        for (key, watcher) in &mut self.watchers {
+            let is_synced = watcher.sync_state == SyncState::Synced;
+            if is_synced && watcher.serial > serial && watcher.next <= last {
+                watcher.next = watcher.next.max(first);
+                watcher.sync_state = SyncState::Unsynced;
+                self.unsynced += 1;
+                self.ready.push_back(watcher.reference(key));
+            }
+        }
     }
 
     /// Sends a chunk of history to the synced watchers, creating at most `notifications` notifications. Every watcher
@@ -118,7 +150,7 @@ impl Registry {
             queued: 0,
             blocked: 0,
         };
-        let events = &piece.events;
+        let events = &Events::new(piece.events);
         let (mut reached, mut partly_delivered) = (piece.reached, None);
         let mut rest = &mut piece.hits[..];
         'deliveries: while !rest.is_empty() {

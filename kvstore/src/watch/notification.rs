@@ -1,10 +1,14 @@
 //! The notifications of a watch stream. If several watchers of a stream get the same events, they share a notification.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use std::{
+    ops::{Deref, Range},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
+use super::piece::LARGE_REVISION_ROWS;
 use crate::mvcc::Event;
 
 /// The watch ID used in responses that do not refer to a specific watcher.
@@ -20,10 +24,49 @@ impl BatchedBytes {
     }
 }
 
+/// A list of events. A long list is reference-counted, so that batches do not have to copy it.
+#[derive(Debug)]
+pub(super) enum Events {
+    Owned(Vec<Event>),
+    Shared(Arc<Vec<Event>>, Range<usize>),
+}
+
+impl Events {
+    pub(super) fn new(events: Vec<Event>) -> Events {
+        match events.len() {
+            ..=LARGE_REVISION_ROWS => Events::Owned(events),
+            len => Events::Shared(Arc::new(events), 0..len),
+        }
+    }
+
+    /// Returns the events in `range` without copying them. Returns `None` unless they make up most of a long list,
+    /// because they keep all of it alive.
+    pub(super) fn share(&self, range: Range<usize>) -> Option<Events> {
+        match self {
+            Events::Shared(all, own) if range.len() > all.len() / 2 => {
+                let range = own.start + range.start..own.start + range.end;
+                Some(Events::Shared(all.clone(), range))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Deref for Events {
+    type Target = [Event];
+
+    fn deref(&self) -> &[Event] {
+        match self {
+            Events::Owned(events) => events,
+            Events::Shared(all, range) => &all[range.clone()],
+        }
+    }
+}
+
 /// A batch of events that any number of watchers can share.
 #[derive(Debug)]
 pub struct EventBatch {
-    events: Vec<Event>,
+    events: Events,
     weight: usize,
     batched: BatchedBytes,
 }
@@ -36,7 +79,7 @@ impl Drop for EventBatch {
 
 impl EventBatch {
     /// Creates a batch of at least one event.
-    pub(super) fn new(events: Vec<Event>, batched: &BatchedBytes) -> Self {
+    pub(super) fn new(events: Events, batched: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
         batched.0.fetch_add(weight, Relaxed);
         let batched = batched.clone();

@@ -12,7 +12,7 @@ use std::{
 use super::interval_index::IntervalIndex;
 use crate::{
     error::ApplyError,
-    mvcc::{Event, EventKind, row::RowHead, view::ReadView},
+    mvcc::{Event, EventKind, Revision, row::RowHead, view::ReadView},
 };
 
 /// Limits on the size of a chunk. Reading stops at the first revision boundary after either limit is reached.
@@ -35,6 +35,8 @@ pub(super) enum RowSource {
 
 /// A [`RowSource::Memory`] read gives up on a revision with more rows than this.
 const BRIEF_REVISION_ROWS: usize = 1024;
+/// A revision with more rows than this is only read for known intervals, and its events are not copied for delivery.
+pub(super) const LARGE_REVISION_ROWS: usize = 16 << 10;
 /// A lookup that takes this long has probably missed the operating system's page cache.
 const COLD_LOOKUP: Duration = Duration::from_micros(50);
 /// Number of previous records to prefetch after such a lookup. They are scattered over the file, and reading them one at a
@@ -79,7 +81,7 @@ impl Piece {
     }
 
     /// Reads the events whose keys are in one of the intervals in `index`, without their previous records. If `index`
-    /// is `None`, reads all events and leaves `hits` empty.
+    /// is `None`, reads all events and leaves `hits` empty, but returns `None` for a large revision.
     pub(super) fn read_rows(
         view: &ReadView<'_>,
         index: Option<&IntervalIndex>,
@@ -91,6 +93,11 @@ impl Piece {
         if is_brief && first <= view.read_state().flushed.min(last) {
             return Ok(None);
         }
+        let revision_rows_max = match (source, index) {
+            (RowSource::Memory, _) => BRIEF_REVISION_ROWS,
+            (RowSource::Disk, None) => LARGE_REVISION_ROWS,
+            (RowSource::Disk, Some(_)) => usize::MAX,
+        };
         let (mut events, mut hits) = (Vec::new(), Vec::new());
         let (mut left, mut revision, mut reached) = (limits, first, Some(last));
         view.read_state().each_row(first, last, &mut |at, row| {
@@ -102,7 +109,7 @@ impl Piece {
                 }
                 revision = main;
             }
-            if is_brief && at.revision.sub as usize >= BRIEF_REVISION_ROWS {
+            if at.revision.sub as usize >= revision_rows_max {
                 reached = None;
                 return Ok(ControlFlow::Break(()));
             }
@@ -114,6 +121,14 @@ impl Piece {
                 index.each_with(head.key, |interval| hits.push(Hit { interval, event }));
             }
             if hits.len() > known || index.is_none() {
+                if events.len() == LARGE_REVISION_ROWS
+                    && let Some(index) = index
+                {
+                    // Growing the list step by step would take up to three times its final size.
+                    let remaining = count_events(view, index, at.revision)?;
+                    events.reserve_exact(remaining);
+                    hits.reserve_exact(remaining);
+                }
                 let kind = match at.tombstone {
                     true => EventKind::Delete,
                     false => EventKind::Put,
@@ -193,4 +208,24 @@ impl Piece {
         self.hits.retain(|hit| (hit.event as usize) < kept);
         self.reached = main - 1;
     }
+}
+
+/// Counts the changes to watched keys from `first` to the end of its transaction.
+fn count_events(
+    view: &ReadView<'_>,
+    index: &IntervalIndex,
+    first: Revision,
+) -> Result<usize, ApplyError> {
+    let (state, mut count) = (view.read_state(), 0);
+    state.each_row(first.main, first.main, &mut |at, row| {
+        let mut is_watched = false;
+        if at.revision >= first
+            && let Some(head) = RowHead::parse(row.as_slice())
+        {
+            index.each_with(head.key, |_| is_watched = true);
+        }
+        count += usize::from(is_watched);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(count)
 }

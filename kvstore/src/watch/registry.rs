@@ -142,7 +142,8 @@ pub(super) struct Registry {
     pub progress_requested: Vec<(i64, u32)>,
     /// Number of watchers that are not synced.
     pub unsynced: usize,
-    created: u64,
+    /// The serial number of the newest watcher.
+    pub created: u64,
 }
 
 impl Registry {

@@ -1,7 +1,7 @@
 //! What deliveries read from the disk, and what the queues hold together.
 
 use std::{
-    ops::Bound,
+    ops::{Bound, Range},
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
@@ -9,7 +9,10 @@ use parking_lot::Mutex;
 use testkit::request;
 
 use super::*;
-use crate::backend::{Backend, BackendError, Batch, Bucket, View, Visit};
+use crate::{
+    backend::{Backend, BackendError, Batch, Bucket, View, Visit},
+    watch::piece::LARGE_REVISION_ROWS,
+};
 
 /// The reads of a backend.
 #[derive(Default)]
@@ -192,4 +195,47 @@ fn many_clients_that_stop_reading_hold_little_together_and_delay_nobody() {
     assert_eq!(watched.sent(&reading).concat().matches("a=").count(), 500);
     drop(stopped);
     assert_eq!(held(), 0);
+}
+
+/// Runs `action` within the read that follows the next `rows` reads.
+fn after_rows(reads: &Arc<Reads>, rows: usize, action: Box<dyn FnOnce() + Send>) {
+    let again = reads.clone();
+    *reads.meanwhile.lock() = Some(Box::new(move || match rows {
+        0 => action(),
+        _ => after_rows(&again, rows - 1, action),
+    }));
+}
+
+#[test]
+fn a_large_revision_reaches_every_watcher_including_one_created_during_the_read() {
+    const KEYS: usize = 2 * LARGE_REVISION_ROWS;
+    let (mut watched, reads) = cold();
+    let key = |number: usize| format!("k{number:05}");
+    (0..KEYS).for_each(|number| watched.apply(&put(&key(number), "v")));
+    watched.store.flush().unwrap();
+    let create =
+        |keys: &Range<usize>, at| request::with_prev_kv(watch(key(keys.start), key(keys.end), at));
+    let ranges = [10..KEYS, 500..KEYS - 7, 20..23, 0..15];
+    let mut streams: Vec<_> = ranges[..3]
+        .iter()
+        .map(|keys| Arc::new(watched.watch(create(keys, 0))))
+        .collect();
+    let revision = watched.delete("k", "l");
+    watched.store.flush().unwrap();
+    let (late, request) = (Arc::new(watched.hub.open()), create(&ranges[3], revision));
+    streams.push(late.clone());
+    // By then, the first read has given up and the filtered one has started.
+    after_rows(
+        &reads,
+        LARGE_REVISION_ROWS + 100,
+        Box::new(move || late.create(request, |_, _| Ok(()))),
+    );
+    for (stream, keys) in streams.iter().zip(ranges) {
+        let events: Vec<_> = keys
+            .clone()
+            .map(|number| format!("-{}(v)", key(number)))
+            .collect();
+        let expected = format!("0@{revision} {}", events.join(" "));
+        assert!(watched.sent(stream)[1..] == [expected], "{keys:?}");
+    }
 }
