@@ -182,6 +182,22 @@ pub trait Backend: Send + Sync + 'static {
         self.commit(batch).map(|()| Fit::Committed)
     }
 
+    /// Commits `batch`, followed by the batches that `part` builds for `0..parts`, in one atomic commit. A backend can
+    /// override this to hold only one part in memory at a time.
+    #[doc(hidden)]
+    fn commit_parts(
+        &self,
+        batch: &Batch,
+        parts: usize,
+        part: &dyn Fn(usize) -> Batch,
+    ) -> Result<(), BackendError> {
+        let mut whole = batch.clone();
+        whole
+            .ops
+            .extend((0..parts).flat_map(|index| part(index).ops));
+        self.commit(&whole)
+    }
+
     /// Returns a view of the most recently committed state, without copying any data. As long as the view exists, its
     /// rows stay on disk and the file stays open.
     fn view(&self) -> Result<Arc<dyn View>, BackendError>;

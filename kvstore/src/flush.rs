@@ -37,7 +37,7 @@ use crate::{
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
-    mvcc::keyspace::Keyspace,
+    mvcc::{keyspace::Keyspace, tombstones::Tombstones},
     quota::Quota,
 };
 
@@ -89,6 +89,11 @@ impl Background {
         failpoint!("compactBeforeCommitScheduledCompact", if !pending.jobs.is_empty());
         let began = Instant::now();
         let deleted = match &mut pending.deletes {
+            deletes if !pending.tombstones.is_empty() => {
+                self.write_packed(&pending.batch, &pending.tombstones)?;
+                let write = |it: &Deletes| self.write(&it.batch, self.quota(), it.batch.len() > 1);
+                deletes.as_ref().map(write).transpose()?
+            }
             Some(deletes) => Some(self.write_with(&mut pending.batch, &mut deletes.batch)?),
             None => self.write(&pending.batch, None, false).map(|_| None)?,
         };
@@ -135,17 +140,34 @@ impl Background {
         self.write(deletes, self.quota(), deletes.len() > 1)
     }
 
+    /// Commits a batch and its packed tombstones atomically. If the disk is full, this waits for free space.
+    fn write_packed(&self, batch: &Batch, runs: &[Arc<Tombstones>]) -> Result<Fit, FatalError> {
+        let part = |index: usize| runs[index].to_batch();
+        self.retry_while_full(false, || {
+            self.backend.commit_parts(batch, runs.len(), &part)?;
+            Ok(Fit::Committed)
+        })
+    }
+
     /// Commits a batch if the file stays below `limit`. If the disk is full, this waits for free space. With
     /// `may_split`, it returns `Fit::TooLarge` instead, so that the caller can split the batch: a few deletes may still
     /// fit, and free up pages for the next ones.
     fn write(&self, batch: &Batch, limit: Option<u64>, may_split: bool) -> Result<Fit, FatalError> {
+        self.retry_while_full(may_split, || match limit {
+            Some(limit) => self.backend.commit_below(batch, limit),
+            None => self.backend.commit(batch).map(|()| Fit::Committed),
+        })
+    }
+
+    fn retry_while_full(
+        &self,
+        may_split: bool,
+        commit: impl Fn() -> Result<Fit, BackendError>,
+    ) -> Result<Fit, FatalError> {
         let mut tries = 0u32;
         loop {
             failpoint!("beforeCommit");
-            let outcome = match limit {
-                Some(limit) => self.backend.commit_below(batch, limit),
-                None => self.backend.commit(batch).map(|()| Fit::Committed),
-            };
+            let outcome = commit();
             failpoint!("afterCommit");
             let is_full = matches!(outcome, Err(BackendError::Full));
             if is_full && may_split {

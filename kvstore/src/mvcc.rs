@@ -31,6 +31,7 @@ pub mod revision;
 pub(crate) mod row;
 pub(crate) mod sizes;
 pub(crate) mod stored_hashes;
+pub(crate) mod tombstones;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod view;

@@ -51,6 +51,8 @@ use crate::{
 
 /// Within a batch of entries, changes are passed to the flush thread each time this many bytes have been applied.
 const HAND_OVER_BYTES: usize = 1 << 20;
+/// Each deleted key counts as this many applied bytes, because a short entry can delete any number of keys.
+const DELETED_KEY_BYTES: usize = 256;
 
 /// The replicated state machine.
 ///
@@ -208,7 +210,8 @@ impl Store {
             });
         }
         (self.position.index, self.position.term) = (index, term);
-        self.pending_bytes += data.len();
+        self.pending_bytes +=
+            data.len() + self.machine.outcome.deleted as usize * DELETED_KEY_BYTES;
         if self.pending_bytes >= HAND_OVER_BYTES {
             // Hold back compactions until `publish`, because readers must see a compaction before it removes any rows.
             let jobs = std::mem::take(&mut self.machine.jobs);
@@ -329,7 +332,8 @@ impl Store {
         }
         let position = (self.position.clone(), self.machine.writer.current);
         let backlog = &self.threads.backlog;
-        backlog.hand_over(batch, position, jobs);
+        let tombstones = &mut self.machine.writer.tombstones;
+        backlog.hand_over(batch, tombstones, position, jobs);
         self.handed_over = self.position.index;
         self.pending_bytes = 0;
     }

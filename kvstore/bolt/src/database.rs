@@ -74,6 +74,9 @@ pub struct Database {
 /// A bucket name and its changes, in ascending key order. A missing bucket is created even if there are no changes.
 pub type BucketChanges<'a> = (&'a [u8], Vec<Change<'a>>);
 
+/// Applies changes to the open transaction of [`Database::commit_parts`].
+type WritePart<'a> = dyn FnMut(&[BucketChanges<'_>]) -> Result<(), BoltError> + 'a;
+
 impl Database {
     /// Opens the database file, creating it if necessary. The directory must exist. `cache_bytes` limits the size of
     /// the page cache.
@@ -127,7 +130,8 @@ impl Database {
     /// After [`BoltError::Full`] or [`BoltError::Row`], the database is unchanged and accepts further commits. After a
     /// failed write or sync, all further commits fail, but views continue to work.
     pub fn commit(&self, changes: &[BucketChanges<'_>]) -> Result<(), BoltError> {
-        self.commit_if(changes, None).map(drop)
+        self.retry_if_full(|| self.try_commit(changes, None))
+            .map(drop)
     }
 
     /// Like [`Self::commit`], but for changes that can be postponed or split. `limit` is the maximum
@@ -139,20 +143,38 @@ impl Database {
         changes: &[BucketChanges<'_>],
         limit: u64,
     ) -> Result<Fit, BoltError> {
-        self.commit_if(changes, Some(limit))
+        self.retry_if_full(|| self.try_commit(changes, Some(limit)))
     }
 
-    fn commit_if(
+    /// Like [`Self::commit`], but for changes that are too many to hold in memory together. `parts` passes them to its
+    /// argument one part at a time, and must return the first error. It may be called again if the disk is full.
+    #[doc(hidden)]
+    pub fn commit_parts(
         &self,
-        changes: &[BucketChanges<'_>],
-        limit: Option<u64>,
-    ) -> Result<Fit, BoltError> {
-        match self.try_commit(changes, limit) {
+        parts: impl Fn(&mut WritePart<'_>) -> Result<(), BoltError>,
+    ) -> Result<(), BoltError> {
+        let commit = || {
+            self.transact(|txn, before| {
+                let mut buckets = before.buckets.clone();
+                parts(&mut |changes: &[BucketChanges<'_>]| {
+                    if !changes.iter().flat_map(|(_, rows)| rows).all(fits) {
+                        return Err(BoltError::Row);
+                    }
+                    update_buckets(txn, &mut buckets, changes)
+                })?;
+                commit_buckets(txn, buckets).map(Some)
+            })
+        };
+        self.retry_if_full(commit).map(drop)
+    }
+
+    fn retry_if_full<T>(&self, commit: impl Fn() -> Result<T, BoltError>) -> Result<T, BoltError> {
+        match commit() {
             // Pending pages only become free after further commits. On a full disk, only empty commits can succeed, so
             // make those here and then retry.
             Err(BoltError::Full) if self.writer.lock().has_pending() => {
                 (0..SETTLING).try_for_each(|_| self.advance())?;
-                self.try_commit(changes, limit)
+                commit()
             }
             outcome => outcome,
         }
@@ -301,6 +323,15 @@ pub(super) fn apply(
     changes: &[BucketChanges<'_>],
 ) -> Result<Vec<Bucket>, BoltError> {
     let mut buckets = before.buckets.clone();
+    update_buckets(txn, &mut buckets, changes)?;
+    Ok(buckets)
+}
+
+fn update_buckets(
+    txn: &mut Transaction<'_>,
+    buckets: &mut Vec<Bucket>,
+    changes: &[BucketChanges<'_>],
+) -> Result<(), BoltError> {
     for (name, changes) in changes {
         let found = buckets.binary_search_by(|bucket| bucket.name[..].cmp(name));
         let place = match found {
@@ -320,7 +351,7 @@ pub(super) fn apply(
             bucket.root = tree::update(txn, &bucket.root, changes)?;
         }
     }
-    Ok(buckets)
+    Ok(())
 }
 
 /// Writes the bucket list, and commits.

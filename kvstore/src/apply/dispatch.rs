@@ -256,8 +256,8 @@ impl Machine {
             .write()
             .revoke(request.id, &mut self.batch)?;
         self.write(|txn| {
-            for key in &keys {
-                txn.delete(KeyInterval::One(key));
+            for key in keys {
+                txn.delete(KeyInterval::One(&key));
             }
         });
         self.metrics.lease_revoked.increment(1);

@@ -54,6 +54,18 @@ impl Backend for BoltBackend {
         Ok(self.0.commit_below(&by_bucket(batch), limit)?)
     }
 
+    fn commit_parts(
+        &self,
+        batch: &Batch,
+        parts: usize,
+        part: &dyn Fn(usize) -> Batch,
+    ) -> Result<(), BackendError> {
+        Ok(self.0.commit_parts(|write| {
+            write(&by_bucket(batch))?;
+            (0..parts).try_for_each(|index| write(&by_bucket(&part(index))))
+        })?)
+    }
+
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {
         Ok(Arc::new(self.0.view()))
     }

@@ -27,6 +27,15 @@ impl Backend for MemoryBackend {
         self.0.commit_below(batch, limit)
     }
 
+    fn commit_parts(
+        &self,
+        batch: &Batch,
+        parts: usize,
+        part: &dyn Fn(usize) -> Batch,
+    ) -> Result<(), BackendError> {
+        self.0.commit_parts(batch, parts, part)
+    }
+
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {
         self.0.view()
     }

@@ -19,7 +19,7 @@ use crate::{
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
-    mvcc::compact::Job,
+    mvcc::{compact::Job, tombstones::Tombstones},
     position::Position,
 };
 
@@ -36,6 +36,8 @@ type OnDefragmented = Box<dyn FnOnce(Result<(), FatalError>) + Send>;
 #[derive(Default)]
 pub(super) struct Pending {
     pub batch: Batch,
+    /// The remaining rows of the large deletes in `batch`.
+    pub tombstones: Vec<Arc<Tombstones>>,
     bytes: usize,
     /// The last entry whose changes are in `batch`. `revision` is the store's main revision after that entry.
     pub position: Option<Position>,
@@ -126,18 +128,24 @@ impl Backlog {
         }
     }
 
-    /// Enqueues the changes up to `position`, leaving `batch` and `jobs` empty. Never blocks.
+    /// Enqueues the changes up to `position`, leaving `batch`, `tombstones` and `jobs` empty. Never blocks.
     pub(crate) fn hand_over(
         &self,
         batch: &mut Batch,
+        tombstones: &mut Vec<Arc<Tombstones>>,
         (position, revision): (Position, i64),
         jobs: &mut Vec<Job>,
     ) {
-        let bytes = batch.bytes() + batch.len() * OP_OVERHEAD_BYTES;
+        let mut rows = batch.len();
+        let mut bytes = batch.bytes() + rows * OP_OVERHEAD_BYTES;
+        for run in tombstones.iter() {
+            rows += run.len();
+            bytes += run.row_bytes();
+        }
         let now = Instant::now();
         let mut state = self.state.lock();
         let was_due_in = state.policy.due_in(now);
-        state.policy.add(now, batch.len(), bytes);
+        state.policy.add(now, rows, bytes);
         // Both of these need the file. A new member waits for an image that includes it, and a compaction only starts
         // once it has been committed.
         if state.configuration != position.conf_state || !jobs.is_empty() {
@@ -146,6 +154,7 @@ impl Backlog {
         }
         let pending = &mut state.pending;
         pending.batch.ops.append(&mut batch.ops);
+        pending.tombstones.append(tombstones);
         pending.bytes += bytes;
         (pending.position, pending.revision) = (Some(position), revision);
         pending.jobs.append(jobs);

@@ -13,14 +13,14 @@ use crate::mvcc::keyspace::Keyspace;
 pub(super) fn cache_rows(keyspace: &Keyspace, last: i64) {
     let state = keyspace.read_states.load();
     let mut superseded = FxHashSet::default();
-    for replaced in state.pending_rows(last).filter_map(|row| row.replaced) {
+    for replaced in state.unpacked_rows(last).filter_map(|row| row.replaced) {
         if replaced.main <= state.flushed {
             keyspace.cache.remove(replaced);
         } else {
             superseded.insert(replaced);
         }
     }
-    for row in state.pending_rows(last) {
+    for row in state.unpacked_rows(last) {
         if !row.key.tombstone && !superseded.contains(&row.key.revision) {
             keyspace.cache.insert(row.key.revision, row.value.clone());
         }

@@ -115,9 +115,10 @@ fn hash_rows(
     });
     scanned.map_err(|error| corruption.note(error))?;
     added?;
-    for row in view.read_state().pending_rows(revision) {
-        add(&row.key.to_vec(), &row.value)?;
-    }
+    view.read_state()
+        .each_pending(0, revision, &mut |at, row| {
+            add(&at.to_vec(), row.as_slice()).map(ControlFlow::Continue)
+        })?;
     Ok(KeyValueHash {
         hash,
         compact_revision: compacted,

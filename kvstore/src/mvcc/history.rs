@@ -2,7 +2,7 @@
 //!
 //! Each change is recorded as a *mark*. A tombstone ends a generation and the next put starts a new one, so a flat list
 //! of marks holds the same information as etcd's list of generations (etcd: server/storage/mvcc/key_index.go). A key
-//! with one row takes 32 bytes.
+//! with one row takes 32 bytes, and deleting it takes no more.
 //!
 //! Invariant: marks are in strictly ascending revision order.
 
@@ -101,16 +101,6 @@ impl Marks {
         self.get(self.len() - 1)
     }
 
-    /// Returns the number of changes at or before main revision `at`.
-    fn up_to(&self, at: i64) -> usize {
-        self.leading(|mark| mark.main() <= at)
-    }
-
-    /// Returns the number of changes before revision `end`.
-    fn before(&self, end: Revision) -> usize {
-        self.leading(|mark| mark.revision() < end)
-    }
-
     fn leading(&self, is_early: impl Fn(&Mark) -> bool) -> usize {
         if is_early(&self.last()) {
             return self.len();
@@ -138,6 +128,20 @@ impl Generation {
         version: i64::MIN,
     };
 
+    /// Like `NONE`, but also records the revision of the key's deletion. No row has such a version either.
+    fn deleted(at: Revision) -> Generation {
+        Generation {
+            create: at.main,
+            version: i64::MIN + 1 + i64::from(at.sub),
+        }
+    }
+
+    /// The inverse of [`Self::deleted`].
+    fn deleted_at(self) -> Option<Revision> {
+        let sub = u32::try_from(self.version.wrapping_sub(i64::MIN + 1)).ok()?;
+        Some(Revision::new(self.create, sub))
+    }
+
     /// Creates the generation started by a put at main revision `create`.
     pub(crate) fn new(create: i64) -> Generation {
         Generation { create, version: 1 }
@@ -157,8 +161,10 @@ pub(crate) struct PutHead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct History {
     marks: Marks,
-    /// The current generation, or `NONE` if the key has been deleted. It is stored so that a put does not have to
-    /// search the history for it.
+    /// The current generation. It is stored so that a put does not have to search the history for it.
+    ///
+    /// A deleted key has none, so this field holds its final tombstone instead, which saves a large delete two
+    /// allocations per key. It is `NONE` if that tombstone is in `marks`.
     generation: Generation,
 }
 
@@ -204,6 +210,7 @@ impl History {
         if self.is_alive() {
             self.generation.version += 1;
         } else {
+            self.list_final_tombstone();
             self.generation = Generation::new(at.main);
         }
         self.push(Mark::put(at, shape(self.generation)));
@@ -214,34 +221,34 @@ impl History {
     pub(crate) fn delete(&mut self, at: Revision) -> bool {
         let alive = self.is_alive();
         if alive {
-            self.generation = Generation::NONE;
-            self.push(Mark::tombstone(at));
+            debug_assert!(self.marks.last().revision() < at);
+            self.generation = Generation::deleted(at);
         }
         alive
     }
 
     /// Returns whether the key exists now.
     pub(crate) fn is_alive(&self) -> bool {
-        self.generation != Generation::NONE
+        self.generation != Generation::NONE && self.generation.deleted_at().is_none()
     }
 
     /// Returns the revision of the key's current put as of main revision `at`, or `None` if the key does not exist
     /// then.
     pub(crate) fn at(&self, at: i64) -> Option<Revision> {
-        let mark = self.marks.get(self.marks.up_to(at).checked_sub(1)?);
+        let mark = self.get(self.up_to(at).checked_sub(1)?);
         (!mark.is_tombstone()).then(|| mark.revision())
     }
 
     /// Returns whether the key exists just before the change `end`.
     pub(crate) fn exists_before(&self, end: Revision) -> bool {
-        let last = self.marks.before(end).checked_sub(1);
-        last.is_some_and(|place| !self.marks.get(place).is_tombstone())
+        let last = self.before(end).checked_sub(1);
+        last.is_some_and(|place| !self.get(place).is_tombstone())
     }
 
     /// Returns the indexed metadata of the key's current put just before the change `end`.
     pub(crate) fn head_before(&self, end: Revision) -> Option<PutHead> {
-        let place = self.marks.before(end).checked_sub(1)?;
-        let mark = self.marks.get(place);
+        let place = self.before(end).checked_sub(1)?;
+        let mark = self.get(place);
         (!mark.is_tombstone()).then(|| PutHead {
             revision: mark.revision(),
             generation: self.generation_of(place),
@@ -252,10 +259,9 @@ impl History {
     /// Derives the generation of the put at index `place` by counting from the end of the history, or from the
     /// preceding tombstone.
     fn generation_of(&self, place: usize) -> Option<Generation> {
-        let is_tombstone = |place: &usize| self.marks.get(*place).is_tombstone();
-        let later = self.marks.len() - 1 - place;
-        if later < SEARCHED_MAX && !(place + 1..self.marks.len()).any(|place| is_tombstone(&place))
-        {
+        let is_tombstone = |place: &usize| self.get(*place).is_tombstone();
+        let later = self.len() - 1 - place;
+        if later < SEARCHED_MAX && !(place + 1..self.len()).any(|place| is_tombstone(&place)) {
             return Some(Generation {
                 version: self.generation.version - later as i64,
                 ..self.generation
@@ -264,7 +270,7 @@ impl History {
         let before = place.saturating_sub(SEARCHED_MAX)..place;
         let tombstone = before.rev().find(is_tombstone)?;
         Some(Generation {
-            create: self.marks.get(tombstone + 1).main(),
+            create: self.get(tombstone + 1).main(),
             version: (place - tombstone) as i64,
         })
     }
@@ -275,10 +281,10 @@ impl History {
     /// A tombstone at exactly `at` is kept, so that a watch starting at that revision sees it (as in etcd from 3.4.34
     /// and 3.5.16). HashKV ignores that row in order to agree with older members.
     fn superseded(&self, at: i64) -> usize {
-        let Some(last) = self.marks.up_to(at).checked_sub(1) else {
+        let Some(last) = self.up_to(at).checked_sub(1) else {
             return 0;
         };
-        let mark = self.marks.get(last);
+        let mark = self.get(last);
         last + usize::from(mark.is_tombstone() && mark.main() < at)
     }
 
@@ -289,8 +295,8 @@ impl History {
         from: Revision,
         at: i64,
     ) -> impl Iterator<Item = (Revision, Option<u32>)> {
-        (self.marks.before(from)..self.marks.up_to(at)).map(|place| {
-            let mark = self.marks.get(place);
+        (self.before(from)..self.up_to(at)).map(|place| {
+            let mark = self.get(place);
             (
                 mark.revision(),
                 (!mark.is_tombstone()).then(|| mark.shape().bytes),
@@ -300,8 +306,8 @@ impl History {
 
     /// Returns whether the key's last change in main revision `at` was a delete.
     pub(crate) fn ends_at(&self, at: i64) -> bool {
-        let last = self.marks.up_to(at).checked_sub(1);
-        let last = last.map(|place| self.marks.get(place));
+        let last = self.up_to(at).checked_sub(1);
+        let last = last.map(|place| self.get(place));
         last.is_some_and(|mark| mark.is_tombstone() && mark.main() == at)
     }
 
@@ -320,9 +326,12 @@ impl History {
         mut dropped: impl FnMut(Revision, bool),
     ) -> bool {
         let take = self.superseded(at).min(limit);
+        if take == 0 {
+            return false;
+        }
+        self.list_final_tombstone();
         let mut dropped = |mark: Mark| dropped(mark.revision(), mark.is_tombstone());
         match &mut self.marks {
-            _ if take == 0 => return false,
             Marks::One(mark) => {
                 dropped(*mark);
                 return true;
@@ -340,6 +349,47 @@ impl History {
             }
         }
         false
+    }
+
+    /// Returns the tombstone that follows `marks`, if any.
+    fn final_tombstone(&self) -> Option<Mark> {
+        self.generation.deleted_at().map(Mark::tombstone)
+    }
+
+    /// Moves the final tombstone into `marks`, which must happen before they are modified.
+    fn list_final_tombstone(&mut self) {
+        if let Some(tombstone) = self.final_tombstone() {
+            self.generation = Generation::NONE;
+            self.push(tombstone);
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.marks.len() + usize::from(self.final_tombstone().is_some())
+    }
+
+    fn get(&self, place: usize) -> Mark {
+        match self.final_tombstone() {
+            Some(tombstone) if place == self.marks.len() => tombstone,
+            _ => self.marks.get(place),
+        }
+    }
+
+    /// Returns the number of changes at or before main revision `at`.
+    fn up_to(&self, at: i64) -> usize {
+        self.leading(|mark| mark.main() <= at)
+    }
+
+    /// Returns the number of changes before revision `end`.
+    fn before(&self, end: Revision) -> usize {
+        self.leading(|mark| mark.revision() < end)
+    }
+
+    fn leading(&self, is_early: impl Fn(&Mark) -> bool) -> usize {
+        match self.final_tombstone() {
+            Some(tombstone) if is_early(&tombstone) => self.len(),
+            _ => self.marks.leading(is_early),
+        }
     }
 
     fn push(&mut self, mark: Mark) {
@@ -365,127 +415,4 @@ pub(super) fn any_row(_: Generation) -> RowShape {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn rev(main: i64) -> Revision {
-        Revision::new(main, 0)
-    }
-
-    /// put 2, put 4, delete 6, put 8, delete 10.
-    fn sample() -> History {
-        let mut history = History::created(rev(2), RowShape::default());
-        history.put(rev(4), any_row);
-        history.delete(rev(6));
-        history.put(rev(8), any_row);
-        history.delete(rev(10));
-        history
-    }
-
-    #[test]
-    fn small() {
-        assert!(size_of::<History>() <= 32);
-    }
-
-    #[test]
-    fn generations_count_versions_from_one() {
-        let mut history = History::created(rev(2), RowShape::default());
-        assert_eq!(
-            history.put(rev(3), any_row),
-            Generation {
-                create: 2,
-                version: 2
-            }
-        );
-        assert!(history.delete(rev(4)));
-        assert!(!history.delete(rev(5)));
-        assert!(!history.is_alive());
-        assert_eq!(
-            history.put(rev(7), any_row),
-            Generation {
-                create: 7,
-                version: 1
-            }
-        );
-        assert_eq!(
-            history.put(rev(8), any_row),
-            Generation {
-                create: 7,
-                version: 2
-            }
-        );
-    }
-
-    #[test]
-    fn at_each_revision() {
-        let expect = [
-            (1, None),
-            (2, Some(2)),
-            (3, Some(2)),
-            (4, Some(4)),
-            (5, Some(4)),
-            (6, None),
-            (7, None),
-            (8, Some(8)),
-            (9, Some(8)),
-            (10, None),
-            (99, None),
-        ];
-        for (at, main) in expect {
-            assert_eq!(sample().at(at), main.map(rev), "at {at}");
-        }
-    }
-
-    #[test]
-    fn compaction_keeps_what_is_readable_and_a_tombstone_at_its_own_revision() {
-        // (compacted at, dropped, gone)
-        let cases: &[(i64, &[i64], bool)] = &[
-            (1, &[], false),
-            (2, &[], false),
-            (4, &[2], false),
-            (5, &[2], false),
-            (6, &[2, 4], false),
-            (7, &[2, 4, 6], false),
-            (9, &[2, 4, 6], false),
-            (10, &[2, 4, 6, 8], false),
-            (11, &[2, 4, 6, 8, 10], true),
-        ];
-        for (at, dropped, gone) in cases {
-            let mut history = sample();
-            let mut seen = Vec::new();
-            assert_eq!(
-                history.compact(*at, usize::MAX, |revision, _| seen.push(revision.main)),
-                *gone
-            );
-            assert_eq!(&seen, dropped, "at {at}");
-            if !gone {
-                for read in *at..12 {
-                    assert_eq!(history.at(read), sample().at(read), "{at} {read}");
-                }
-                assert!(!history.is_compactable(*at));
-            }
-        }
-    }
-
-    #[test]
-    fn compaction_in_steps_ends_where_one_step_ends() {
-        let mut history = sample();
-        let mut steps = 0;
-        while history.is_compactable(9) {
-            assert!(!history.compact(9, 1, |_, _| steps += 1));
-            assert_eq!(history.at(9), Some(rev(8)));
-        }
-        assert_eq!(steps, 3);
-    }
-
-    #[test]
-    fn several_changes_of_one_transaction() {
-        let mut history = History::created(Revision::new(5, 0), RowShape::default());
-        history.delete(Revision::new(7, 0));
-        history.put(Revision::new(7, 1), any_row);
-        assert_eq!(history.at(7), Some(Revision::new(7, 1)));
-        assert_eq!(history.at(6), Some(Revision::new(5, 0)));
-        let exists = [0, 1, 2].map(|sub| history.exists_before(Revision::new(7, sub)));
-        assert_eq!(exists, [true, false, true]);
-    }
-}
+mod tests;

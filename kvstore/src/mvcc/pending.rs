@@ -23,6 +23,7 @@ use bytes::Bytes;
 use super::{
     revision::{Revision, RowKey},
     row,
+    tombstones::Tombstones,
 };
 use crate::{
     backend::{Bucket, View},
@@ -51,6 +52,8 @@ struct Chunk {
     first: Revision,
     /// The row slots, which are filled in order.
     rows: Box<[OnceLock<PendingRow>]>,
+    /// Part of a large delete. A chunk that holds these has no row slots.
+    tombstones: Option<Arc<Tombstones>>,
     /// Set when the chunk is full.
     sealed: AtomicBool,
 }
@@ -70,6 +73,7 @@ impl Chunk {
 
     fn is_covered(&self, flushed: i64) -> bool {
         self.sealed.load(Acquire)
+            && self.first.main <= flushed
             && self
                 .rows()
                 .last()
@@ -96,7 +100,7 @@ pub(crate) struct ReadState {
 }
 
 impl ReadState {
-    /// Returns the row at `revision` if it is still in the write buffer.
+    /// Returns the row at `revision` if it is still in the write buffer, unless it is a packed tombstone.
     pub(crate) fn pending(&self, revision: Revision) -> Option<&PendingRow> {
         let at = self.chunks.partition_point(|chunk| chunk.first <= revision);
         self.chunks[at.checked_sub(1)?].find(revision)
@@ -179,22 +183,44 @@ impl ReadState {
         self.corruption.row(format!("row {revision} is damaged"))
     }
 
-    /// Returns the rows that are newer than the view, in ascending order, up to main revision `last`.
-    pub(crate) fn pending_rows(&self, last: i64) -> impl Iterator<Item = &PendingRow> {
-        self.pending_between(self.flushed + 1, last)
+    /// Returns the rows that are newer than the view, in ascending order, up to main revision `last`. Omits packed
+    /// tombstones.
+    pub(crate) fn unpacked_rows(&self, last: i64) -> impl Iterator<Item = &PendingRow> {
+        let rows = self.chunks.iter().flat_map(|chunk| chunk.rows());
+        rows.skip_while(move |row| row.key.revision.main <= self.flushed)
+            .take_while(move |row| row.key.revision.main <= last)
     }
 
-    /// Returns the rows of main revisions `first..=last` that are newer than the view, in ascending order.
-    fn pending_between(&self, first: i64, last: i64) -> impl Iterator<Item = &PendingRow> {
+    /// Like [`Self::each_row`], but only visits the rows that are newer than the view.
+    pub(crate) fn each_pending(
+        &self,
+        first: i64,
+        last: i64,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<(), ApplyError> {
         let first = first.max(self.flushed + 1);
         // Start one chunk earlier, because it may end with rows of revision `first`.
         let begins_before = |chunk: &Arc<Chunk>| chunk.first.main < first;
         let skipped = self.chunks.partition_point(begins_before).saturating_sub(1);
-        self.chunks[skipped..]
-            .iter()
-            .flat_map(|chunk| chunk.rows())
-            .skip_while(move |row| row.key.revision.main < first)
-            .take_while(move |row| row.key.revision.main <= last)
+        for chunk in &self.chunks[skipped..] {
+            for row in chunk.rows().skip_while(|row| row.key.revision.main < first) {
+                if row.key.revision.main > last
+                    || visit(row.key, FoundRow::Shared(&row.value))?.is_break()
+                {
+                    return Ok(());
+                }
+            }
+            if let Some(run) = &chunk.tombstones
+                && (first..=last).contains(&chunk.first.main)
+            {
+                for (at, row) in run.rows() {
+                    if visit(at, FoundRow::Borrowed(&row.value))?.is_break() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Visits the rows of main revisions `first..=last` in ascending order until `visit` breaks. Rows deleted by
@@ -225,12 +251,7 @@ impl ReadState {
                 return Ok(());
             }
         }
-        for row in self.pending_between(first, last) {
-            if visit(row.key, FoundRow::Shared(&row.value))?.is_break() {
-                break;
-            }
-        }
-        Ok(())
+        self.each_pending(first, last, visit)
     }
 }
 
@@ -242,7 +263,7 @@ type VisitRow<'a> = dyn FnMut(RowKey, FoundRow<'_>) -> Result<ControlFlow<()>, A
 pub(crate) enum FoundRow<'a> {
     /// The row is in memory and can be cloned cheaply.
     Shared(&'a Bytes),
-    /// The row is borrowed from a backend page, and is only valid during the visit.
+    /// The row is borrowed from a backend page or a temporary buffer, and is only valid during the visit.
     Borrowed(&'a [u8]),
 }
 
@@ -339,10 +360,24 @@ impl Appender {
         self.chunk = Some(chunk);
     }
 
+    /// Appends a run of tombstones as a chunk of its own.
+    pub(crate) fn push_tombstones(&mut self, read_states: &ReadStates, run: Arc<Tombstones>) {
+        if let Some(chunk) = self.chunk.take() {
+            chunk.sealed.store(true, Release);
+        }
+        read_states.add_chunk(Arc::new(Chunk {
+            first: run.revision(0),
+            rows: Box::default(),
+            tombstones: Some(run),
+            sealed: AtomicBool::new(true),
+        }));
+    }
+
     fn begin_chunk(&mut self, read_states: &ReadStates, first: Revision) -> Arc<Chunk> {
         let chunk = Arc::new(Chunk {
             first,
             rows: (0..CHUNK_ROWS).map(|_| OnceLock::new()).collect(),
+            tombstones: None,
             sealed: AtomicBool::new(false),
         });
         read_states.add_chunk(chunk.clone());
@@ -399,7 +434,7 @@ mod tests {
         assert!(!found(&new, 2));
         assert!((flushed + 1..=last).all(|main| found(&new, main)));
         let rows: Vec<i64> = new
-            .pending_rows(last - 1)
+            .unpacked_rows(last - 1)
             .map(|row| row.key.revision.main)
             .collect();
         assert_eq!(rows, (flushed + 1..last).collect::<Vec<_>>());
@@ -411,7 +446,7 @@ mod tests {
         read_states.flushed(view(), last);
         appender.push(&read_states, row(last + 1, 0));
         let new = read_states.load();
-        assert_eq!(new.pending_rows(i64::MAX).count(), 1);
+        assert_eq!(new.unpacked_rows(i64::MAX).count(), 1);
         assert!(found(&new, last + 1));
         assert_eq!(new.chunks.len(), 1);
     }

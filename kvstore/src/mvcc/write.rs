@@ -6,6 +6,8 @@
 //! Invariant: changes receive consecutive sub revisions starting at 0. A transaction without changes does not increment
 //! the revision.
 
+use std::sync::Arc;
+
 use parking_lot::RwLock;
 
 use super::{
@@ -15,12 +17,17 @@ use super::{
     pending::{Appender, PendingRow},
     revision::{Revision, RowKey},
     row::{self, Put, Row},
+    tombstones::Tombstones,
     view::ReadView,
 };
 use crate::{
     backend::{Batch, Bucket},
     lease::Leases,
 };
+
+/// After this many consecutive deletions in a transaction, the following ones are packed into [`Tombstones`]. Packing
+/// does not pay off for fewer, because each run takes a separate pass over the backend's tree.
+const UNPACKED_DELETES_MAX: u32 = 1024;
 
 /// The apply thread's private write state, which runs ahead of what readers see.
 #[derive(Default)]
@@ -30,6 +37,12 @@ pub(crate) struct Writer {
     pub current: i64,
     /// Revision of the last compaction.
     pub compacted: i64,
+    /// Packed tombstones that have not been passed to the backend yet. They must be committed together with the batch.
+    pub tombstones: Vec<Arc<Tombstones>>,
+    /// The run that the open transaction is filling.
+    pub packing: Option<Tombstones>,
+    /// Number of deletions in the open transaction since its last put.
+    pub consecutive_deletes: u32,
 }
 
 /// Counts of the changes made by transactions, for metrics.
@@ -76,6 +89,7 @@ impl WriteTxn<'_> {
 
     /// Writes `key`.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
+        self.end_deletes();
         let at = RowKey {
             revision: self.next(),
             tombstone: false,
@@ -109,6 +123,13 @@ impl WriteTxn<'_> {
             .delete(interval, first, |key, revision, put| {
                 self.changes.deletes += 1;
                 self.attach(key, 0, true);
+                self.writer.consecutive_deletes += 1;
+                if self.writer.consecutive_deletes > UNPACKED_DELETES_MAX {
+                    // A packed tombstone does not record the put, so the flush thread cannot evict it.
+                    keyspace.cache.remove(put);
+                    self.pack(revision, key);
+                    return;
+                }
                 let at = RowKey {
                     revision,
                     tombstone: true,
@@ -119,7 +140,8 @@ impl WriteTxn<'_> {
     }
 
     /// Ends the transaction and returns what it changed.
-    pub(crate) fn end(self) -> Changes {
+    pub(crate) fn end(mut self) -> Changes {
+        self.end_deletes();
         self.writer.current = self.revision();
         self.changes
     }
@@ -141,6 +163,31 @@ impl WriteTxn<'_> {
         };
         if old != lease {
             self.leases.write().set_lease(key, lease);
+        }
+    }
+
+    fn pack(&mut self, at: Revision, key: &[u8]) {
+        let packing = &mut self.writer.packing;
+        let run = packing.get_or_insert_with(|| Tombstones::new(at));
+        run.push(at, key);
+        if run.is_full() {
+            self.end_run();
+        }
+    }
+
+    /// Ends a series of consecutive deletions, so that its rows precede those of the next change.
+    fn end_deletes(&mut self) {
+        if std::mem::take(&mut self.writer.consecutive_deletes) > UNPACKED_DELETES_MAX {
+            self.end_run();
+        }
+    }
+
+    fn end_run(&mut self) {
+        if let Some(mut run) = self.writer.packing.take() {
+            run.shrink_to_fit();
+            let run = Arc::new(run);
+            (self.writer.appender).push_tombstones(&self.keyspace.read_states, run.clone());
+            self.writer.tombstones.push(run);
         }
     }
 

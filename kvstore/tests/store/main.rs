@@ -11,6 +11,7 @@ mod concurrency;
 mod durability;
 mod go_log;
 mod hash_kv;
+mod large_deletes;
 mod lease_entries;
 mod membership_entries;
 mod model;

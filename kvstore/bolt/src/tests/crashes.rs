@@ -8,7 +8,7 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::simulated::{Fault, SimulatedDisk};
-use crate::{BoltError, Change, Database, Edit, FileView, database};
+use crate::{BoltError, BucketChanges, Change, Database, Edit, FileView, database};
 
 const BUCKETS: [&[u8]; 3] = [b"key", b"meta", b"other"];
 
@@ -62,6 +62,15 @@ fn carry_out(rows: &mut Rows, batch: &[RandomChange]) {
 }
 
 fn commit(database: &Database, batch: &[RandomChange]) -> Result<(), BoltError> {
+    // A third of the batches are committed in parts, which rewrite each other's pages.
+    if batch.len().is_multiple_of(3) {
+        return database
+            .commit_parts(|write| batch.chunks(4).try_for_each(|part| write(&by_bucket(part))));
+    }
+    database.commit(&by_bucket(batch))
+}
+
+fn by_bucket(batch: &[RandomChange]) -> Vec<BucketChanges<'_>> {
     // If a row changes twice, the later change counts.
     let last: BTreeMap<_, _> = batch
         .iter()
@@ -69,16 +78,15 @@ fn commit(database: &Database, batch: &[RandomChange]) -> Result<(), BoltError> 
         .collect();
     let changes = |wanted: usize| {
         let mine = last.iter().filter(|((bucket, _), _)| *bucket == wanted);
-        mine.map(|((_, key), value)| Change {
+        mine.map(|(&(_, key), value)| Change {
             key,
             edit: value.map_or(Edit::Delete, Edit::Put),
         })
         .collect()
     };
-    let changes: Vec<_> = (0..BUCKETS.len())
+    (0..BUCKETS.len())
         .map(|bucket| (BUCKETS[bucket], changes(bucket)))
-        .collect();
-    database.commit(&changes)
+        .collect()
 }
 
 fn rows_of(view: &FileView) -> Rows {

@@ -16,7 +16,12 @@ fn with_a_change() -> Backlog {
 }
 
 fn hand_over(backlog: &Backlog, position: Position, mut jobs: Vec<Job>) {
-    backlog.hand_over(&mut Batch::default(), (position, 1), &mut jobs);
+    backlog.hand_over(
+        &mut Batch::default(),
+        &mut Vec::new(),
+        (position, 1),
+        &mut jobs,
+    );
 }
 
 fn action(backlog: &Backlog) -> Action {

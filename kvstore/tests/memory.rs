@@ -1,0 +1,124 @@
+//! A large delete takes little memory per key, from the apply to the following compaction.
+//!
+//! This binary has only one test, because the allocator counts for the whole process.
+
+#![allow(unsafe_code)]
+
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use kvstore::{
+    Store, StoreConfig,
+    pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest},
+};
+use prost::Message;
+use testkit::{internal, request};
+
+const KEYS: usize = 150_000;
+const LEASE: i64 = 7;
+
+struct Counting;
+
+static LIVE: AtomicUsize = AtomicUsize::new(0);
+static PEAK: AtomicUsize = AtomicUsize::new(0);
+
+// SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        let live = LIVE.fetch_add(layout.size(), Relaxed) + layout.size();
+        PEAK.fetch_max(live, Relaxed);
+        // SAFETY: the caller fulfils the contract of `alloc`.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        LIVE.fetch_sub(layout.size(), Relaxed);
+        // SAFETY: the caller fulfils the contract of `dealloc`.
+        unsafe { System.dealloc(pointer, layout) }
+    }
+    // The default `realloc` allocates a new block and copies, so both blocks count together.
+}
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+fn apply(store: &mut Store, mut entry: InternalRaftRequest) {
+    let index = store.applied().0 + 1;
+    entry.header = Some(request::header(index));
+    let applied = store.apply(index, 1, &entry.encode_to_vec().into());
+    applied.unwrap().outcome.unwrap();
+    store.publish().unwrap();
+}
+
+/// Returns the peak of additional bytes per key for `delete`, and the number of events for a watcher of `watched..z`.
+fn measure(delete: InternalRaftRequest, watched: &str) -> (usize, usize) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = StoreConfig::new(dir.path().join("db"));
+    // With small caches, evictions cannot offset the cost of the delete.
+    config.fit_into(0);
+    config.compaction_batch_rows = 5000;
+    let mut store = Store::open(config).unwrap();
+    store.defer_reads(|_| false);
+    apply(
+        &mut store,
+        internal!(lease_grant = request::grant_lease(LEASE, 100)),
+    );
+    let lease = delete.lease_revoke.as_ref().map_or(0, |revoke| revoke.id);
+    for first in (0..KEYS).step_by(100) {
+        let key = |number| format!("/registry/events/some-namespace/runaway-report-{number:07}");
+        let puts = (first..first + 100).map(|number| request::leased_put(key(number), "v", lease));
+        apply(&mut store, internal!(txn = request::txn(puts)));
+    }
+    store.flush().unwrap();
+    let (hub, reader) = (store.watch_hub(), store.reader());
+    let stream = hub.open();
+    stream.create(request::watch(watched, "z", 0), |_, _| Ok(()));
+
+    let before = LIVE.load(Relaxed);
+    PEAK.store(before, Relaxed);
+    apply(&mut store, delete);
+    assert_eq!(store.outcome().deleted as usize, KEYS);
+    while hub.deliver().unwrap() {}
+    let events = std::iter::from_fn(|| stream.try_next())
+        .map(|sent| sent.event_count())
+        .sum();
+    drop(stream);
+    store.flush().unwrap();
+    let bytes = (PEAK.swap(before, Relaxed) - before) / KEYS;
+
+    apply(&mut store, internal!(put = request::put("later", "")));
+    apply(
+        &mut store,
+        internal!(compaction = request::compaction(reader.revision())),
+    );
+    let deadline = Instant::now() + Duration::from_secs(600);
+    while reader.finished_compaction() < reader.revision() {
+        assert!(Instant::now() < deadline, "the compaction hangs");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    // At this number of keys, the compaction's list of rows has just doubled, which is its worst case.
+    let compacting = (PEAK.load(Relaxed) - before) / KEYS;
+    assert!(compacting <= 120, "compaction: {compacting} bytes per key");
+    (bytes, events)
+}
+
+#[test]
+fn a_large_delete_takes_little_memory_per_key() {
+    let range = || internal!(delete_range = request::delete("/", "0"));
+    let txn = internal!(txn = request::txn([request::with_prev_kv(request::delete("/", "0"))]));
+    let revoke = internal!(lease_revoke = LeaseRevokeRequest { id: LEASE });
+    for (name, delete, watched, expected, bytes_max) in [
+        ("range", range(), "other", 0, 100),
+        ("transaction", txn, "other", 0, 100),
+        ("lease", revoke, "other", 0, 100),
+        ("watched range", range(), "/", KEYS, 240),
+    ] {
+        let (bytes, events) = measure(delete, watched);
+        println!("{name}: {bytes} bytes per key");
+        assert!(bytes <= bytes_max, "{name}: {bytes} bytes per key");
+        assert_eq!(events, expected, "{name}");
+    }
+}
