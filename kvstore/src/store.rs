@@ -93,6 +93,8 @@ pub struct Store {
     replayed: Membership,
     /// See [`Store::defer_reads`].
     is_awaited: Option<Box<IsAwaited>>,
+    /// See [`Store::hash_compactions_up_to`].
+    hashed_bytes_max: u64,
     /// The keyspace that the last snapshot replaced.
     replaced: Option<RetiredKeyspace>,
 }
@@ -151,6 +153,7 @@ impl Store {
             staged: Batch::default(),
             replayed: Membership::default(),
             is_awaited: None,
+            hashed_bytes_max: u64::MAX,
             replaced: None,
             config,
         };
@@ -184,6 +187,12 @@ impl Store {
     /// the request ID, all of its reads are deferred. This does not affect how the entry modifies the store.
     pub fn defer_reads(&mut self, is_awaited: impl Fn(u64) -> bool + Send + Sync + 'static) {
         self.is_awaited = Some(Box::new(is_awaited));
+    }
+
+    /// Suspends [`StoreConfig::hash_compactions`] while more than `bytes` of the database are in use. `HashKV` then
+    /// treats a compaction like one from before a restart.
+    pub fn hash_compactions_up_to(&mut self, bytes: u64) {
+        self.hashed_bytes_max = bytes;
     }
 
     /// Applies a normal entry. Readers see the change after [`Store::publish`]. An entry that the store already
@@ -329,6 +338,9 @@ impl Store {
         let (batch, jobs) = (&mut self.machine.batch, &mut self.machine.jobs);
         if self.handed_over == self.position.index && batch.is_empty() && jobs.is_empty() {
             return;
+        }
+        for job in jobs.iter_mut() {
+            job.hash &= self.machine.state.keyspace.sizes.in_use() <= self.hashed_bytes_max;
         }
         let position = (self.position.clone(), self.machine.writer.current);
         let backlog = &self.threads.backlog;

@@ -226,7 +226,7 @@ fn a_compaction_takes_effect_at_once_and_deletes_its_rows_after_the_answer() {
     eventually(|| reader.finished_compaction() == reader.revision());
 }
 
-fn eventually(is_so: impl Fn() -> bool) {
+pub(crate) fn eventually(is_so: impl Fn() -> bool) {
     let began = Instant::now();
     while !is_so() {
         assert!(began.elapsed() < DEADLINE);

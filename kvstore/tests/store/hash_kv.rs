@@ -341,3 +341,21 @@ fn hashes_computed_during_compactions_are_right() {
     }
     assert!(checked > 100, "{checked}");
 }
+
+#[test]
+fn a_large_store_hashes_a_compacted_revision_as_after_a_restart() {
+    let backend = Arc::new(MemoryBackend::default());
+    let mut log = Log::on(backend.clone());
+    log.store.hash_compactions_up_to(1 << 20);
+    let reader = log.store.reader();
+    for bytes in [1, 2 << 20] {
+        let revision = log.put("k", &"v".repeat(bytes));
+        log.store.flush().unwrap();
+        log.compact(revision).unwrap();
+        crate::answers::eventually(|| reader.finished_compaction() == revision);
+        assert_eq!(reader.compaction_hashes().len(), 1);
+    }
+    let hash = reader.hash_kv(3).unwrap();
+    log.store.close().unwrap();
+    assert_eq!(Log::on(backend).store.reader().hash_kv(3).unwrap(), hash);
+}

@@ -31,6 +31,9 @@ use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
 
+/// Hashing reads the whole database at every compaction. Above this size, it is only done for `CompactHashCheck`.
+const HASHED_BYTES_MAX: u64 = 256 << 20;
+
 /// Opens a store that has passed [`check`], and reconciles it with the WAL and the flags. Blocks, because it reads every
 /// row once.
 pub(super) fn open(
@@ -48,6 +51,9 @@ pub(super) fn open(
     let mut store = Store::open(settings)?;
     let id = log.metadata().node_id;
     store.defer_reads(move |request| RequestIds::is_of(id, request));
+    if !config.features.enabled("CompactHashCheck") {
+        store.hash_compactions_up_to(HASHED_BYTES_MAX);
+    }
     history::note_start(config, &stored).map_err(|source| OpenError::Io {
         doing: format!("writing to {}", config.snap_dir().display()),
         source,
