@@ -37,7 +37,10 @@ mod wellness;
 use std::time::Duration;
 
 pub use self::wellness::watched_seconds;
-use crate::{history::History, model::Model};
+use crate::{
+    history::{History, Time},
+    model::Model,
+};
 
 /// A broken rule.
 #[derive(Debug)]
@@ -100,6 +103,9 @@ pub fn check(history: &History) -> Checked {
 
 /// The checks of service and links do not apply here, because they take every machine for a member.
 fn with_members_file(history: &History) -> Checked {
+    if let Some((at, number, rule)) = history.volume_violation {
+        return broken(rule, at, format!("{}  observed at n{number}", Time(at)));
+    }
     members_file::bootstraps(history)?;
     if history.has_second_cluster() {
         return Ok(());

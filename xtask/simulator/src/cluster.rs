@@ -393,6 +393,7 @@ impl Cluster {
                 Fault::Deaf | Fault::PowerLoss => link.is_closed |= to,
                 Fault::Mute => link.is_closed |= from,
                 Fault::Firewall => link.refuses |= from,
+                Fault::Unreachable => link.refuses |= to,
                 Fault::SlowNetwork { ms } if from || to => link.delay = Duration::from_millis(ms),
                 Fault::Narrow { mb } if from || to => {
                     link.rate = Some(u64::from(mb.max(1)) * 1_000_000)
@@ -429,8 +430,10 @@ impl Cluster {
         };
         let mut pages = self.journal.open();
         pages.members.insert(member.process, number);
-        if machine.loss != Loss::None && machine.initial.len() == 1 && !self.settings.heals {
-            pages.founders.insert(member.process);
+        let may_bootstrap =
+            machine.loss != Loss::None && machine.initial.len() == 1 && !self.settings.heals;
+        if may_bootstrap || (machine.is_stranger && self.settings.members_file) {
+            pages.outsiders.insert(member.process);
         }
         pages.history.starts.push((system::now(), number));
         drop(pages);

@@ -62,6 +62,8 @@ pub struct History {
     pub signs: Vec<(Duration, usize, Sign)>,
     /// What the checks of `--members-file` read, with the machine.
     pub list_events: Vec<(Duration, usize, ListEvent)>,
+    /// The first rule about cloned, old or rolled-back volumes that the operator has seen violated, with the machine.
+    pub volume_violation: Option<(Duration, usize, &'static str)>,
     /// Whether more voters have lost their data than a cluster with `--members-file` is certain to survive.
     pub may_lose_quorum: bool,
     /// The bytes that each link has carried until the last step has ended.

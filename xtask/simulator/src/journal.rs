@@ -46,9 +46,9 @@ pub struct Pages {
     pub counts: BTreeMap<String, u64>,
     /// The member that runs in each process.
     pub members: BTreeMap<Process, usize>,
-    /// Processes that may found a second cluster, because their flags name only themselves and their files are lost.
-    /// Their terms and entries are in no history. Their answers are, so they must end before they serve.
-    pub founders: BTreeSet<Process>,
+    /// Processes that may belong to a second cluster: clones, members of an earlier cluster, and wiped members whose flags
+    /// name only themselves. Their terms and entries are left out of the history, and they must not serve clients.
+    pub outsiders: BTreeSet<Process>,
     /// The members that have lost files. No other one may heal.
     pub damaged: BTreeSet<usize>,
     /// Faults that wait for a line with this text.
@@ -159,7 +159,7 @@ impl Pages {
         event: &Event<'_>,
     ) -> Vec<(String, Sender<usize>)> {
         let (target, level) = (event.metadata().target(), event.metadata().level());
-        let is_founder = self.founders.contains(&Process::current());
+        let is_outsider = self.outsiders.contains(&Process::current());
         if target == "applied" {
             let mut applied = Applied {
                 at,
@@ -169,7 +169,7 @@ impl Pages {
             event.record(&mut applied);
             self.history
                 .applied
-                .extend((!is_founder).then_some(applied));
+                .extend((!is_outsider).then_some(applied));
             return Vec::new();
         }
         let mut text = String::new();
@@ -190,6 +190,12 @@ impl Pages {
         }
         let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
         let cued = cued.collect();
+        if is_outsider {
+            let (member, text) = (Some(member), format!("{level} {text}"));
+            self.lines
+                .extend((target != "disk").then_some(Line { at, member, text }));
+            return cued;
+        }
         self.note_sign(at, member, &text);
         if self.history.settings.members_file
             && let Some(event) = ListEvent::parse(&text)
@@ -205,7 +211,7 @@ impl Pages {
         let term = text
             .rsplit_once(" at term ")
             .and_then(|(_, term)| term.parse().ok());
-        if let Some(term) = term.filter(|_| !is_founder) {
+        if let Some(term) = term {
             let (leadership, words) = (
                 Leadership { at, member, term },
                 Vec::from_iter(text.split(' ')),

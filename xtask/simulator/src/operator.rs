@@ -3,6 +3,7 @@
 mod loss;
 mod members_file;
 mod mistakes;
+mod volumes;
 
 use std::{sync::Arc, time::Duration};
 
@@ -66,6 +67,10 @@ impl Operator {
         let client = &mut Client::new(cluster.clone(), rand::random());
         if let Fault::Edit(listing) = fault {
             return self.edit(listing, time).await;
+        } else if let Fault::Reattach { size, replaced } = fault {
+            return self.reattach(client, size, replaced, time).await;
+        } else if fault == Fault::Rollback && cluster.settings.members_file {
+            return self.roll_back(client, strike.first, time).await;
         } else if fault.loses_data() && cluster.settings.members_file {
             return self.lose_listed(&strike).await;
         } else if fault.loses_data() && cluster.settings.mistakes {
@@ -79,6 +84,8 @@ impl Operator {
         if fault == Fault::MoveLeader {
             let moving = self.move_leader(client, harm.members[0]);
             self.record(&harm, moving).await;
+        } else if fault == Fault::Clone {
+            self.run_clones(&harm, time).await;
         } else if fault.changes_members() {
             self.change_members(client, &harm, time).await;
         } else {
@@ -127,7 +134,10 @@ impl Operator {
             Fault::PowerLoss => "power losses",
             Fault::Cut if members.len() < self.cluster.numbers().len() => "partitions",
             Fault::HungDisk { .. } => "hung disks",
-            Fault::Wipe | Fault::Rollback => "lost directories",
+            Fault::Wipe => "lost directories",
+            Fault::Rollback => "rollbacks",
+            Fault::Clone => "cloned clusters",
+            Fault::Reattach { .. } => "reattached clusters",
             Fault::Damage(_) => "damaged directories",
             Fault::LateVolume => "late volumes",
             Fault::Restore => "restores",

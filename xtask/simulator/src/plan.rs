@@ -123,6 +123,8 @@ pub enum Fault {
     Mute,
     /// These members cannot open connections. Without their streams, they get all messages by the pipeline.
     Firewall,
+    /// No connection to these members can be opened. They can still connect to the others.
+    Unreachable,
     SlowNetwork {
         ms: u64,
     },
@@ -175,7 +177,8 @@ pub enum Fault {
     Update,
     /// The first of these members starts with empty disks. The operator replaces it later.
     Wipe,
-    /// Like a wipe, but the member gets its files back as they were at the start of this step.
+    /// Like a wipe, but the member gets its files back as they were at the start of this step. With a members file, the
+    /// cluster is resized in between.
     Rollback,
     /// Like a wipe, but only a part of the files is damaged.
     Damage(Part),
@@ -189,6 +192,14 @@ pub enum Fault {
     Rollout,
     /// The operator edits the members file. Each machine receives it at a random time during the step.
     Edit(Listing),
+    /// Copies of these machines run at other addresses, with a members file that lists only the copies.
+    Clone,
+    /// The first `size` machines are listed, and get the volumes of an earlier cluster until the end of the step. Current
+    /// members keep their own volumes, except for a minority of up to `replaced`.
+    Reattach {
+        size: usize,
+        replaced: usize,
+    },
 }
 
 /// The contents of a members file. A number is a bit set of machines.
@@ -214,6 +225,10 @@ impl Listing {
             _ => None,
         }
     }
+}
+
+pub fn set_of(machines: &[usize]) -> u8 {
+    machines.iter().fold(0, |set, number| set | 1 << number)
 }
 
 pub fn machines_in(set: u8) -> impl Iterator<Item = usize> {

@@ -60,6 +60,12 @@ fn members_heal_beside_faults() {
 }
 
 #[test]
+fn old_and_rolled_back_volumes_do_not_harm_a_cluster() {
+    assert_passes("--members-file", "1..2", "reattached clusters");
+    assert_passes("--members-file", "2..3", "rollbacks");
+}
+
+#[test]
 fn healing_keeps_its_promises_beside_mistakes() {
     assert_passes("--mistakes", "0..2", "looks for all writes");
 }

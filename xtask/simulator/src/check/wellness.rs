@@ -54,6 +54,7 @@ pub fn majority(history: &History, time: &Period) -> Option<Vec<usize>> {
         Fault::Split
         | Fault::Deaf
         | Fault::Firewall
+        | Fault::Unreachable
         | Fault::SlowNetwork { .. }
         | Fault::Narrow { .. }
         | Fault::PacketLoss { .. }

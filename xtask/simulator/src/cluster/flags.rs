@@ -24,6 +24,9 @@ const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
 const BACKUP: [&str; 2] = ["--backup-recipient=none", "--unsafe-upkeep-speed=20"];
 
 pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -> Vec<String> {
+    if settings.members_file {
+        return with_members_file(settings, &format!("n{number}"), number);
+    }
     // Some strangers have even the name of the member, as from a common template.
     let name = match machine.is_stranger && number % 2 == 1 {
         true => "tests".into(),
@@ -33,8 +36,6 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
     if machine.is_stranger {
         flags.push(format!("--initial-cluster={name}={}", url(number)));
         flags.push("--initial-cluster-token=stranger".into());
-    } else if settings.members_file {
-        flags.push(format!("--members-file={}", members_file::PATH));
     } else {
         let initial = (machine.initial.iter()).map(|(number, url)| format!("n{number}={url}"));
         flags.push(format!(
@@ -49,6 +50,16 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
             }
         }
     }
+    with_common(settings, flags)
+}
+
+pub(super) fn with_members_file(settings: &Settings, name: &str, number: usize) -> Vec<String> {
+    let mut flags = member::flags(name, number);
+    flags.push(format!("--members-file={}", members_file::PATH));
+    with_common(settings, flags)
+}
+
+fn with_common(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
     flags.extend(wal_dir(settings));
     if settings.backup {
         flags.push(format!("--backup-url=file://{BUCKET_MOUNT}"));

@@ -1,14 +1,17 @@
-//! Each machine's copy of the members file.
+//! Each machine's copy of the members file, and clones that have a file of their own.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use raft_node::disk::Disk;
 
-use super::{Cluster, Machine};
+use super::{Cluster, Machine, flags};
 use crate::{
+    disk::{Disks, Drive},
     history::ListEvent,
+    member::Member,
     network::{second_url, url},
     plan::{Listing, MEMBERS_MAX, ROOT_PASSWORD_FILE, Volume, machines_in},
+    scheduler::Clock,
     system,
 };
 
@@ -27,6 +30,35 @@ impl Cluster {
             (self.journal).tell(format!("n{number} has version {version} of the file"));
         }
     }
+
+    /// Starts a process on each copy of a machine's volume. Returns them with their numbers, which no machine has.
+    pub fn start_clones(&self, volumes: Vec<(usize, Disks)>) -> Vec<(usize, Member)> {
+        // Skips the address that `Listing::Strangers` names.
+        let number_of = |original: usize| MEMBERS_MAX + 1 + original;
+        // A copy in another Kubernetes namespace keeps its names.
+        let prefix = if rand::random() { "n" } else { "staging" };
+        let entry = |it: &(usize, Disks)| format!("{prefix}{}={}\n", it.0, url(number_of(it.0)));
+        let list: String = volumes.iter().map(entry).collect();
+        let start = |(original, disks): (usize, Disks)| {
+            let (name, number) = (format!("{prefix}{original}"), number_of(original));
+            write_file(&disks, PATH, &list);
+            let mut flags = flags::with_members_file(&self.settings, &name, number);
+            flags.push("--initial-cluster-state=existing".into());
+            let host = (Clock::default(), Arc::new(Drive::new(disks)));
+            // A clone may exit, and is not restarted.
+            let (clone, _) = Member::start(number, flags, host, self.network.clone());
+            let mut pages = self.journal.open();
+            pages.members.insert(clone.process, number);
+            pages.outsiders.insert(clone.process);
+            (number, clone)
+        };
+        volumes.into_iter().map(start).collect()
+    }
+}
+
+fn write_file(disks: &Disks, path: &str, text: &str) {
+    let written = disks[Volume::Data as usize].set_content(Path::new(path), text.as_bytes());
+    written.expect("the root directory exists");
 }
 
 impl Machine {
@@ -40,10 +72,7 @@ impl Machine {
             machines_in(set).map(entry).collect()
         };
         let disk = &self.disks[Volume::Data as usize];
-        let write = |path: &str, text: &str| {
-            let written = disk.set_content(Path::new(path), text.as_bytes());
-            written.expect("the root directory exists");
-        };
+        let write = |path: &str, text: &str| write_file(&self.disks, path, text);
         write(ROOT_PASSWORD_FILE, "root\n");
         match listing {
             Listing::Members(set) => write(PATH, &entries(set, url)),

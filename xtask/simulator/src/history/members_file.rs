@@ -93,6 +93,11 @@ impl History {
         changes
     }
 
+    /// The index of the latest membership change.
+    pub fn membership_index(&self) -> u64 {
+        self.changes().last().map_or(0, |it| it.applied.index)
+    }
+
     pub fn membership_at(&self, at: Duration) -> Membership {
         let last = self.changes().into_iter().rfind(|it| it.applied.at <= at);
         last.map(|change| change.after).unwrap_or_default()

@@ -165,7 +165,7 @@ impl Operator {
 }
 
 /// Waits until a member has applied all that is committed now.
-async fn catch_up(client: &mut Client, member: usize) {
+pub(super) async fn catch_up(client: &mut Client, member: usize) {
     let request = MemberListRequest { linearizable: true };
     loop {
         client.member = member;

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::{Operator, RETRY};
 use crate::{
     history::{History, ListEvent, LoggedMember},
-    plan::{Fault, Listing, Strike, machines_in},
+    plan::{Fault, Listing, Strike, machines_in, set_of},
     system,
 };
 
@@ -153,7 +153,7 @@ fn with_a_quorum(history: &History, set: u8) -> u8 {
     if 2 * absent.len() < count {
         return set;
     }
-    absent.iter().fold(set, |set, machine| set | 1 << machine)
+    set | set_of(&absent)
 }
 
 fn has_run(history: &History, machine: usize) -> bool {
@@ -172,7 +172,7 @@ fn intact_voters(history: &History) -> (Vec<LoggedMember>, usize) {
 /// Whether the other voters are a majority that has its data and knows the current membership.
 fn survives_loss(history: &History, number: usize) -> bool {
     let (intact, count) = intact_voters(history);
-    let changed = history.changes().last().map_or(0, |it| it.applied.index);
+    let changed = history.membership_index();
     let is_current = |voter: &&LoggedMember| {
         let last = history
             .applied

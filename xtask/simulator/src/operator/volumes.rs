@@ -1,0 +1,243 @@
+//! Intact volumes in the wrong place: clones, leftovers from an earlier cluster, and outdated copies.
+//!
+//! The operator checks three invariants while these volumes are attached:
+//! 1. A clone at another address sends nothing to the original cluster, and serves no client.
+//! 2. A member of an earlier cluster that has seen the live one serves no client, whichever members restart or fall
+//!    silent afterwards. It does not keep the live members from restarting.
+//! 3. A member that was rolled back across a membership change serves no client until it has caught up with that change.
+//!    If it elects itself as the sole voter, the agreement check fails.
+//!
+//! A member can only recognize a leftover or outdated volume if it reaches a peer when it starts. The operator therefore
+//! attaches those while no other fault is active, and their plans contain no other edits or data losses.
+
+use std::{convert::Infallible, time::Duration};
+
+use kvstore::pb::etcdserverpb::StatusRequest;
+use tokio::time::{sleep, timeout};
+
+use super::{Operator, RETRY, loss::catch_up};
+use crate::{
+    client::{Client, ask_readiness},
+    cluster::Cluster,
+    disk::{Disks, empty_disks},
+    history::{Harm, ListEvent, RECOVERY_MAX},
+    journal::Journal,
+    plan::{Fault, Listing, MEMBERS_MAX, Settings, set_of},
+    system,
+};
+
+/// The time that a member gets to start, survey its peers and record the result.
+const SURVEY_MAX: Duration = Duration::from_secs(4);
+/// The interval between checks of a client port.
+const POLL: Duration = Duration::from_millis(20);
+
+impl Operator {
+    /// Runs copies of some machines for `time`, on the same network but with their own addresses and members file.
+    pub(super) async fn run_clones(&self, harm: &Harm, time: Duration) {
+        let (cluster, mut volumes) = (&self.cluster, Vec::new());
+        for &number in &harm.members {
+            volumes.push((number, self.copy_volume(number).await));
+        }
+        self.tell(harm, &format!(" for {time:?}"));
+        let clones = cluster.start_clones(volumes);
+        let watching = async {
+            loop {
+                sleep(POLL).await;
+                let mut links = cluster.network.traffic().into_keys();
+                if let Some((from, _)) = links.find(|it| it.0 >= MEMBERS_MAX && it.1 < MEMBERS_MAX)
+                {
+                    return self.report(from, "volumes 1: a clone contacts the original cluster");
+                } else if let Some((number, _)) = clones.iter().find(|it| it.1.is_ready()) {
+                    return self.report(*number, "volumes 1: a clone serves clients");
+                }
+            }
+        };
+        let _ = timeout(time, watching).await;
+        for (number, clone) in clones {
+            clone.process.kill();
+            cluster.network.leave(number);
+        }
+    }
+
+    /// See [`Fault::Reattach`].
+    pub(super) async fn reattach(
+        &self,
+        client: &mut Client,
+        size: usize,
+        replaced: usize,
+        time: Duration,
+    ) {
+        let alone = self.turn.write().await;
+        let (volumes, members) = tokio::join!(self.earlier_volumes(size), self.converge());
+        let minority = members.len().saturating_sub(1) / 2;
+        let live = &members[replaced.min(minority).min(size)..];
+        let old: Vec<_> = (0..volumes.len()).filter(|it| !live.contains(it)).collect();
+        if live.is_empty() || old.is_empty() {
+            return;
+        }
+        let attaching = async {
+            for &number in &old {
+                self.replace_volume(number, volumes[number].clone(), true)
+                    .await;
+            }
+            let all = Listing::Members(set_of(live) | set_of(&old));
+            self.edit(all, Duration::ZERO).await;
+        };
+        self.inject(Fault::Kill, &old, attaching).await;
+        let harm = Harm::new(Fault::Reattach { size, replaced }, old.clone());
+        self.tell(&harm, "");
+        let coexisting = async {
+            sleep(SURVEY_MAX).await;
+            drop(alone);
+            sleep(time).await;
+            let _alone = self.turn.write().await;
+            self.inject(Fault::Kill, live, sleep(RETRY)).await;
+            for &number in live {
+                if timeout(RECOVERY_MAX, until_ready(client, number))
+                    .await
+                    .is_err()
+                {
+                    self.report(number, "volumes 2: old volumes lock a live member out");
+                }
+            }
+        };
+        tokio::select! {
+            () = self.record(&harm, coexisting) => {}
+            number = self.first_to_serve(&old) => self.report(number, "volumes 2: an earlier cluster serves clients"),
+        }
+        for number in old {
+            self.replace_volume(number, empty_disks(), false).await;
+        }
+    }
+
+    /// Bootstraps a cluster with the same names and URLs on a separate network, and returns its members' volumes.
+    async fn earlier_volumes(&self, size: usize) -> Vec<Disks> {
+        let members = size.clamp(1, MEMBERS_MAX);
+        let settings = Settings {
+            members,
+            ..self.cluster.settings.clone()
+        };
+        let earlier = Cluster::start(settings, Journal::default());
+        let client = &mut Client::new(earlier.clone(), 0);
+        for number in 0..members {
+            until_ready(client, number).await;
+        }
+        let volumes = (0..members).map(|it| earlier.copy_disks(it)).collect();
+        for number in earlier.numbers() {
+            earlier.remove(number);
+        }
+        volumes
+    }
+
+    /// Copies a member's volume, resizes the cluster, and restarts the member from the copy. For `time`, the others
+    /// cannot connect to it, as if DNS still had its old address.
+    pub(super) async fn roll_back(&self, client: &mut Client, first: usize, time: Duration) {
+        let cluster = &self.cluster;
+        let _alone = self.turn.write().await;
+        let before = self.converge().await;
+        let Some(&number) = before.iter().take(3).cycle().nth(first) else {
+            return;
+        };
+        let copy = self.copy_volume(number).await;
+        let resized = if before.len() == 3 { 0b11111 } else { 0b111 };
+        self.edit(Listing::Members(resized), Duration::ZERO).await;
+        let after = self.converge().await;
+        let changed = cluster.journal.open().history.membership_index();
+        let harm = Harm::new(Fault::Rollback, vec![number]);
+        let restoring = async {
+            // Raft is only safe if no committed entry depends on the acknowledgements that the member forgets.
+            for &other in after.iter().filter(|other| **other != number) {
+                catch_up(client, other).await;
+            }
+            copy
+        };
+        self.take_down(&harm, restoring).await;
+        let recovering = async {
+            let hiding = async {
+                sleep(time.min(SURVEY_MAX)).await;
+                // The member must remember what its peers have reported when they fall silent.
+                if let Some(rest) = time.checked_sub(SURVEY_MAX) {
+                    self.inject(Fault::Cut, &[number], sleep(rest)).await;
+                }
+            };
+            self.inject(Fault::Unreachable, &[number], hiding).await;
+            sleep(RECOVERY_MAX).await;
+        };
+        tokio::select! {
+            () = self.record(&harm, recovering) => {}
+            never = self.watch_outdated(client, number, changed) => match never {},
+        }
+        if cluster.has_refused(number) {
+            cluster.journal.open().count("rejected rollbacks");
+            self.replace_volume(number, empty_disks(), false).await;
+        }
+    }
+
+    /// Reports a member that responds to clients before it has applied the entry at index `changed`.
+    async fn watch_outdated(&self, client: &mut Client, number: usize, changed: u64) -> Infallible {
+        loop {
+            client.member = self.first_to_serve(&[number]).await;
+            let status = client.call(StatusRequest {}).await;
+            if status.is_ok_and(|status| status.raft_applied_index < changed) {
+                self.report(number, "volumes 3: an outdated member serves clients");
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Waits until one of these machines opens its client port.
+    async fn first_to_serve(&self, numbers: &[usize]) -> usize {
+        let serves = |it: &&usize| self.cluster.member(**it).is_some_and(|it| it.is_ready());
+        loop {
+            match numbers.iter().find(serves) {
+                Some(number) => return *number,
+                None => sleep(POLL).await,
+            }
+        }
+    }
+
+    /// Restarts the member, because a simulated disk cannot be copied while it is in use.
+    async fn copy_volume(&self, number: usize) -> Disks {
+        let copying = async { self.cluster.copy_disks(number) };
+        self.inject(Fault::Kill, &[number], copying).await
+    }
+
+    async fn replace_volume(&self, number: usize, disks: Disks, is_stranger: bool) {
+        let cluster = &self.cluster;
+        let swapping = async {
+            let loss = (system::now(), number, ListEvent::LosesData);
+            cluster.journal.open().history.list_events.push(loss);
+            cluster
+                .journal
+                .tell(format!("n{number} gets another volume"));
+            cluster.swap_disks(number, disks, false);
+            cluster.set_stranger(number, is_stranger);
+        };
+        self.inject(Fault::Kill, &[number], swapping).await;
+    }
+
+    async fn inject<T>(
+        &self,
+        fault: Fault,
+        numbers: &[usize],
+        during: impl Future<Output = T>,
+    ) -> T {
+        let harm = Harm::new(fault, numbers.into());
+        self.tell(&harm, "");
+        self.record(&harm, self.cluster.suffer(&harm, during)).await
+    }
+
+    fn report(&self, number: usize, rule: &'static str) {
+        let history = &mut self.cluster.journal.open().history;
+        history
+            .volume_violation
+            .get_or_insert((system::now(), number, rule));
+    }
+}
+
+async fn until_ready(client: &mut Client, number: usize) {
+    client.member = number;
+    while ask_readiness(client).await != Ok(true) {
+        sleep(RETRY).await;
+    }
+}
