@@ -26,9 +26,12 @@
 //! | `mistake-founds-without-all` | two empty founders are enough | last copy |
 //! | `mistake-trusts-caller` | any caller names the cluster | identity |
 //! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
-//! | `list-bootstraps-without-all` | with `--members-file`, as the next two: a silent member does not prevent a bootstrap | members file 1 |
+//! | `list-bootstraps-without-all` | with `--members-file`, as the next five: a silent member does not prevent a bootstrap | members file 1 |
 //! | `list-ignores-other-copies` | the leader follows its own copy of the file alone | members file 2 |
 //! | `list-removes-silent-voter` | a silent voter counts as having lost its data | members file 4 |
+//! | `list-starts-clone` | a member starts Raft on data that has other peer URLs | volumes 1 |
+//! | `list-forgets-conflict` | silence clears a conflict with another cluster | volumes 2 |
+//! | `list-serves-outdated` | a starting member ignores a peer's newer membership | volumes 3 |
 //! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader appends a forwarded proposal twice | KV |
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
