@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::{
     channel::Receiver,
     disk::{Disks, Drive, Health, create_bucket, empty_disks},
-    history::{Harm, Sign},
+    history::{Harm, ListEvent, Sign},
     journal::Journal,
     member::{Exit, Member, Setup},
     network::{Link, Network, second_url, url},
@@ -458,6 +458,9 @@ impl Cluster {
         let text = format!("n{number} {exit}");
         if self.settings.mistakes && matches!(exit, Exit::Removed) {
             self.journal.open().sign(number, Sign::EndsAsRemoved);
+        } else if exits::found_no_copy(&exit) {
+            let event = (system::now(), number, ListEvent::FindsNoCopy);
+            self.journal.open().history.list_events.push(event);
         }
         let judge = |machine: &mut Machine| match self.settings.mistakes {
             true => None,

@@ -72,6 +72,17 @@ impl<'h> Window<'h> {
         faults.all(|(time, _)| time.end + WINDOW < self.from || time.start > self.to)
     }
 
+    /// Whether every list that a machine held names a member that had its data throughout the window.
+    fn lists_intact_member(&self, machine: usize) -> bool {
+        let history = self.history;
+        let mut intact = history.membership_at(self.to);
+        intact.retain(|_, it| {
+            history.has_published(it, self.from) && !history.has_lost_data(it, self.to)
+        });
+        let mut lists = self.lists(machine).into_iter();
+        lists.all(|(_, set)| intact.values().any(|it| set >> it.machine & 1 == 1))
+    }
+
     /// Whether a machine has applied entries since it last lost its data.
     fn has_data(&self, machine: usize) -> bool {
         let losses = self.history.times_of(machine, ListEvent::LosesData);
@@ -240,6 +251,11 @@ pub fn data(history: &History) -> Checked {
             }
             ListEvent::SetsAside if history.membership_at(at).values().any(has_run) => {
                 return fails("members file 6: a current member's files are set aside");
+            }
+            ListEvent::FindsNoCopy if Window::before(history, at).lists_intact_member(number) => {
+                return fails(
+                    "members file: a member gives up although a listed member has the data",
+                );
             }
             _ => {}
         }

@@ -3,6 +3,11 @@
 use super::{Loss, Machine};
 use crate::{disk::Drive, ledger::FILE_ERROR, member::Exit};
 
+/// Whether a member with a members file has exited because its data is corrupt and no listed member has a copy.
+pub(super) fn found_no_copy(exit: &Exit) -> bool {
+    matches!(exit, Exit::CannotStart(why) if why.contains("no other listed member can supply a copy"))
+}
+
 impl Machine {
     /// The rule that the end of its member breaks.
     pub(super) fn judge(&mut self, exit: &Exit, drive: &Drive) -> Option<&'static str> {
@@ -23,6 +28,8 @@ impl Machine {
     fn excuses(&self, exit: &Exit, drive: &Drive) -> bool {
         match exit {
             Exit::Stopped => true,
+            // The claim is checked against the history after the run.
+            _ if found_no_copy(exit) => true,
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,
             // A member that heals cannot tell who has removed it.

@@ -23,6 +23,8 @@ pub enum ListEvent {
     /// It decides to change the member with this ID.
     Decides(u64),
     SetsAside,
+    /// It exits because its data is corrupt and no other listed member has any.
+    FindsNoCopy,
 }
 
 impl ListEvent {
