@@ -42,8 +42,12 @@ impl Events {
     /// Returns the events in `range` without copying them. Returns `None` unless they make up most of a long list,
     /// because they keep all of it alive.
     pub(super) fn share(&self, range: Range<usize>) -> Option<Events> {
+        let weight = |events: &[Event]| events.iter().map(Event::weight).sum::<usize>();
         match self {
-            Events::Shared(all, own) if range.len() > all.len() / 2 => {
+            Events::Shared(all, own)
+                if range.len() > all.len() / 2
+                    && weight(&self[range.clone()]) > weight(all) / 2 =>
+            {
                 let range = own.start + range.start..own.start + range.end;
                 Some(Events::Shared(all.clone(), range))
             }
