@@ -149,8 +149,13 @@ pub(crate) async fn launch(
     } = boot::boot_with(&config, &plan, &options, &peers).await?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
-    lost_data::check(&config, id)
-        .map_err(|lost| BootError::Log(DurableLogError::Lost(lost.to_string())))?;
+    let check_marker = || {
+        lost_data::check(&config, id)
+            .map_err(|lost| BootError::Log(DurableLogError::Lost(lost.to_string())))
+    };
+    if !config.force_new_cluster {
+        check_marker()?;
+    }
     let founded_alone = lost_data::has_founded_alone(&log);
 
     let ended = Arc::new(watch::Sender::new(None));
@@ -164,6 +169,10 @@ pub(crate) async fn launch(
         .map_err(LaunchError::Lifecycle)?
     {
         return Err(LaunchError::Unconfirmed(data));
+    }
+    // A forced start removes the marker, so it must have passed the other checks first.
+    if config.force_new_cluster {
+        check_marker()?;
     }
     let (log, store) = open_store(&config, &recorder, &ended, log, stored, restarted).await?;
     let (reader, watch_hub) = (store.reader(), store.watch_hub());

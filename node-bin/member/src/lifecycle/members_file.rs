@@ -36,8 +36,8 @@ use raft_node::wal::Metadata;
 use tokio::time::sleep;
 
 pub use self::forced_start::check_forced_start;
-pub(super) use self::observer::Observer;
 use self::reconcile::Reconciler;
+pub(super) use self::{forced_start::accept_forced_data, observer::Observer};
 use super::{
     context::{Context, RETRY},
     data::Data,

@@ -14,9 +14,8 @@ use super::{
     context::{Context, RETRY},
     data::Data,
     data_dir::DataDir,
-    decision::members_file::{classify, describe_other_urls},
     error::HealError,
-    members_file::{Interruption, MembersFile},
+    members_file::{Interruption, MembersFile, accept_forced_data},
     restore::RestoreSnapshot,
     self_healing::SelfHealing,
     startup,
@@ -169,14 +168,8 @@ impl Mode {
     ) -> Result<Option<Data>, HealError> {
         match self {
             Mode::MembersFile(mode) => mode.check_stored(plan, stored).await,
-            // A forced start keeps the IDs, and has no peer that could confirm a move.
             Mode::Static if config.force_new_cluster && config.has_members_file() => {
-                match classify(config, &stored) {
-                    Some(Data::OtherUrls(ids, urls)) => Err(HealError::OtherUrls(
-                        describe_other_urls(config, ids, &urls),
-                    )),
-                    _ => Ok(None),
-                }
+                accept_forced_data(config, &stored).await.map(|()| None)
             }
             Mode::Static | Mode::SelfHealing(_) => Ok(None),
         }

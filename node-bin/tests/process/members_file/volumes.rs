@@ -138,16 +138,18 @@ fn a_member_starts_at_a_new_url_once_a_peer_confirms_the_update() {
 
 #[test]
 fn a_volume_from_before_a_scale_up_does_not_serve_alone() {
-    let machines = Machines::listing(&[0]);
+    let mut machines = Machines::listing(&[0]);
     machines.start([0])[0].terminate();
     copy(&machines.path("n0"), &machines.path("old"));
     machines.list(&[0, 1]);
     drop(machines.start([0, 1]));
     machines.replace_volume("n0", "old");
-    let n1 = machines.spawn(1);
-    waits_for(&n1, "catch up with a leader");
+    machines.flags[0] = "--unsafe-upkeep-speed=1".into();
+    let mut n0 = machines.spawn(0);
+    waits_for(&n0, "in case this member's data is outdated");
     // n1 needs the vote of n0, which must not elect itself.
-    let [n0] = machines.start([0]);
+    let [n1] = machines.start([1]);
+    n0.until(SERVING);
     converges(&n0, "n0 n1");
     puts(&n0, "key");
     has(&n1, "key");

@@ -41,8 +41,10 @@ impl Applicant {
         }
     }
 
-    pub(in crate::lifecycle) fn has_heard_any(&self) -> bool {
-        !self.known.0.is_empty()
+    pub(in crate::lifecycle) fn has_heard_all(&self, list: &MemberList, own_name: &str) -> bool {
+        list.0
+            .iter()
+            .all(|it| it.name == own_name || !self.known.at(&it.urls).is_silent())
     }
 
     /// Takes in one round of responses.

@@ -21,9 +21,10 @@ use crate::{
     server::RunningMember,
 };
 
-/// How long a sole voter waits for a response from any other listed member. They have either not been added yet, or its
-/// data is from before they were, and only they can tell. The wait is bounded because they may never start.
-const SOLE_VOTER_GRACE: Duration = Duration::from_secs(15);
+/// How long a sole voter waits for a response from the other listed members. They have either not been added yet, or its
+/// data is from before they were, and only they can tell. The wait is bounded because they may never start, but
+/// outlasts 30 s of stale DNS records.
+const SOLE_VOTER_GRACE: Duration = Duration::from_secs(35);
 
 pub(super) fn has_published(member: &RunningMember) -> bool {
     (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
@@ -108,8 +109,8 @@ async fn check_until_admitted(
         };
         let outdated = outdated.or_else(|| {
             let is_sole = has_published(member) && member.voters().len() == 1;
-            (is_sole && list.0.len() > 1 && !applicant.has_heard_any() && Instant::now() < grace_ends)
-                .then(|| "waiting briefly for the other listed members, in case this member's data is outdated".into())
+            (is_sole && !applicant.has_heard_all(&list, &member.config.name) && Instant::now() < grace_ends)
+                .then(|| "waiting up to 35 s for the other listed members, in case this member's data is outdated".into())
         });
         gate.set_may_campaign_alone(outdated.is_none());
         let mut objection = conflict.or(outdated);

@@ -12,11 +12,14 @@ use transport_http::{client::Client, net::Connector};
 use crate::{
     lifecycle::{
         context::RETRY,
+        data::Data,
         data_dir::DataDir,
+        decision::members_file::{classify, describe_other_urls},
         error::HealError,
         list::ListFile,
         listener::{LISTEN, PassiveListener},
         report::{Report, Response, State, Survey},
+        stored::StoredMember,
     },
     peer_port::PeerSecurity,
     peers::peer_client::PeerClient,
@@ -60,10 +63,7 @@ pub async fn check_forced_start(
             conflict = conflict.or(survey.0.into_iter().find(|(_, it)| conflicts(it)));
             sleep(RETRY).await;
         }
-        if let Some((url, _)) = conflict {
-            return Err(HealError::OthersRunning(url));
-        }
-        DataDir::of(config).run(clear_conflicts).await
+        conflict.map_or(Ok(()), |(url, _)| Err(HealError::OthersRunning(url)))
     };
     tokio::select! {
         checked = surveying => checked,
@@ -71,15 +71,21 @@ pub async fn check_forced_start(
     }
 }
 
-/// Forgets any other cluster that this member has seen, because the operator has chosen this member's data.
-fn clear_conflicts(dir: &DataDir) -> Result<(), HealError> {
-    match dir.owner() {
-        Ok(Some(ids)) if !dir.conflicts(ids.node_id).is_ok_and(|it| it.is_empty()) => {
-            dir.save_conflicts(ids.node_id, &Default::default())
-        }
-        // Startup reports an unreadable WAL.
-        _ => Ok(()),
+/// Refuses data with other peer URLs, because a forced start keeps the IDs and has no peer that could confirm a move.
+/// Otherwise, forgets any other cluster that the member has seen, because the operator has chosen this data.
+pub(in crate::lifecycle) async fn accept_forced_data(
+    config: &Config,
+    stored: &StoredMember,
+) -> Result<(), HealError> {
+    if let Some(Data::OtherUrls(ids, urls)) = classify(config, stored) {
+        return Err(HealError::OtherUrls(describe_other_urls(
+            config, ids, &urls,
+        )));
     }
+    let id = stored.ids.node_id;
+    DataDir::of(config)
+        .run(move |dir| dir.save_conflicts(id, &Default::default()))
+        .await
 }
 
 fn conflicts(response: &Response) -> bool {
