@@ -271,9 +271,9 @@ pub(crate) enum EntryError {
     Nested(prost::DecodeError, Box<EntryError>),
     #[error("the request nests more than {0} levels of transactions")]
     TooDeep(usize),
-    #[error("its transaction is malformed")]
+    #[error("the entry's transaction is malformed")]
     MalformedTxn,
-    #[error("its v2 request is malformed")]
+    #[error("the entry's v2 request is malformed")]
     MalformedV2,
     #[error("the request has neither an ID nor a header")]
     NoId,
@@ -330,13 +330,13 @@ pub enum OpenError {
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// No entry has been committed to the backend yet.
-    #[error("the database has not applied any Raft entry yet")]
+    #[error("the backend holds no entry yet")]
     Empty,
     /// The backend could not be read.
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// A row is malformed.
-    #[error("the database has a corrupt record: {0}")]
+    #[error("the backend holds a damaged row: {0}")]
     Damaged(String),
 }
 

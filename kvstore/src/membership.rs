@@ -301,8 +301,12 @@ impl Membership {
         if self.is_removed(id) {
             return Err(MembershipError::IdRemoved);
         }
-        let kind = ConfChangeType::try_from(change.change_type)
-            .map_err(|_| malformed(format!("its kind is {}", change.change_type)))?;
+        let kind = ConfChangeType::try_from(change.change_type).map_err(|_| {
+            malformed(format!(
+                "the configuration change has the unexpected type {}",
+                change.change_type
+            ))
+        })?;
         if kind == ConfChangeType::RemoveNode {
             let votes = !self.existing(id)?.is_learner;
             let mut others = self.members.values().filter(|member| member.id != id);
@@ -340,7 +344,7 @@ impl Membership {
         };
         if member.id != id {
             return Err(malformed(format!(
-                "its node is {id}, but its context describes member {}",
+                "the configuration change is for member {id}, but its context describes member {}",
                 member.id
             )));
         }

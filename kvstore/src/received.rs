@@ -73,7 +73,7 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
         tracing::warn!(
             stored = stored.summary(),
             sent = sent.summary(),
-            "the raft configurations of a received database and its snapshot differ"
+            "the database received from the leader and its Raft snapshot list different members"
         );
     }
     let mut corrected = Membership::merge(database.clone(), document);

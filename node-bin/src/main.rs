@@ -132,7 +132,11 @@ async fn run(config: Config) -> ExitCode {
 
 /// Returns the reason for a failure and a hint, such that the two do not give competing advice.
 fn explain(failure: &Failure) -> (String, Option<&'static str>) {
-    let reason = failure.to_string();
+    // Two layers each say that the file is damaged. Their wording is fixed, because gRPC statuses include it.
+    let reason = failure.to_string().replace(
+        "the file is damaged: the database file",
+        "the database file",
+    );
     let boot_error = match failure {
         Failure::Start(EmbedError::Start(StartError::Boot(error))) => Some(error),
         _ => None,

@@ -102,7 +102,10 @@ pub(crate) struct Initial {
 pub(crate) fn check(contents: &Contents, (index, term): (u64, u64)) -> Result<(), StartError> {
     let mut last = base(contents);
     if contents.snapshot.as_ref().is_some_and(|s| !is_usable(s)) {
-        let text = format!("the snapshot at index {} has no configuration", last.0);
+        let text = format!(
+            "the snapshot at index {} has no membership configuration",
+            last.0
+        );
         return Err(StartError::Damaged(text));
     }
     let mut logged = (last.0 == index).then_some(last.1);
@@ -155,8 +158,9 @@ pub(crate) fn recover<S: StateMachine>(
         installed.map_err(|error| StartError::of_snapshot(error, machine.install_damage()))?;
         let reached = machine.applied().0;
         if reached < base.0 {
-            let text =
-                format!("the state machine only reached index {reached} after installing it");
+            let text = format!(
+                "the state machine only reached index {reached} after installing the snapshot"
+            );
             let action = format!("the snapshot at index {}", base.0);
             return Err(SnapshotError::new(action, text).into());
         }

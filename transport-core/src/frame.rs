@@ -38,7 +38,7 @@ pub enum FrameError {
         limit: u64,
     },
     /// A `msgappv2` frame has an unknown type.
-    #[error("unknown frame type {0}")]
+    #[error("the peer sent an unknown frame type {0}")]
     UnknownTag(u8),
     /// The frame's content is malformed.
     #[error(transparent)]
@@ -59,10 +59,13 @@ pub enum EncodeError {
     #[error("message of {0} bytes exceeds the frame limit")]
     TooLong(usize),
     /// The message has more than [`ENTRIES_MAX`] entries.
-    #[error("a message has too many entries ({0})")]
+    #[error("a Raft message has too many entries ({0})")]
     TooManyEntries(usize),
     /// The message is neither an append nor a link heartbeat, the only types that the `msgappv2` framing carries.
-    #[error("message type {0} does not belong on the append stream")]
+    #[error(
+        "Raft message type {0} cannot be sent on a msgappv2 stream, which carries only log replication (MsgApp) \
+     messages"
+    )]
     NotAppend(i32),
 }
 

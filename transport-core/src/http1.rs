@@ -24,7 +24,7 @@ pub enum HttpError {
     #[error("malformed HTTP response: {0}")]
     Head(httparse::Error),
     /// The head is longer than [`HEAD_BYTES_MAX`].
-    #[error("HTTP response head of more than {HEAD_BYTES_MAX} bytes")]
+    #[error("the HTTP response headers have more than {HEAD_BYTES_MAX} bytes")]
     HeadTooLong,
     /// The status code is invalid.
     #[error("malformed HTTP status {0}")]
@@ -36,7 +36,9 @@ pub enum HttpError {
     #[error("malformed chunked encoding")]
     Chunk,
     /// Chunk extensions and trailers exceed [`HEAD_BYTES_MAX`].
-    #[error("chunk lines of more than {HEAD_BYTES_MAX} bytes")]
+    #[error(
+        "the chunk headers or trailers of the HTTP response have more than {HEAD_BYTES_MAX} bytes"
+    )]
     ChunkLines,
     /// The connection closed before the end of the body.
     #[error("unexpected EOF")]

@@ -66,7 +66,7 @@ enum ProbeError {
     Json(#[from] serde_json::Error),
     #[error("invalid time in the probe response: {0}")]
     Time(#[from] jiff::Error),
-    #[error("the peer says it is not healthy")]
+    #[error("the peer reports that it is not healthy")]
     NotOk,
 }
 

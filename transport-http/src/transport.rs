@@ -298,7 +298,7 @@ impl<R: Raft> Transport<R> {
                         "remote-peer-id" = %id,
                         error = %error,
                         "held-back" = held_back,
-                        "ignored the peer URLs of a request"
+                        "ignored the peer URLs that another member announced in its request"
                     );
                 }
             }

@@ -32,7 +32,7 @@ pub enum Obstacle {
     )]
     OldRevision,
     /// A compaction is still running.
-    #[error("defragmentation will start when the running compaction has finished")]
+    #[error("the last compaction still deletes rows; the defragmentation begins after it")]
     Compaction,
 }
 

@@ -139,7 +139,8 @@ impl Archive {
         let bytes = bytes.ok_or_else(|| {
             BackupError::damaged(
                 history.id,
-                "its `info` object is missing, so it cannot be replayed; you can still open its full bases with `age` and `gunzip`",
+                "its `info` object is missing, so it cannot be replayed; you can still open its full snapshots with \
+                 `age` and `gunzip`",
             )
         })?;
         let mut downloads = self.downloads([(name, bytes)]);

@@ -176,7 +176,10 @@ pub fn unseal(
             BackupError::NoIdentity(name.to_string())
         }
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity(name.to_string()),
-        _ => BackupError::damaged(name, "it does not start with a valid gzip or age header"),
+        _ => BackupError::damaged(
+            name,
+            "the object does not start with a valid gzip or age header",
+        ),
     };
     // The limit prevents an unterminated header from exhausting memory.
     let mut limited = object.take(KEY_FILE_BYTES_MAX);
@@ -203,7 +206,7 @@ fn decompress(
     if own != Some(name.to_string().as_bytes()) {
         return Err(BackupError::damaged(
             name,
-            "it was renamed after it was uploaded",
+            "the object was renamed after it was uploaded",
         ));
     }
     while bytes > 0 {
@@ -215,7 +218,7 @@ fn decompress(
         [] => Ok(()),
         _ => Err(BackupError::damaged(
             name,
-            "it has unexpected trailing data",
+            "the object has unexpected trailing data",
         )),
     }
 }

@@ -58,22 +58,24 @@ pub enum BackupError {
     WrongIdentity(String),
     #[error("{object} is damaged: {reason}")]
     Damaged { object: String, reason: String },
-    #[error("this history was written by node-bin {0}; read it with that version or a newer one")]
+    #[error(
+        "this backup history was written by node-bin {0}; read it with that version or a newer one"
+    )]
     Newer(String),
     #[error("the backup has no history {0}; run `etcdutl backup list` to see its histories")]
     NoHistory(String),
     #[error("no backup found at {0}; check the URL")]
     Empty(String),
     #[error(
-        "history {0} has no base snapshot to restore from; choose another history from `etcdutl backup list`"
+        "backup history {0} has no base snapshot to restore from; choose another history from `etcdutl backup list`"
     )]
     NoBase(String),
     #[error(
-        "history {0} starts after the requested time; find the change that you want to undo with `etcdutl backup log`, \
-         and export its history with --before INDEX"
+        "backup history {0} starts after the requested time; find the change that you want to undo with `etcdutl \
+         backup log`, and export its history with --before INDEX"
     )]
     TooEarly(String),
-    #[error("history {history} ends before the requested time; use history {later}")]
+    #[error("backup history {history} ends before the requested time; use history {later}")]
     TooLate { history: String, later: String },
     #[error(
         "the requested state is older than the first base snapshot of history {history}, and cannot be rebuilt from an \
@@ -91,9 +93,11 @@ pub enum BackupError {
         first: String,
         last: String,
     },
-    #[error("the log segment that contains entry {0} is missing")]
+    #[error("the backup object that contains Raft entry {0} is missing")]
     Gap(u64),
-    #[error("the replay of entry {index} differs from the original: {difference}")]
+    #[error(
+        "replaying Raft entry {index} from the backup gives a different result than it did in the cluster: {difference}"
+    )]
     Diverged { index: u64, difference: String },
     #[error(
         "the snapshot {base} does not match the log entries before it (difference: {part}), so the member's data may be \

@@ -89,9 +89,12 @@ pub fn records(
         let damaged = |reason| BackupError::damaged(Name::Segment(history, name), reason);
         let record = Record::decode_length_delimited(&mut content);
         let record = record.ok().filter(|record| record.entry.index == index);
-        let record = record.ok_or_else(|| damaged(format!("entry {index} is missing from it")))?;
+        let record = record
+            .ok_or_else(|| damaged(format!("entry {index} is missing from this backup object")))?;
         if index == name.last && (record.revision != name.revision || !content.is_empty()) {
-            return Err(damaged("its last entry does not match its name".into()));
+            return Err(damaged(
+                "the object's last Raft entry does not match its name".into(),
+            ));
         }
         Ok(record)
     })

@@ -420,7 +420,7 @@ impl Client {
         waiting.since = None;
         let outcome = outcome.unwrap_or_else(|_| {
             members.abandon(&connection);
-            Err(Error::Broken(format!("no response within {limit:?}")))
+            Err(Error::Broken(format!("no answer within {limit:?}")))
         });
         outcome.inspect_err(|error| self.blame(&connection, error))
     }

@@ -88,7 +88,7 @@ impl Connection {
     ) -> Result<Connection> {
         let limit = config.dial_timeout;
         let dialled = timeout(limit, Connection::greet(connector, url, config)).await;
-        let dialled = dialled.unwrap_or_else(|_| Err(format!("no response within {limit:?}")));
+        let dialled = dialled.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
         dialled.map_err(|reason| Error::Connect {
             endpoint: url.as_str().into(),
             reason,
@@ -119,10 +119,10 @@ impl Connection {
             .enable_push(false)
             .handshake(io);
         let (requests, mut frames) = handshake.await.map_err(|error| error.to_string())?;
-        let mut pings = frames.ping_pong().ok_or("cannot send HTTP/2 pings")?;
+        let mut pings = frames.ping_pong().ok_or("no pings")?;
         let mut closed = Box::pin(async {
             let Err(error) = frames.await else {
-                return ("closed by the server".to_owned(), false);
+                return ("closed by the member".to_owned(), false);
             };
             // A GOAWAY or a TLS alert shows that the port and the scheme are right.
             let is_alert = error
@@ -145,7 +145,7 @@ impl Connection {
             let reason = tokio::select! {
                 (reason, _) = &mut closed => reason,
                 () = silence(pings, &of_driver, times) => {
-                    format!("no response to a keepalive ping within {:?}", times.1)
+                    format!("no answer to a ping within {:?}", times.1)
                 }
             };
             of_driver.ended.get_or_init(|| reason);

@@ -330,9 +330,7 @@ impl OpenWatch {
             let created: WatchResponse = match first.unwrap_or(Err(Error::Timeout(None))) {
                 Ok(Some(created)) => created,
                 Ok(None) => {
-                    return Err(Error::Broken(
-                        "the server closed the watch stream before creating the watch".into(),
-                    ));
+                    return Err(Error::Broken("the watch has ended at once".into()));
                 }
                 Err(error) => {
                     client.blame(&call.responses.slot.connection, &error);
@@ -367,8 +365,8 @@ impl OpenWatch {
                     return Err(Error::Broken("the member is cut off from its cluster".into()));
                 }
             };
-            let mut response = response
-                .ok_or_else(|| Error::Broken("the server closed the watch stream".into()))?;
+            let mut response =
+                response.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
             if let Some(mut earlier) = self.fragments.take() {
                 earlier.events.append(&mut response.events);
                 response.events = earlier.events;

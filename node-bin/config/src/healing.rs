@@ -86,8 +86,8 @@ pub(super) fn read(
     let cluster_id = cluster_id(text);
     if cluster_id.is_none() && !text.is_empty() {
         return invalid(format!(
-            "--self-heal-cluster-id {text:?} is no id; give cluster-id of the log, or cluster_id of \
-             `etcdctl endpoint status -w json`"
+            "--self-heal-cluster-id {text:?} is not a cluster ID; use cluster-id from a member's log, or cluster_id \
+             from `etcdctl endpoint status -w json`"
         ));
     }
     let (own, is_generated) = (own.settings.clone(), own.auto);

@@ -107,7 +107,10 @@ async fn respond(
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
-        return Ok(error(StatusCode::BAD_REQUEST, "the body cannot be read"));
+        return Ok(error(
+            StatusCode::BAD_REQUEST,
+            "the request body cannot be read",
+        ));
     };
     let body = body.to_bytes();
     let (status, text) = failpoints.answer(

@@ -113,7 +113,9 @@ pub(crate) enum LaunchError {
     #[error("{BACKUP_FAILS}: {0}")]
     Backup(#[source] BackupError),
     /// The files are intact, but the listed members must be asked before Raft starts on them.
-    #[error("the listed members have not confirmed this data directory")]
+    #[error(
+        "the members in --members-file have not confirmed that this data directory belongs to their cluster"
+    )]
     Unconfirmed(Data),
     /// The mode rejects the data, or cannot read its own files.
     #[error(transparent)]

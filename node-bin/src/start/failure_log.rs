@@ -2,11 +2,14 @@
 //!
 //! etcd: server/etcdmain/etcd.go, embed/etcd.go and etcdserver/bootstrap.go.
 
-use std::{fs, io, path::Path};
+use std::{fmt::Display, fs, io, path::Path};
 
 use node_config::{Audience, Config, cluster::ClusterError, discovery::Discovery, srv::SrvError};
 use node_member::bootstrap::boot::BootError;
-use raft_node::{DurableLogError, wal::WalError};
+use raft_node::{
+    DurableLogError,
+    wal::{WAY_OUT, WalError},
+};
 use transport_http::tls::TlsError;
 
 use super::StartError;
@@ -97,6 +100,8 @@ fn boot(config: &Config, cause: &BootError, error: &StartError) {
 }
 
 fn wal(cause: &WalError, error: &StartError) {
+    // The library's generic advice is destructive. The last line of the log gives a safe next step instead.
+    let error = &error.to_string().replace(&format!("; {WAY_OUT}"), "");
     match cause {
         // etcd finds these while it scans the whole WAL for snapshot records, before it opens the WAL.
         WalError::Corrupt { .. } | WalError::SegmentMissing { .. } | WalError::Io { .. } => {
@@ -112,13 +117,13 @@ fn wal(cause: &WalError, error: &StartError) {
     }
 }
 
-fn bootstrap_failed(error: &StartError) {
+fn bootstrap_failed(error: &impl Display) {
     tracing::error!(%error, "bootstrap failed");
     discovery_failed(error);
 }
 
 /// Logs "discovery failed". Despite the wording, this is etcd's last log line after most failed starts, whether or not
 /// discovery is configured.
-fn discovery_failed(error: &StartError) {
+fn discovery_failed(error: &impl Display) {
     tracing::error!(fatal = true, %error, "discovery failed");
 }

@@ -276,7 +276,10 @@ fn the_commands_take_all_histories_and_a_time_and_print_json() {
     let base = fs::read_dir(bases).unwrap().next().unwrap().unwrap();
     fs::write(base.path(), "damaged").unwrap();
     let error = backup.run("backup verify", "").unwrap_err();
-    assert!(error.ends_with("1 of the histories failed\n"), "{error}");
+    assert!(
+        error.ends_with("1 of the backup histories failed\n"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -300,7 +303,10 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
 
     let histories = backup.histories();
     let error = backup.run("backup verify", "").unwrap_err();
-    assert!(error.ends_with("1 of the histories failed\n"), "{error}");
+    assert!(
+        error.ends_with("1 of the backup histories failed\n"),
+        "{error}"
+    );
     for (verb, words) in [
         ("backup verify", &histories[1][..]),
         ("backup prune", "--keep 0 --yes"),

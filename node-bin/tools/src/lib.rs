@@ -91,7 +91,7 @@ enum ToolError {
     #[error("specify exactly one of --before INDEX, --revision REVISION, --at TIME or --end")]
     NoState,
     /// This many histories in a backup had errors. The errors have already been printed.
-    #[error("{0} of the histories failed")]
+    #[error("{0} of the backup histories failed")]
     Histories(usize),
     /// No history of a backup can be exported.
     #[error(

@@ -61,7 +61,10 @@ pub(crate) enum RestoreError {
     #[error("{0}")]
     Unusable(String),
     /// The snapshot file is a complete database, but has no checksum.
-    #[error("{0}; if the file was copied from a data directory, add --skip-hash-check")]
+    #[error(
+        "{0}; the file may be truncated, so copy it again from its source. If it was copied from a data \
+     directory, add --skip-hash-check"
+    )]
     Unsigned(OfflineError),
     /// The snapshot file is invalid, or the database cannot be written.
     #[error(transparent)]

@@ -73,9 +73,9 @@ impl Save {
             }
         });
         // The writer exits when the channel closes. If it panicked, the panic hook has already printed the reason.
-        let written = writer
-            .join()
-            .map_err(|_| ToolError::Start("writing the file panicked".into()))?;
+        let written = writer.join().map_err(|_| {
+            ToolError::Start("the thread that writes the snapshot file panicked".into())
+        })?;
         // A failed write also aborts the download, so report the write error first.
         let (version, bytes) = match (received, written) {
             (Ok(version), written) => (version, written?),

@@ -104,7 +104,9 @@ pub(crate) fn decode_all<T: Codec>(mut bytes: &[u8]) -> io::Result<T> {
     let value = T::decode(&mut bytes)?;
     match bytes.len() {
         0 => Ok(value),
-        left => Err(invalid(format!("`decode` has left {left} bytes unread"))),
+        left => Err(invalid(format!(
+            "the application's `Codec::decode` left {left} bytes unread"
+        ))),
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn command<C: Codec>(
     let bytes = data.len() - head;
     if bytes > COMMAND_BYTES_MAX {
         return Err(invalid(format!(
-            "its size of {bytes} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
+            "the command's size of {bytes} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
         )));
     }
     #[cfg_attr(not(feature = "serde"), expect(unused_variables))]

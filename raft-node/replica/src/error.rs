@@ -143,7 +143,9 @@ pub enum ErrorKind {
     )]
     TokenExpired,
     /// The command with this token was applied exactly once, but its output was not retained or cannot be decoded.
-    #[error("the command with this token was applied, but its output is no longer available")]
+    #[error(
+        "the command with this idempotency token was applied, but its output is no longer available"
+    )]
     OutputLost,
     /// The membership change is invalid or unsafe.
     #[error(transparent)]

@@ -126,7 +126,8 @@ pub(crate) async fn start<S: Application>(
         .keys()
         .filter(|id| members.member(**id).is_none())
     {
-        tracing::warn!(local_member_id = %running.shared.id, member_id = %id, "`addresses` contains an ID that is not a known member");
+        tracing::warn!(local_member_id = %running.shared.id, member_id = %id, "the `addresses` setting overrides the \
+         URL of a member ID that is not in the cluster; check the ID");
     }
     Ok(running)
 }

@@ -34,7 +34,9 @@ impl<S: Application> Raft for Inbound<S> {
             .exists(&snapshots.path(snapshot.index()))
         {
             Ok(true) => Ok(()),
-            _ => Err(ProcessError::Dropped("the snapshot has no file".into())),
+            _ => Err(ProcessError::Dropped(
+                "the snapshot message arrived without a snapshot file".into(),
+            )),
         };
         let node = NodeAdapter(&self.shared.node);
         node.process(message, &self.snapshots, check).await

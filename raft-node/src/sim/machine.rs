@@ -163,7 +163,7 @@ impl StateMachine for Machine {
             fitting_body(&metadata)
         } else {
             let body = self.disk.received.take(metadata.index);
-            body.ok_or_else(|| SnapshotError::new("installing", "its body was deleted"))?
+            body.ok_or_else(|| SnapshotError::new("installing", "the snapshot's data was deleted"))?
         };
         assert!(body.applied.0 > self.state.applied.0, "never back");
         assert_eq!(body.applied, (metadata.index, metadata.term));

@@ -218,7 +218,7 @@ impl Wal {
         if snapshot.index > 0 && snapshot.conf_state.is_none() {
             // etcd's tools reject a snapshot record that has no `conf_state`.
             return Err(WalError::Refused(format!(
-                "the snapshot at index {} has no configuration",
+                "the snapshot at index {} has no membership configuration",
                 snapshot.index
             )));
         }

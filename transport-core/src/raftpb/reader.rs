@@ -19,7 +19,7 @@ pub enum DecodeError {
     #[error("integer overflow")]
     VarintOverflow,
     /// The field number is not valid in protobuf.
-    #[error("illegal field number {0}")]
+    #[error("illegal field number {0} in a protobuf message")]
     FieldNumber(u64),
     /// A known field has the wrong wire type, or a field is a group.
     #[error("wrong wire type {wire_type} for field {number}")]
@@ -42,7 +42,7 @@ pub enum DecodeError {
     #[error("too many members in a configuration")]
     TooManyMembers,
     /// A [wrapped](super::Message::is_wrapped) message and its wrapper disagree on the type, sender, recipient or term.
-    #[error("a wrapped message does not match its content")]
+    #[error("malformed Raft message: its header does not match the raft-rs message embedded in it")]
     WrappedMismatch,
 }
 

@@ -136,7 +136,7 @@ impl Dns {
                 continue;
             };
             let error = match records(parsed).await {
-                Ok(found) if found.is_empty() => not_found("there are no such records"),
+                Ok(found) if found.is_empty() => not_found("DNS has no such records"),
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };

@@ -137,7 +137,7 @@ async fn errors_are_sorted_by_their_cause() {
         ("", "unexpected EOF"),
         ("HTTP/1.1 200 OK\r\n", "unexpected EOF"),
         ("SSH-2.0\r\n\r\n", "malformed HTTP response"),
-        (&long, "head of more than"),
+        (&long, "headers have more than"),
         (&format!("{chunked}5\r\nab"), "unexpected EOF"),
         (&format!("{chunked}no size\r\n"), "malformed HTTP response"),
     ] {

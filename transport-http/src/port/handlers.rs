@@ -216,9 +216,9 @@ impl<R: Raft> Transport<R> {
                 return Err(log.unreadable(format_args!("the message exceeds {limit} bytes")));
             }
             if !reserved.take(chunk.len()) {
-                return Err(log.unreadable(
-                    "the memory limit for incoming pipeline messages has been reached",
-                ));
+                return Err(
+                    log.unreadable("the memory limit for incoming Raft messages has been reached")
+                );
             }
             // Most bodies arrive in a single chunk, which is not copied.
             match first.take() {
@@ -322,7 +322,7 @@ impl Reservation {
         match self.bytes + entries <= limit && self.take(entries) {
             true => Ok(()),
             false => Err(log.unreadable(
-                "the decoded entries would exceed the memory limit for incoming pipeline messages",
+                "the decoded entries would exceed the memory limit for incoming Raft messages",
             )),
         }
     }

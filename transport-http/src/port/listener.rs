@@ -166,7 +166,7 @@ where
             () = permit.evicted() => if permit.is_pending() {
                 let error = HandshakeError::new(
                     HandshakeCause::Evicted,
-                    "closed without a request: there are too many connections",
+                    "the connection was closed without a request: there are too many connections",
                 );
                 let metrics = &self.transport.0.env.metrics;
                 metrics.handshakes.rejected(remote, &error);

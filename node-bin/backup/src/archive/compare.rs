@@ -104,9 +104,12 @@ impl Pair<'_> {
         match error {
             // Use the underlying error, because the advice in the `Stopped` message applies only to exports.
             BackupError::Stopped { source, .. } => self.failed(*source),
-            BackupError::Diverged { index, difference } => {
-                Ok(self.mismatch(index, format!("when it is replayed, {difference}")))
-            }
+            BackupError::Diverged { index, difference } => Ok(self.mismatch(
+                index,
+                format!(
+                    "replaying the backed-up Raft entry gives a different result: {difference}"
+                ),
+            )),
             error if error.concerns_one_history() => Ok(Agreement::Unknown(error.to_string())),
             error => Err(error),
         }
@@ -239,7 +242,10 @@ impl Archive {
             fingerprint(&vec![(pair.later.link(), index)])?,
         );
         Ok(match earlier.difference(&later) {
-            Some(part) => pair.mismatch(index, format!("the states differ ({part})")),
+            Some(part) => pair.mismatch(
+                index,
+                format!("the two backup histories contain different data ({part})"),
+            ),
             None => Agreement::SameState(vec![index]),
         })
     }
@@ -253,7 +259,8 @@ impl Archive {
         let (end, (base, _)) = (pair.earlier.history.end(), pair.later.history.bases[0]);
         if base.revision < end.revision {
             let difference = format!(
-                "the first has revision {} at entry {}, but the second has only revision {} at entry {}",
+                "the revision goes backwards between two backup histories, from {} at Raft entry {} to {} at Raft \
+                 entry {}",
                 end.revision, end.index, base.revision, base.index
             );
             return Ok(pair.mismatch(base.index, difference));

@@ -45,8 +45,8 @@ impl Archive {
             bases.find(|(base, _)| base.parent.is_none() && Parent::of(history, *base) == parent);
         let (full, full_bytes) = found.ok_or_else(|| {
             let reason = format!(
-                "it depends on the base at entry {} of history {history}, which is missing; if you moved that history, \
-                 copy it back",
+                "this incremental snapshot depends on the snapshot at entry {} of history {history}, which is \
+                 missing; if you moved that history, copy it back",
                 parent.index
             );
             BackupError::damaged(name, reason)
@@ -100,7 +100,10 @@ impl Decoder {
             );
             // A write cannot leave a hole, so the file is never larger than the parent and the delta together.
             if length > CHUNK_BYTES_MAX || at < self.end || at > self.end.max(self.parent_bytes) {
-                return Err(BackupError::damaged(self.name, "it is not a valid delta"));
+                return Err(BackupError::damaged(
+                    self.name,
+                    "the object is not a valid incremental snapshot",
+                ));
             }
             let Some(bytes) = rest.get(..length) else {
                 break;

@@ -81,7 +81,7 @@ impl Downloads<'_> {
             if content.len() + piece.len() > bytes_max {
                 return Err(BackupError::damaged(
                     name,
-                    "it exceeds the maximum size for this kind of object",
+                    "the download exceeds the maximum size for this kind of backup object",
                 ));
             }
             content.extend_from_slice(piece);

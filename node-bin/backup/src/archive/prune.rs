@@ -183,7 +183,10 @@ impl Archive {
     fn warn_of_uncompared(&self, id: HistoryId, all: &[Candidate]) {
         let mut deltas = all.iter().flat_map(|own| own.history.deltas());
         let reason = match deltas.find(|(_, parent)| parent.history == id) {
-            Some((delta, _)) => format!("history {} depends on its base", delta.history()),
+            Some((delta, _)) => format!(
+                "backup history {} depends on its base snapshot",
+                delta.history()
+            ),
             None => format!(
                 "it could not be compared and may be the only good copy. Once you have checked the cluster's data, \
                  delete {}/{id}/ manually",

@@ -89,8 +89,9 @@ impl Archive {
         let length = length
             .checked_sub(checksum.len() as u64)
             .filter(|length| *length > 0);
-        let length =
-            length.ok_or_else(|| BackupError::damaged(name, "it is not a snapshot file"))?;
+        let length = length.ok_or_else(|| {
+            BackupError::damaged(name, "the backup object is not a snapshot file")
+        })?;
         file.read(length, &mut checksum).map_err(local)?;
         file.truncate(length).map_err(local)?;
         let checked = io::copy(&mut file.checked(checksum), &mut io::sink());
@@ -99,7 +100,7 @@ impl Archive {
         if (state.index(), state.store.reader().revision()) != (base.index, base.revision) {
             return Err(BackupError::damaged(
                 name,
-                "its index or revision does not match its name",
+                "the snapshot's index or revision does not match its name",
             ));
         }
         Ok(state)

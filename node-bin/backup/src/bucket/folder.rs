@@ -41,7 +41,9 @@ impl Folder {
         let own = fs::metadata(self.root.join("."))?.dev();
         let is_mounted = fs::metadata(self.root.join("..")).is_ok_and(|above| above.dev() != own);
         match self.was_mounted.fetch_or(is_mounted, Relaxed) && !is_mounted {
-            true => Err(io::Error::other("its volume is no longer mounted")),
+            true => Err(io::Error::other(
+                "the backup directory's volume is no longer mounted",
+            )),
             false => Ok(()),
         }
     }

@@ -104,7 +104,8 @@ impl S3 {
             tracing::warn!(
                 %root,
                 "the host in AWS_ENDPOINT_URL starts with the bucket name, so the backup may be stored under an extra \
-                 prefix; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST to true if the host selects the bucket, and to false if not"
+                 prefix; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST to true if that host is the bucket's own address \
+                  (BUCKET.s3.example.com), or to false if the bucket name belongs in the URL path"
             );
             let store = retrying(RETRIES_MAX).with_virtual_hosted_style_request(true);
             shifted = Some((build(store)?, root));

@@ -12,7 +12,7 @@ pub(super) fn origin(variable: &'static str, text: &str) -> Result<String, Backu
     let port = with_port(&text).and(default_port(&text));
     let port = port.ok_or(BackupError::Variable(
         variable,
-        "must be http:// or https://, a host, and perhaps a port",
+        "must be http:// or https://, a host, and an optional port",
     ))?;
     Ok(text.strip_suffix(port).unwrap_or(&text).into())
 }

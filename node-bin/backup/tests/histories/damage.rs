@@ -109,7 +109,8 @@ async fn an_older_base_replaces_a_damaged_one_but_nothing_replaces_a_segment() {
                 .unwrap_err()
                 .to_string(),
             format!(
-                "the log segment that contains entry 4 is missing; history {} is usable up to entry 3, which you can export with --before 4",
+                "the backup object that contains Raft entry 4 is missing; history {} is usable up to entry 3, which \
+                 you can export with --before 4",
                 whole.id
             )
         );

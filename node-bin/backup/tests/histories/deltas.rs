@@ -113,7 +113,7 @@ fn prune_keeps_a_parent_and_does_not_advise_deleting_it() {
     }
     let warnings = warnings.take();
     let reason = format!(
-        "history {parent}, because history {} depends on its base",
+        "history {parent}, because backup history {} depends on its base snapshot",
         newest.id
     );
     assert!(

@@ -204,7 +204,8 @@ async fn an_entry_with_another_outcome_ends_the_replay() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("entry 3 differs from the original: the revision is 2 instead of 1")
+        error.contains("entry 3 from the backup gives a different result than it did in the cluster: the revision is \
+         2 instead of 1")
             && error.ends_with("entry 2, which you can export with --before 3"),
         "{error}"
     );

@@ -56,9 +56,9 @@ fn explain(reason: &str, name: &str) -> (String, &'static str) {
         ),
         "url_changed" => (
             format!(
-                "The members file pairs the name and peer URL of {name} differently than the cluster does."
+                "The name or peer URL of {name} in the members file does not match the cluster's member list."
             ),
-            "Compare the list with `etcdctl member list`. Correct the list, or run `etcdctl member update`.",
+            "Compare the file with `etcdctl member list`. Correct the file, or run `etcdctl member update`.",
         ),
         "unsupported" => (
             format!(
@@ -102,7 +102,9 @@ fn explain(reason: &str, name: &str) -> (String, &'static str) {
             "Wait. If this takes much longer than copying the database, check the learner's log.",
         ),
         _ => (
-            format!("The reported reason is `{reason}`."),
+            format!(
+                "The member reports that it cannot apply the members file because of `{reason}`."
+            ),
             "Read the lines in its log that start with `members file`.",
         ),
     }

@@ -307,7 +307,9 @@ pub(super) fn overload(cluster: &Cluster, notes: &mut Notes) {
                 member,
                 "is overloaded by its clients",
             )
-            .because(format!("Admission control {effect} during the sample."))
+            .because(format!(
+                "The member's overload protection (admission control) {effect} during the sample."
+            ))
             .measured(metric, value, limit)
             .step("Run `etcdctl top` to find the busiest client, and reduce its load.");
         Some(())

@@ -80,7 +80,7 @@ pub enum BootError {
     V2Data(#[from] V2DataError),
     /// An earlier, interrupted start created the WAL for a different member ID.
     #[error(
-        "data directory {path} holds the empty log of member {found}, but the flags describe member {own}; \
+        "data directory {path} holds the empty WAL of member {found}, but the flags describe member {own}; \
          delete it if member {found} is not needed"
     )]
     LogOfOtherMember {
@@ -168,7 +168,7 @@ pub async fn boot_with(
     if log.is_empty() {
         // Ignore a read error here. An unreadable database is reported later, when the store is opened.
         if let Ok(Some(index)) = history::beyond_planned_log(config, plan) {
-            let reason = format!("the log is empty, but the database has applied index {index}");
+            let reason = format!("the WAL is empty, but the database has applied index {index}");
             return Err(history::unrelated(config, reason).into());
         }
         return first_start(config, plan, peers, Some(log), options).await;

@@ -73,7 +73,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     }
     if index > last {
         return Some(format!(
-            "the WAL ends at index {last}, but the database has applied index {index}"
+            "the WAL ends at index {last}, but the database has applied index {index}, so the WAL may be truncated \
+             or an older copy"
         ));
     }
     // A restore writes both a WAL that starts with a snapshot in term 1 and a database at that snapshot's index.
@@ -201,7 +202,7 @@ pub fn note_place_of_log(config: &Config) {
     };
     // If `--force-new-cluster` has removed the lost-data marker file, this sync also makes that removal durable.
     if let Err(error) = RealDisk.sync_dir(&config.member_dir()).and(changed) {
-        tracing::warn!(path = %path.display(), %error, "failed to record where the WAL is");
+        tracing::warn!(path = %path.display(), %error, "failed to record the location of the WAL directory");
     }
 }
 

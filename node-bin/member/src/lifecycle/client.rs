@@ -93,7 +93,7 @@ fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
     let parse = |text: String| {
         let parts = text.trim_end_matches(['\r', '\n']).split_once(':');
         let user = parts.map(|(name, password)| Some(User::new(name, password)));
-        user.ok_or_else(|| io::Error::other("it must contain user:password"))
+        user.ok_or_else(|| io::Error::other("the file must contain user:password"))
     };
     fs::read_to_string(path)
         .and_then(parse)

@@ -83,7 +83,7 @@ impl Healer {
     ) -> Result<Config, HealError> {
         let (mode, data) = (self.mode(), finding.map_or(Data::Empty, Data::Damaged));
         let plan = mode.plan(data, listeners, |_, _| {
-            Err("self-healing restores no snapshots".into())
+            Err("--self-heal cannot restore a snapshot file".into())
         });
         let start = mode.prepare(plan.await?).await?;
         let mut config = (*self.0.cx.config).clone();
@@ -115,5 +115,6 @@ pub async fn outvoted(peers: &PeerClient, reader: &Reader, id: MemberId) -> Opti
     let count = differing(peers, reader, id, Duration::from_secs(60))
         .await
         .ok()?;
-    (count > reader.members().len() / 2).then(|| format!("{count} members have another hash"))
+    (count > reader.members().len() / 2)
+        .then(|| format!("{count} members have a different data hash"))
 }

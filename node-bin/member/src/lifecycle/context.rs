@@ -82,7 +82,8 @@ impl Context {
     pub(super) async fn fence_if_dropped(&self, id: MemberId, error: &HealError) {
         if let HealError::Dropped(by) = error {
             let reason = format!(
-                "member {by} has removed this member with --force-new-cluster, and may be missing writes that it has"
+                "member {by} has removed this member with --force-new-cluster, and may be missing writes that this \
+                 member has"
             );
             let config = self.config.clone();
             // A failure to write the marker is logged, and the process exits in any case.

@@ -214,8 +214,9 @@ impl DataDir {
         }
         // Check the files again, because a volume may have been mounted while the record was being synced.
         if self.identity()?.0 != old {
-            let cause =
-                io::Error::other("its files changed in the meantime; start the member again");
+            let cause = io::Error::other(
+                "the member's files changed in the meantime; start the member again",
+            );
             return Err(failed("move", &self.member_dir)(cause));
         }
         if let Some(kept) = self.move_aside(record.began)? {

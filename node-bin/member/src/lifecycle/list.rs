@@ -76,7 +76,7 @@ impl MemberList {
                 if !seen.insert(url.clone()) {
                     return Err(format!("line {number} repeats the URL {url}"));
                 } else if seen.len() > ENTRIES_MAX {
-                    return Err(format!("it has more than {ENTRIES_MAX} entries"));
+                    return Err(format!("the file has more than {ENTRIES_MAX} entries"));
                 }
                 match members.iter_mut().find(|member| member.name == name) {
                     Some(member) => member.urls.push(url),
@@ -88,7 +88,7 @@ impl MemberList {
             }
         }
         if members.is_empty() {
-            return Err("it lists no members".into());
+            return Err("the file lists no members".into());
         }
         members.iter_mut().for_each(|member| member.urls.sort());
         Ok(MemberList(members))
@@ -148,7 +148,7 @@ impl ListFile {
 
     pub(super) fn current(&self) -> Loaded {
         let loaded = self.loaded.borrow().clone();
-        loaded.unwrap_or_else(|| Err(self.unusable("it has not been read yet")))
+        loaded.unwrap_or_else(|| Err(self.unusable("the file has not been read yet")))
     }
 
     /// Like [`current`](Self::current), but waits for the first read.
@@ -169,7 +169,7 @@ impl ListFile {
             if now == previous {
                 self.publish(now.clone());
             } else if self.loaded.borrow().is_none() {
-                self.publish(Err(self.unusable("it is being written")));
+                self.publish(Err(self.unusable("the file is being written")));
             }
             previous = now;
             sleep(self.interval).await;
@@ -188,7 +188,7 @@ impl ListFile {
         };
         let bytes = read.map_err(|error| self.unusable(error))?;
         if bytes.contains(&0) {
-            return Err(self.unusable("it is not UTF-8 text"));
+            return Err(self.unusable("the file is not UTF-8 text"));
         }
         // Another encoding does no harm in a comment, and is rejected in an entry.
         let list = MemberList::parse(&String::from_utf8_lossy(&bytes))
@@ -219,7 +219,7 @@ pub(super) async fn read_file(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>
         let mut bytes = Vec::new();
         (fs::File::open(&path)?.take(bytes_max + 1)).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > bytes_max {
-            let reason = format!("it is larger than {bytes_max} bytes");
+            let reason = format!("the file is larger than {bytes_max} bytes");
             return Err(io::Error::other(reason));
         }
         Ok(bytes)

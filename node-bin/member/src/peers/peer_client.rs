@@ -91,7 +91,11 @@ impl PeerClient {
             .map_err(CallError::Unanswered)
             .and_then(|response| try_read_promotion(response.status(), response.body()));
         if let Err(CallError::Unanswered(error)) = outcome {
-            tracing::warn!(url, error, "failed to forward a promotion");
+            tracing::warn!(
+                url,
+                error,
+                "failed to forward a learner promotion to the leader"
+            );
             return None;
         }
         Some(outcome.map_err(Into::into))

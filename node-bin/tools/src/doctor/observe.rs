@@ -221,7 +221,7 @@ impl Observer<'_> {
                 }
             }
         }
-        let why = first_error.unwrap_or_else(|| "it has no valid client URL".into());
+        let why = first_error.unwrap_or_else(|| "the member has no valid client URL".into());
         match async { self.scrape_at(metrics?, id).await.ok() }.await {
             Some(scrape) => Ok(Observation::without_status(why, scrape)),
             None => Err(why),

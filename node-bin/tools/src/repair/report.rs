@@ -241,8 +241,8 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         .max();
     if let Some(end) = end.filter(|end| *end < best.base.index()) {
         lines.push(format!(
-            "Perhaps newer entries: the WAL ends at entry {end}, before the database's applied index. Either the WAL \
-             is truncated or that index is wrong."
+            "Newer entries may be missing: the WAL ends at entry {end}, before the database's applied index. Either \
+             the WAL is truncated or that index is wrong."
         ));
     }
     if evidence.has_v2_keys() {

@@ -87,11 +87,17 @@ pub(super) fn text(
             Repair cannot recover that data; follow node-bin/docs/runbooks/lost-data.md";
         return text + &row(label, step);
     }
+    let mut earlier_steps = 0;
     if outlook != Outlook::Undamaged {
         for step in lossless_steps(options, evidence, &membership) {
             text += &step.text(label);
             label = "Otherwise:";
+            earlier_steps += 1;
         }
+    }
+    if earlier_steps > 1 {
+        text += &row("Finally:", "only if none of the steps above works,");
+        label = "";
     }
     text + &recovery(options, outlook).text(label)
 }

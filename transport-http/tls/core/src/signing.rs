@@ -162,7 +162,7 @@ struct OtherSigner {
 impl Signer for OtherSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signed = self.key.sign(self.scheme, message);
-        signed.ok_or_else(|| Error::General("the private key cannot sign".into()))
+        signed.ok_or_else(|| Error::General("the private key cannot sign the TLS handshake".into()))
     }
 
     fn scheme(&self) -> SignatureScheme {

@@ -94,8 +94,8 @@ impl Applicant {
             let other = ClusterId(*other);
             return Some(format!(
                 "the listed members belong to two clusters, {own} and {other}. Cluster {other} was serving first, at \
-                 {url}, so this member stays out of service even if that URL falls silent. To choose one cluster, see \
-                 \"Two clusters\" in the manual's page on --members-file"
+                 {url}, so this member stays out of service even if that URL stops responding. To choose one \
+                  cluster, see \"Two clusters\" in the manual's page on --members-file"
             ));
         }
         known

@@ -373,7 +373,7 @@ fn objection(
         Response::Report(report) => report,
     };
     let reason = match &report.state {
-        _ if report.list != Some(list.digest()) => "holds a different list",
+        _ if report.list != Some(list.digest()) => "has a different members file",
         State::Empty(terms) if terms.first != own.first => "lists a different member first",
         State::Empty(terms) if terms.restores && !own.restores => {
             "has --initial-snapshot-file, which this member needs too"

@@ -179,8 +179,8 @@ fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
     });
     let way_out = match stranger {
         Some(id) => format!(
-            "Cluster {id} lists them, and is connecting to this member; if that is the right cluster, set \
-             --self-heal-cluster-id={id}"
+            "Cluster {id} lists this member's name and peer URLs, and is connecting to this member; if that is the \
+             right cluster, set --self-heal-cluster-id={id}"
         ),
         None => format!("If there are no others, or they are lost for good, {WITHOUT_OTHERS}"),
     };

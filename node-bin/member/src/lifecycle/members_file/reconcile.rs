@@ -135,7 +135,7 @@ impl<'a> Reconciler<'a> {
             }
         };
         changing.await.or_else(|error| {
-            let text = format!("the last change failed and will be retried: {error}");
+            let text = format!("the last membership change failed and will be retried: {error}");
             blocked("change_failed", "", text)
         })
     }

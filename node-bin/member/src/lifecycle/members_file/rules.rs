@@ -109,8 +109,8 @@ impl View<'_> {
             if let Some(listed) = listed.filter(|listed| !listed.has_urls(&member.peer_urls)) {
                 let (old, new) = (member.peer_urls.join(","), listed.urls.join(","));
                 let text = format!(
-                    "{name} has the peer URL {old}, but the list says {new}; correct the list, or run `etcdctl member \
-                     update {} --peer-urls={new}`",
+                    "{name} has the peer URL {old}, but the members file says {new}; correct the file, or run \
+                     `etcdctl member update {} --peer-urls={new}`",
                     member.id
                 );
                 return blocked("url_changed", &name, text);
@@ -118,7 +118,8 @@ impl View<'_> {
             match self.survey.at(&member.peer_urls) {
                 Response::Unsupported(cluster) if *cluster == self.cluster => {
                     let text = format!(
-                        "{name} runs etcd, an earlier release, or without --members-file; all members need the flag"
+                        "{name} runs upstream etcd or an older node-bin, or was started without --members-file; all \
+                         members need the flag"
                     );
                     return blocked("unsupported", &name, text);
                 }
@@ -153,7 +154,8 @@ impl View<'_> {
             return Ok(());
         }
         let text = format!(
-            "a majority of the voters must be healthy and hold this list, both before and after a change; waiting for {}",
+            "a majority of the voters must be healthy and have the same members file, both before and after a \
+             membership change; waiting for {}",
             missing.join(", ")
         );
         blocked("no_majority", missing.first().map_or("", |name| name), text)
@@ -224,8 +226,8 @@ impl View<'_> {
             (_, _, Some(holder)) => (
                 "url_changed",
                 format!(
-                    "the list gives the peer URL of {} to {name}; correct the list, or restart that member with the \
-                     new --name",
+                    "the members file lists the peer URL of member {} under the name {name}; correct the file, or \
+                     restart that member with the new --name",
                     self.name(holder)
                 ),
             ),
@@ -325,7 +327,8 @@ impl View<'_> {
 }
 
 fn different_list<T>(name: &str) -> Result<T, Blocker> {
-    let text = format!("{name} holds a different list; waiting until the copies of the file agree");
+    let text =
+        format!("{name} has a different members file; waiting until the copies of the file agree");
     blocked("lists_differ", name, text)
 }
 

@@ -179,8 +179,8 @@ impl<'a> Observer<'a> {
         let reasons = reasons.join("; ");
         let renew = match reasons.contains("expired") {
             true => {
-                ". Renew that certificate: the member's `--cert-file`, or `--cert` if the error is remote. With kubeadm, \
-                     `kubeadm certs check-expiration` lists them"
+                ". Renew that certificate: the member's `--cert-file`, or this command's `--cert` if the message \
+                 above contains `remote error`. With kubeadm, `kubeadm certs check-expiration` lists them"
             }
             false if reasons.contains("unknown authority") => {
                 ". Pass the cluster's CA certificate in `--cacert`"

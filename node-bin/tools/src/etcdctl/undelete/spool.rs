@@ -39,7 +39,7 @@ impl Spool {
         let end = at + bytes.len() as u64;
         if end > self.bytes_max {
             return Err(io::Error::other(
-                "the values would take more than 10% of its free space",
+                "the values would take more than 10% of the directory's free space",
             ));
         }
         self.file.write_all_at(&bytes, at)?;

@@ -156,7 +156,7 @@ fn plans_follow_the_safety_rules_in_the_manual() {
         ("empty snapshot", "empty empty", "Restore("),
         ("empty", "empty silent", "c does not respond"),
         ("empty", "empty waiting", "c has not agreed"),
-        ("empty", "empty empty+otherlist", "c holds a different list"),
+        ("empty", "empty empty+otherlist", "c has a different members file"),
         ("empty", "empty empty+password", "all members need or none"),
         ("empty just-started", "empty empty", "listening"),
         ("empty saw-cluster", "empty empty", "has seen cluster 7"),
