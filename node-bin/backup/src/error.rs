@@ -86,7 +86,7 @@ pub enum BackupError {
         source: Box<BackupError>,
     },
     #[error(
-        "the requested state is not in history {history}, which can be exported from {first} to {last}"
+        "the requested restore point is not in history {history}, which can be exported from {first} to {last}"
     )]
     OutOfRange {
         history: String,

@@ -411,7 +411,7 @@ mod tests {
         let located = settings.locate("--heartbeat-interval must be >0".into());
         assert_eq!(
             located,
-            "--heartbeat-interval must be >0 (--heartbeat-interval is from ETCD_HEARTBEAT_INTERVAL)"
+            "--heartbeat-interval must be >0 (--heartbeat-interval was set in ETCD_HEARTBEAT_INTERVAL)"
         );
         for other in ["--heartbeat-interval-x", "heartbeat-interval", "--name"] {
             assert_eq!(settings.locate(other.into()), other);

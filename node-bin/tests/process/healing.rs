@@ -25,7 +25,7 @@ const FLAGS: [&str; 4] = [
 const MOVED: &str = "healing: moved the old files aside";
 const JOINING: &str = "healing: joining as a learner";
 const LEARNING: &str = "healing: catching up as a learner";
-const HEALED: &str = "healing: the data equals that of the others; done";
+const HEALED: &str = "healing: the data equals that of the other members; self-healing is complete";
 const DB: &str = "member/snap/db";
 
 fn healing(mut command: Command) -> Command {
@@ -154,7 +154,7 @@ fn a_wiped_or_damaged_member_comes_back_as_a_voter_and_keeps_its_old_files() {
 fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
     let cluster = Cluster::new(3, &FLAGS);
     let mut members = Vec::from([0, 1].map(|at| spawn(&cluster, at)));
-    let last = format!("waiting for {}: a founding", url(cluster.ports[2].peer));
+    let last = format!("waiting for {}: bootstrapping", url(cluster.ports[2].peer));
     members.iter().for_each(|member| waits_for(member, &last));
     members.push(spawn(&cluster, 2));
     for member in &mut members {

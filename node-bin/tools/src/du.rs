@@ -193,7 +193,7 @@ fn headline(report: &SpaceResponse, prefix: &[u8], format: KeyFormat) -> String 
     match report.database_bytes.checked_sub(total.bytes()) {
         _ if !prefix.is_empty() => format!("{database}: {used} under {}", format.key(prefix)),
         Some(rest) => format!("{database}: {used}, {} free or overhead", bytes(rest)),
-        None => format!("{database}: {used}, not all in the file yet"),
+        None => format!("{database}: {used}, including writes that are not yet flushed"),
     }
 }
 

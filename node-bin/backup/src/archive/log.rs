@@ -87,7 +87,7 @@ impl Archive {
         if history.info_bytes.is_some() || !history.bases.is_empty() {
             self.info(history)?;
         }
-        let step = format!("reading the entries of {}", history.id);
+        let step = format!("reading the Raft entries of backup history {}", history.id);
         (self.progress)(Progress::Step(
             &step,
             new.iter().map(|(_, bytes)| bytes).sum(),

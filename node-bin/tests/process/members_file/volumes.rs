@@ -145,8 +145,13 @@ fn a_volume_from_before_a_scale_up_does_not_serve_alone() {
     drop(machines.start([0, 1]));
     machines.replace_volume("n0", "old");
     machines.flags[0] = "--unsafe-upkeep-speed=1".into();
+    // An empty member cannot tell whether n0 is outdated.
+    machines.list(&[0, 1, 2]);
+    let empty = machines.spawn(2);
+    waits_for(&empty, "no cluster was found");
     let mut n0 = machines.spawn(0);
     waits_for(&n0, "in case this member's data is outdated");
+    drop(empty);
     // n1 needs the vote of n0, which must not elect itself.
     let [n1] = machines.start([1]);
     n0.until(SERVING);
