@@ -2,7 +2,7 @@
 
 use node_bin::config::cluster::InitialCluster;
 
-use super::{Machine, members_file};
+use super::Machine;
 use crate::{
     disk::{BUCKET_MOUNT, LOG_MOUNT},
     member,
@@ -10,6 +10,7 @@ use crate::{
     plan::Settings,
 };
 
+pub(super) const MEMBERS_FILE: &str = "/members";
 /// Flags that keep runs small and fast.
 const FLAGS: [&str; 4] = [
     // It reads the real system's figures of the process.
@@ -55,7 +56,7 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
 
 pub(super) fn with_members_file(settings: &Settings, name: &str, number: usize) -> Vec<String> {
     let mut flags = member::flags(name, number);
-    flags.push(format!("--members-file={}", members_file::PATH));
+    flags.push(format!("--members-file={MEMBERS_FILE}"));
     with_common(settings, flags)
 }
 

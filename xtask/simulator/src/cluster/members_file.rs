@@ -15,8 +15,6 @@ use crate::{
     system,
 };
 
-pub(super) const PATH: &str = "/members";
-
 impl Cluster {
     /// Gives a machine a version of the file, unless it already has a later one.
     pub fn deliver(&self, number: usize, version: usize, listing: Listing) {
@@ -41,7 +39,7 @@ impl Cluster {
         let list: String = volumes.iter().map(entry).collect();
         let start = |(original, disks): (usize, Disks)| {
             let (name, number) = (format!("{prefix}{original}"), number_of(original));
-            write_file(&disks, PATH, &list);
+            write_file(&disks, flags::MEMBERS_FILE, &list);
             let mut flags = flags::with_members_file(&self.settings, &name, number);
             flags.push("--initial-cluster-state=existing".into());
             let host = (Clock::default(), Arc::new(Drive::new(disks)));
@@ -75,13 +73,15 @@ impl Machine {
         let write = |path: &str, text: &str| write_file(&self.disks, path, text);
         write(ROOT_PASSWORD_FILE, "root\n");
         match listing {
-            Listing::Members(set) => write(PATH, &entries(set, url)),
+            Listing::Members(set) => write(flags::MEMBERS_FILE, &entries(set, url)),
             // The file may be missing already.
-            Listing::Missing => drop(disk.remove(Path::new(PATH))),
-            Listing::Empty => write(PATH, ""),
-            Listing::Truncated(set) => write(PATH, &(entries(set, url) + "n9=htt")),
-            Listing::Strangers => write(PATH, &format!("other={}", url(MEMBERS_MAX))),
-            Listing::OtherUrls(set) => write(PATH, &entries(set, second_url)),
+            Listing::Missing => drop(disk.remove(Path::new(flags::MEMBERS_FILE))),
+            Listing::Empty => write(flags::MEMBERS_FILE, ""),
+            Listing::Truncated(set) => write(flags::MEMBERS_FILE, &(entries(set, url) + "n9=htt")),
+            Listing::Strangers => {
+                write(flags::MEMBERS_FILE, &format!("other={}", url(MEMBERS_MAX)))
+            }
+            Listing::OtherUrls(set) => write(flags::MEMBERS_FILE, &entries(set, second_url)),
         }
     }
 }
