@@ -179,7 +179,7 @@ fn a_stopping_member_finishes_writes() {
         unreachable!()
     };
     let ports = follower.ports;
-    leader.signal(Signal::STOP);
+    leader.pause();
     let write = std::thread::spawn(move || ports.put("key", "value"));
     eventually("waiting for the leader", || {
         follower.metric("etcd_server_proposals_pending") == Some(1.0)

@@ -178,7 +178,7 @@ fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
     let listed = first.call(MemberListRequest::default()).unwrap().members;
     plan["new_id"] = last_id(&listed).into();
     fs::write(dir.join("member.healing"), plan.to_string()).unwrap();
-    spawn(&cluster, 2).until(HEALED);
+    spawn(&cluster, 2).until("healing: this member is already a voter; self-healing is complete");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::{
 use futures_util::TryStreamExt;
 use kvstore::{methods::Method, pb::etcdserverpb::PutResponse};
 use prost::Message;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde_json::Value;
 use tempfile::TempDir;
 use testkit::{free_port, process::Process, request, scrape};
@@ -240,6 +240,13 @@ impl MemberProcess {
 
     pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.process.child), signal).unwrap();
+    }
+
+    /// Stops the process and waits for that, because its threads can keep running for a while after the signal.
+    pub(crate) fn pause(&self) {
+        self.signal(Signal::STOP);
+        let pid = Pid::from_child(&self.process.child);
+        waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
     }
 
     pub(crate) fn pid(&self) -> u32 {
