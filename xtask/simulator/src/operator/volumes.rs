@@ -28,6 +28,8 @@ use crate::{
 
 /// The time that a member gets to start, survey its peers and record the result.
 const SURVEY_MAX: Duration = Duration::from_secs(4);
+/// Members that start together wait this long for each other's hashes, which delays their first survey.
+const CORRUPT_CHECK_MAX: Duration = Duration::from_secs(8);
 /// The interval between checks of a client port.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -87,6 +89,10 @@ impl Operator {
         let harm = Harm::new(Fault::Reattach { size, replaced }, old.clone());
         self.tell(&harm, "");
         let coexisting = async {
+            let flags = &self.cluster.settings.flags;
+            if flags.iter().any(|it| it.contains("InitialCorruptCheck")) {
+                sleep(CORRUPT_CHECK_MAX).await;
+            }
             sleep(SURVEY_MAX).await;
             drop(alone);
             sleep(time).await;
