@@ -4,7 +4,9 @@
 //! description becomes a list of facts, and every old fact must still hold. An item may move, also to another crate, if
 //! its old paths still lead to it.
 //!
-//! An item with `#[doc(hidden)]` is for sibling crates and may change, unless [`FIRST_RELEASE`] has it.
+//! An item with `#[doc(hidden)]` is for sibling crates and may change, unless [`FIRST_RELEASE`] has it. The same
+//! goes for the paths and features of a crate that sets `package.metadata.api.internal`: its items count only where
+//! another crate re-exports them.
 //!
 //! The comparison is made with all features on, so it does not see an item that has moved behind a feature. It does not
 //! compare the values of constants, the methods of types that have no public path, or whether the future of an `async
@@ -159,20 +161,20 @@ fn check_out(commit: &str) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Fills a folder with rustdoc's JSON for each published library of a workspace, with the package's features added.
-/// The folder exists only if it is complete.
+/// Fills a folder with rustdoc's JSON for each published library of a workspace, with the package's features and
+/// its `internal` setting added. The folder exists only if it is complete.
 fn describe(source: &Path, folder: &Path) -> Result<()> {
     let libraries: Vec<_> = workspace::packages(source)?
         .into_iter()
         .filter(|package| package.is_published)
-        .filter_map(|package| Some((package.library?, package.features)))
+        .filter_map(|package| Some((package.library?, package.features, package.is_internal)))
         .collect();
     let (output, partial) = (
         workspace::target().join("doc"),
         folder.with_file_name("partial"),
     );
     // None of these exists before the first run. Cargo runs rustdoc again for a crate whose pages are missing.
-    let pages = libraries.iter().map(|(name, _)| output.join(name));
+    let pages = libraries.iter().map(|(name, ..)| output.join(name));
     for stale in pages.chain([folder.into(), partial.clone()]) {
         let _ = fs::remove_dir_all(stale);
     }
@@ -193,11 +195,11 @@ fn describe(source: &Path, folder: &Path) -> Result<()> {
 
     let cannot = || format!("cannot create {}", folder.display());
     fs::create_dir(&partial).with_context(cannot)?;
-    for (name, features) in libraries {
+    for (name, features, is_internal) in libraries {
         let file = format!("{name}.json");
         let (json, features) = (workspace::read(&output.join(&file))?, Value::from(features));
         let rest = json.strip_prefix('{').unwrap_or_default();
-        let json = format!(r#"{{"features":{features},{rest}"#);
+        let json = format!(r#"{{"features":{features},"internal":{is_internal},{rest}"#);
         workspace::write(&partial.join(file), json)?;
     }
     fs::rename(partial, folder).with_context(cannot)

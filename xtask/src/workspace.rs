@@ -121,6 +121,8 @@ pub struct Package {
     pub features: Vec<String>,
     /// False for the crates of xtask.
     pub is_published: bool,
+    /// Whether `package.metadata.api.internal` is set, which means that its own paths are not a stable API.
+    pub is_internal: bool,
 }
 
 /// The members of the workspace in this folder, nested ones too.
@@ -143,6 +145,7 @@ pub fn packages(root: &Path) -> Result<Vec<Package>> {
             targets: targets.iter().filter_map(option).collect(),
             features: json["features"].as_object()?.keys().cloned().collect(),
             is_published: json["publish"].is_null(),
+            is_internal: json["metadata"]["api"]["internal"] == true,
         })
     };
     let packages = metadata["packages"].as_array();

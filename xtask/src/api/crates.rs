@@ -67,8 +67,10 @@ pub struct Crates<'a> {
     defined: HashMap<String, Item<'a>>,
     /// Every path that a caller can write.
     pub paths: BTreeMap<(String, Namespace), Target<'a>>,
-    /// The paths that pass something with `#[doc(hidden)]`.
+    /// The paths that pass something with `#[doc(hidden)]`, or that start at an internal crate.
     pub hidden_paths: HashSet<(String, Namespace)>,
+    /// The names of the internal crates.
+    internal: HashSet<&'a str>,
 }
 
 impl<'a> Crates<'a> {
@@ -78,6 +80,7 @@ impl<'a> Crates<'a> {
             defined: HashMap::new(),
             paths: BTreeMap::new(),
             hidden_paths: HashSet::new(),
+            internal: HashSet::new(),
         };
         for home in descriptions {
             for item in items(home) {
@@ -88,10 +91,18 @@ impl<'a> Crates<'a> {
         }
         for home in descriptions {
             if let Some(root) = Item::local(home, &home["root"]) {
-                crates.add(root.name().into(), Target::Own(root), &[], false);
+                let is_internal = home["internal"] == true;
+                crates.internal.extend(is_internal.then_some(root.name()));
+                crates.add(root.name().into(), Target::Own(root), &[], is_internal);
             }
         }
         crates
+    }
+
+    /// Whether a path starts at an internal crate.
+    pub fn is_internal(&self, path: &str) -> bool {
+        let root = path.split_once("::").map_or(path, |(root, _)| root);
+        self.internal.contains(root)
     }
 
     /// Where an id in the description of a crate leads.

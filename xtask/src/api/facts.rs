@@ -20,10 +20,17 @@ const UNSTABLE: [&str; 4] = [
 /// Each fact, and whether it is about something that the documentation hides.
 pub type Facts = BTreeMap<String, bool>;
 
-/// The facts of some crates. An item with several paths is named by the shortest one that `old` has too.
+/// The facts of some crates. An item with several paths is named by the shortest one that `old` has too,
+/// preferably outside the internal crates.
 pub fn facts(crates: &Crates, old: &Crates) -> Facts {
     let mut paths: Vec<_> = crates.paths.iter().collect();
-    paths.sort_by_key(|(key, _)| (!old.paths.contains_key(key), key.0.len()));
+    paths.sort_by_key(|(key, _)| {
+        (
+            !old.paths.contains_key(key),
+            crates.is_internal(&key.0),
+            key.0.len(),
+        )
+    });
     // A type without a path may get one. It then keeps its old name.
     let pathless = old.pathless_types();
     let mut writer = Writer {
@@ -42,7 +49,7 @@ pub fn facts(crates: &Crates, old: &Crates) -> Facts {
             Target::Own(item) => writer.names.entry(item.key()).or_insert(path),
             Target::Foreign(name) => name.as_str(),
         };
-        if name != path {
+        if name != path && !crates.is_internal(path) {
             let is_hidden = match target {
                 // The hidden old path of an item that has moved is as public as the item.
                 Target::Own(item) if name != "mod" => writer.is_hidden(*item),
@@ -54,7 +61,10 @@ pub fn facts(crates: &Crates, old: &Crates) -> Facts {
     for home in crates.descriptions {
         let root = Item::local(home, &home["root"]).map_or("", Item::name);
         for feature in list(&home["features"]) {
-            writer.add(format!("{root} feature {feature}"), false);
+            writer.add(
+                format!("{root} feature {feature}"),
+                crates.is_internal(root),
+            );
         }
         for item in items(home) {
             match item.inner().0 {

@@ -180,6 +180,32 @@ fn hidden_items_hold_only_in_the_first_release() {
 }
 
 #[test]
+fn an_internal_crate_counts_only_where_it_is_re_exported() {
+    let describe = |low: &str, top: &str| {
+        let mut crates = described("internal", low, top);
+        for json in &mut crates {
+            json["internal"] = (json["index"][json["root"].to_string()]["name"] == "low").into();
+        }
+        crates
+    };
+    let broken = |old: &[Value], new: &[Value]| {
+        let (old, new) = compare(old, new, false);
+        missing(&old, &new).join("\n")
+    };
+    let top = "pub use low as api;";
+    let released = describe("", &format!("pub mod api {{ {OLD} }}"));
+    assert_eq!(broken(&released, &describe(OLD, top)), "");
+
+    let low = "pub struct Spare; pub struct Point { pub x: u8 }";
+    let old = describe(low, "pub use low::Point;");
+    let new = describe(
+        "pub struct Dot { pub x: u16 }",
+        "pub use low::Dot as Point;",
+    );
+    assert_eq!(broken(&old, &new), "top::Point.x struct_field u8");
+}
+
+#[test]
 fn a_new_error_enum_must_be_able_to_grow() {
     let error = |attribute: &str, name: &str| {
         format!(
