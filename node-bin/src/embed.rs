@@ -12,8 +12,8 @@ use crate::start::{self, Running};
 use node_api::local_client::LocalClient;
 use node_config::{ClusterState, LoadError};
 pub use node_host::listen::PeerNetwork;
-use node_member::upkeep::tasks::Ended;
 use node_telemetry::{log, metrics::Metrics};
+use node_upkeep::tasks::Ended;
 
 /// Configures an embedded member. Settings without a dedicated method are passed as etcd flags; see
 /// [`flag`](Self::flag).

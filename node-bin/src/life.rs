@@ -17,12 +17,10 @@ use node_host::{
     listen::{Listeners, PeerNetwork},
     tls,
 };
-use node_member::{
-    bootstrap::{boot::BootError, lost_data, plan::StartPlan},
-    lifecycle::{self, Cause, Data, Finding, HealError, Interruption, Mode},
-    upkeep::tasks::Ended,
-};
+use node_lifecycle::{Cause, Data, Finding, HealError, Interruption, Mode};
+use node_member_core::bootstrap::{boot::BootError, lost_data, plan::StartPlan};
 use node_telemetry::metrics::Metrics;
+use node_upkeep::tasks::Ended;
 use raft_node::{Damage, DurableLogError, Trouble};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -173,7 +171,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
                 Metrics::new().map_err(EmbedError::from)?,
             );
             if let Mode::Static = mode {
-                lifecycle::check_none_unfinished(&config)?;
+                node_lifecycle::check_none_unfinished(&config)?;
                 self.check_forced_start().await?;
                 return Ok(start::start_on(config, metrics, (self.network)()).await?);
             }
@@ -206,7 +204,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             let network = (self.network)();
             let listeners = Listeners::bind(&self.config, network.accepted);
             let peers = listeners.map_err(StartError::from)?.peers;
-            lifecycle::check_forced_start(&self.config, peers, network.connector).await?;
+            node_lifecycle::check_forced_start(&self.config, peers, network.connector).await?;
         }
         Ok(())
     }

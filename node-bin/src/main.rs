@@ -13,7 +13,7 @@ use node_bin::{
     tools,
 };
 use node_host::{open_files, systemd, threads};
-use node_member::bootstrap::{boot::BootError, join::JoinError};
+use node_member_core::bootstrap::{boot::BootError, join::JoinError};
 use node_telemetry::log;
 use raft_node::wal::WAY_OUT;
 use tokio::{

@@ -21,7 +21,9 @@ use std::{
 };
 
 use kvstore::{Store, Stored};
+use node_admission::offload::Offload;
 use node_api::client_urls::ClientUrls;
+use node_auth::{Authentication, Tokens, passwords::Passwords};
 use node_config::{Audience, Config, discovery::Discovery};
 use node_console::Console;
 use node_host::{
@@ -29,8 +31,8 @@ use node_host::{
     open_files::ConnectionShares,
     tls,
 };
-use node_member::{
-    auth::{Authentication, Tokens, passwords::Passwords},
+use node_lifecycle::Start;
+use node_member_core::{
     bootstrap::{
         boot::{self, Boot, BootError},
         lost_data,
@@ -38,8 +40,6 @@ use node_member::{
     },
     error::ProposalResult,
     lease_timers::LeaseTimers,
-    lifecycle::Start,
-    offload::Offload,
     peer_port::PeerSecurity,
     peers::{
         inbound::{Inbound, PeerTransport},
@@ -52,13 +52,13 @@ use node_member::{
     request::id::RequestIds,
     server::RunningMember,
     state_machine::{EntryObserver, FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
-    upkeep::{corruption, tasks::Ended, versions},
 };
 use node_telemetry::{
     log::starting,
     metrics::{Metrics, ServerMetrics, SharedRecorder},
     traces::Exporter,
 };
+use node_upkeep::{corruption, tasks::Ended, versions};
 use raft_node::{DurableLog, DurableLogError, Node};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

@@ -23,18 +23,16 @@ use self::modules::{Arrow, COMPAT, Modules};
 /// The parts of some folders, from top to bottom. Parts on the same line do not import each other.
 const ORDERS: &[(&str, &str)] = &[
     (
-        "node-bin/member/src",
-        "lifecycle
-        raft_thread upkeep
+        "node-bin/member/core/src",
+        "raft_thread
         peer_port readiness
         lease membership prefix_limits prefix_metrics
         server state_machine
         backend
         bootstrap
         peers
-        auth lease_timers request
-        damage deadlines in_flight offload
-        error",
+        lease_timers request
+        damage deadlines",
     ),
     (
         "node-bin/backup/src",
@@ -93,8 +91,7 @@ const ORDERS: &[(&str, &str)] = &[
          bookmark entry state subscription
          token
          error fields
-         codec join membership metrics turn watches
-         raft_runtime",
+         codec membership metrics turn watches",
     ),
     (
         "transport-core/src",
@@ -163,12 +160,12 @@ const NEVER: &[(&str, &str)] = &[
     ("xtask", "tokio transport-core"),
     // The tests of these crates use the kit, and its model must share no code with the store.
     ("testkit", "kvstore raft transport-http"),
-    (
-        "node-client",
-        "kvstore kvstore-bolt raft raft-node node-member",
-    ),
+    ("node-client", "kvstore kvstore-bolt raft raft-node"),
+    // The server uses neither the facade nor the replica library.
+    ("node-proxy", "node-member raft-node-replica"),
+    ("node-console", "node-member"),
     // Objects go through our connector, and are signed with ring.
-    ("node-backup", "node-member reqwest aws-lc-rs openssl"),
+    ("node-backup", "node-member-core reqwest aws-lc-rs openssl"),
     ("node-checks", "tokio transport-core"),
     ("kvstore-pb", "kvstore-bolt transport-core"),
     ("kvstore-bolt", "prost transport-core"),

@@ -11,7 +11,7 @@ use xtask::workspace;
 
 /// The crates that applications use without the server.
 const LIBRARIES: &str = "transport-core transport-http transport-http-net transport-http-tls transport-http-tls-core \
-    raft-node raft-node-replica raft-node-wal kvstore kvstore-bolt kvstore-pb node-client";
+    raft-node raft-node-replica raft-node-runtime raft-node-wal kvstore kvstore-bolt kvstore-pb node-client";
 
 /// Builds the libraries with all features, then runs the transport's integration tests and its tonic example.
 pub fn check() -> Result<()> {

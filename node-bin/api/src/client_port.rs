@@ -35,12 +35,10 @@ use h2::{
 };
 use http::{Request, Response, Version, header::CONTENT_TYPE};
 use kvstore::pb::method_table::Traffic;
+use node_admission::in_flight::{Account, InFlight};
 use node_config::Config;
 use node_host::listen::{ListeningSocket, PeerListener};
-use node_member::{
-    backend::ServerBackend,
-    in_flight::{Account, InFlight},
-};
+use node_member_core::backend::ServerBackend;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout_at};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

@@ -8,19 +8,17 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{Router, extract::Request, middleware::map_request};
 use futures_util::{FutureExt, future::BoxFuture};
+use node_admission::in_flight::InFlight;
 use node_host::{
     listen::{ClientListener, PeerListener},
     open_files::ConnectionShares,
 };
-use node_member::{
-    backend::SecureClient,
-    bootstrap::boot::BootError,
-    in_flight::InFlight,
-    readiness::ReadinessGate,
+use node_member_core::{
+    backend::SecureClient, bootstrap::boot::BootError, readiness::ReadinessGate,
     server::RunningMember,
-    upkeep::{founder, tasks},
 };
 use node_telemetry::{metrics::Metrics, profiles};
+use node_upkeep::{founder, tasks};
 use raft_node::Trouble;
 use tokio::{
     net::TcpListener,

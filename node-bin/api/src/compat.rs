@@ -3,7 +3,8 @@
 use axum::Router;
 use futures_util::future::BoxFuture;
 use kvstore::{Request, Response, auth::Identity};
-use node_member::{backend::ServerBackend, error::MemberError, in_flight::InFlight};
+use node_admission::in_flight::InFlight;
+use node_member_core::{backend::ServerBackend, error::MemberError};
 use tokio::net::TcpListener;
 
 use crate::{

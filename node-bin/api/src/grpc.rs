@@ -2,7 +2,7 @@
 //!
 //! The `methods` module dispatches RPCs and explains how to add one. The `call` module takes each RPC from request to
 //! response. The handlers are in modules named after etcd's services, and they access the running member through
-//! [`member::backend`](node_member::backend).
+//! [`member::backend`](node_member_core::backend).
 //!
 //! Invariant: every error that also exists in etcd has the same message and status code as in etcd.
 

@@ -3,7 +3,7 @@
 //! [`client_urls`] sets up listeners for the configured URLs, [`client_port`] serves the connections on one listener,
 //! and [`grpc`] and [`http`] handle the requests. [`local_client`] provides the same API in process, without a socket.
 //!
-//! Invariant: requests modify replicated state only through [`node_member::backend`].
+//! Invariant: requests modify replicated state only through [`node_member_core::backend`].
 
 #![forbid(unsafe_code)]
 

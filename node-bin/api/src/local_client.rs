@@ -23,7 +23,8 @@ use kvstore::pb::etcdserverpb::{
     TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
 };
-use node_member::{offload, server::RunningMember};
+use node_admission::offload;
+use node_member_core::server::RunningMember;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

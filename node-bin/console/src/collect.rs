@@ -10,7 +10,7 @@ use futures_util::future::{join_all, select_ok};
 use http::{HeaderMap, StatusCode, header::AUTHORIZATION, request::Parts};
 use kvstore::membership::Member;
 use node_checks::{Extras, Reading, text::printable};
-use node_member::{
+use node_member_core::{
     backend::{SecureClient, bare_token, try_identify},
     peers::peer_client::HttpGet,
     server::RunningMember,

@@ -18,7 +18,7 @@ mod view;
 use std::sync::Arc;
 
 use axum::Router;
-use node_member::{peer_port::MoreEndpoints, server::RunningMember};
+use node_member_core::{peer_port::MoreEndpoints, server::RunningMember};
 use node_telemetry::metrics::Metrics;
 use transport_http::tls::TlsSettings;
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Version, header};
 use node_go::http::{JSON, build_response, error, foreign_origin, method_not_allowed};
-use node_member::peer_port::MoreEndpoints;
+use node_member_core::peer_port::MoreEndpoints;
 use tokio::sync::Semaphore;
 
 use crate::{

@@ -1,107 +1,38 @@
-//! Part of the `node-bin` server: the member logic between the API and the Raft and storage crates, equivalent to
-//! etcd's `etcdserver` package.
+//! The logic of a `node-bin` member between the API and the Raft and storage crates, equivalent to etcd's `etcdserver`
+//! package.
 //!
-//! [`backend`] is the entry point for clients, and [`peer_port`] for other members. Both call into the running member
-//! in [`server`]. [`state_machine`] applies committed entries to the store. This crate does not serve gRPC or the
-//! client HTTP endpoints.
-//!
-//! Invariant: replicated state only changes through the Raft log.
+//! This crate is a facade that gives stable paths to the items of several internal crates. The server uses those crates
+//! directly.
 
-#![forbid(unsafe_code)]
-
-pub mod auth;
-pub mod backend;
+pub use node_admission::{in_flight, offload};
+pub use node_auth as auth;
+pub use node_member_core::{
+    backend, deadlines, lease, lease_timers, peer_port, peers, prefix_limits, raft_thread, request,
+    server, state_machine,
+};
+#[doc(hidden)]
+pub use node_member_core::{damage, prefix_metrics};
+pub use node_member_error as error;
 
 /// Startup: bootstraps or joins a cluster, opens the WAL, and publishes the member's name and URLs.
 pub mod bootstrap {
-    pub mod boot;
-    pub mod cluster_version;
     #[doc(hidden)]
-    pub mod forced;
-    pub mod history;
-    pub mod join;
-    pub mod lost_data;
-    #[doc(hidden)]
-    pub mod plan;
-    pub mod publish;
-    pub mod registry;
-    pub mod v2_data;
-}
-
-mod compat;
-#[doc(hidden)]
-pub mod damage;
-pub mod deadlines;
-pub mod error;
-
-/// Self-healing (`--self-heal`): a member whose files are missing or corrupt replaces itself with a new member.
-pub mod healing {
-    pub use crate::lifecycle::{
-        Cause, Finding, HealError, Healer, check_none_unfinished, outvoted,
+    pub use node_member_core::bootstrap::forced;
+    pub use node_member_core::bootstrap::{
+        boot, cluster_version, history, join, lost_data, publish, registry, v2_data,
     };
 }
 
-pub mod in_flight;
-
-/// Lease handling: renewal and expiry on the leader, and forwarding from followers.
-///
-/// Invariant: a leader's own lease proposals are only valid in the term in which it made them.
-pub mod lease {
-    pub mod expiry;
-    mod forward;
-    mod leader;
+/// Self-healing (`--self-heal`): a member whose files are missing or corrupt replaces itself with a new member.
+pub mod healing {
+    pub use node_lifecycle::{Cause, Finding, HealError, Healer, check_none_unfinished, outvoted};
 }
 
-pub mod lease_timers;
-#[doc(hidden)]
-pub mod lifecycle;
-mod membership;
-pub mod offload;
-pub mod peer_port;
-
-/// Communication with other members: Raft messages, snapshots and HTTP requests.
-pub mod peers {
-    pub mod endpoints;
-    pub mod hash;
-    pub mod inbound;
-    pub mod lease;
-    pub mod peer_client;
-    pub mod raft_transport;
-    pub mod received_databases;
-    pub mod snapshot_space;
-    pub mod versions;
-}
-
-pub mod prefix_limits;
-#[doc(hidden)]
-pub mod prefix_metrics;
-pub mod raft_thread;
-#[doc(hidden)]
-pub mod readiness;
-
-/// Per-request helpers: request IDs, limits, timeout errors and logging.
-pub mod request {
-    pub mod id;
-    pub mod limits;
-    pub mod log;
-    pub mod timeout;
-}
-
-pub mod server;
-pub mod state_machine;
-
-/// Background tasks: publishing member attributes, version monitoring, compaction, corruption checks and watch
-/// delivery.
+/// A member's background tasks.
 pub mod upkeep {
-    pub mod auto_compaction;
-    pub mod corruption;
-    mod disk;
-    pub mod election;
     #[doc(hidden)]
-    pub mod files;
-    pub mod founder;
-    pub mod space;
-    pub mod tasks;
-    pub mod versions;
-    pub mod watchers;
+    pub use node_upkeep::files;
+    pub use node_upkeep::{
+        auto_compaction, corruption, election, founder, space, tasks, versions, watchers,
+    };
 }

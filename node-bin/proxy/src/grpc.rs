@@ -20,6 +20,7 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{MemberListRequest, WatchRequest},
 };
+use node_admission::in_flight::{InFlight, InFlightOptions};
 use node_api::{
     client_port::{Security, ServerOptions, is_grpc},
     client_urls,
@@ -34,7 +35,6 @@ use node_go::{
     list,
 };
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
-use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{self, Metrics, declared};
 use tonic::Status;
 use transport_http::{

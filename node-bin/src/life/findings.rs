@@ -6,7 +6,7 @@
 
 use std::{fs, path::Path};
 
-use node_member::{
+use node_member_core::{
     bootstrap::{boot::BootError, history, lost_data},
     damage,
     server::RunningMember,

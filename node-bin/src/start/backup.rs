@@ -5,7 +5,7 @@ use std::{env, fs, future, sync::Arc, time::SystemTime};
 use kvstore::{SharedRecorder, Store, salvage::EntryOutcome};
 use node_backup::{BackupError, Destination, Info, Queue, Sender, SenderOptions};
 use node_config::Config;
-use node_member::state_machine::EntryObserver;
+use node_member_core::state_machine::EntryObserver;
 use raft_node::ReadError;
 use transport_core::{ClusterId, MemberId, raftpb::Entry};
 use transport_http::net::TcpConnector;

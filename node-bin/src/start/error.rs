@@ -4,15 +4,13 @@ use std::{io, path::PathBuf};
 
 use kvstore::version::Downgraded;
 use metrics_exporter_prometheus::BuildError;
+use node_auth::TokenError;
 use node_backup::BackupError;
 use node_config::LoadError;
 use node_host::{listen::ListenError, open_files::TooFewFiles};
-use node_member::{
-    auth::TokenError,
-    bootstrap::boot::BootError,
-    lifecycle::{Data, HealError},
-    upkeep::corruption::Inconsistent,
-};
+use node_lifecycle::{Data, HealError};
+use node_member_core::bootstrap::boot::BootError;
+use node_upkeep::corruption::Inconsistent;
 use transport_http::tls::TlsError;
 
 /// An error that prevents a member from starting.

@@ -5,7 +5,7 @@
 use std::{fmt::Display, fs, io, path::Path};
 
 use node_config::{Audience, Config, cluster::ClusterError, discovery::Discovery, srv::SrvError};
-use node_member::bootstrap::boot::BootError;
+use node_member_core::bootstrap::boot::BootError;
 use raft_node::{
     DurableLogError,
     wal::{WAY_OUT, WalError},

@@ -5,23 +5,18 @@ use std::{sync::Arc, time::Duration};
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_console::Console;
 use node_host::listen::Listeners;
-use node_member::{
-    bootstrap::lost_data,
-    lifecycle::Mode,
-    peer_port::PeerSecurity,
-    prefix_limits::PrefixLimits,
-    prefix_metrics::PrefixMetrics,
-    raft_thread::RaftThread,
-    readiness::ReadinessGate,
-    server::RunningMember,
-    state_machine::Followup,
-    upkeep::{
-        files, founder, space,
-        tasks::{self, Ended},
-        watchers,
-    },
+use node_lifecycle::Mode;
+use node_member_core::{
+    bootstrap::lost_data, peer_port::PeerSecurity, prefix_limits::PrefixLimits,
+    prefix_metrics::PrefixMetrics, raft_thread::RaftThread, readiness::ReadinessGate,
+    server::RunningMember, state_machine::Followup,
 };
 use node_telemetry::metrics::Metrics;
+use node_upkeep::{
+    files, founder, space,
+    tasks::{self, Ended},
+    watchers,
+};
 use raft_node::FatalError;
 use tokio::{
     sync::{mpsc, watch},

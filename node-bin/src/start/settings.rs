@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kvstore::quota::Quota;
+use node_admission::in_flight::{InFlight, InFlightOptions};
 use node_api::grpc::{
     methods::METHODS,
     metrics::GrpcMetrics,
@@ -12,8 +13,7 @@ use node_api::grpc::{
 use node_config::Config;
 use node_go::url;
 use node_host::memory;
-use node_member::{
-    in_flight::{InFlight, InFlightOptions},
+use node_member_core::{
     peers::{inbound::Inbound, snapshot_space::SnapshotSpace},
     request::limits,
     server::RunningMember,

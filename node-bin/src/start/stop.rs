@@ -4,7 +4,8 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use node_go::url;
-use node_member::{backend::ServerBackend, error::MemberError, upkeep::tasks::Ended};
+use node_member_core::{backend::ServerBackend, error::MemberError};
+use node_upkeep::tasks::Ended;
 use tokio::time::{Instant, timeout, timeout_at};
 use transport_core::MemberId;
 

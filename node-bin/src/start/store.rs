@@ -17,13 +17,13 @@ use kvstore::{
 };
 use node_config::{ClusterState, Config};
 use node_host::memory;
-use node_member::{
+use node_lifecycle::StoredMember;
+use node_member_core::{
     bootstrap::{boot, forced, history, plan::StartPlan},
-    lifecycle::StoredMember,
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
-    upkeep::{files, tasks::Ended},
 };
+use node_upkeep::{files, tasks::Ended};
 use raft_node::{DurableLog, DurableLogError, DurableLogOptions};
 use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};

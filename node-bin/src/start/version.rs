@@ -7,7 +7,7 @@ use std::{future::ready, sync::Arc};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use node_config::{Config, version::Version};
-use node_member::{bootstrap::join, peers::peer_client::PeerClient};
+use node_member_core::{bootstrap::join, peers::peer_client::PeerClient};
 use transport_core::MemberId;
 
 /// Returns the configuration with its server version adjusted to match the cluster. `stored` is the cluster version in

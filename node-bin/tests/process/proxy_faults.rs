@@ -122,7 +122,7 @@ async fn a_slow_watcher_outlasts_its_token() {
 async fn an_old_token_is_refused_at_once_in_either_header() {
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/member/tests/fixtures/jwt/rsa.pem"
+        "/auth/tests/fixtures/jwt/rsa.pem"
     );
     let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
     let member = MemberProcess::fresh(&["--bcrypt-cost=4", &tokens]);

@@ -116,7 +116,7 @@ fn etcdctl_logs_in_where_tokens_are_signed() {
     let etcdctl = Etcdctl::find();
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/member/tests/fixtures/jwt/rsa.pem"
+        "/auth/tests/fixtures/jwt/rsa.pem"
     );
     let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
     let member = MemberProcess::fresh(&[CHEAP_HASHES, &tokens]);

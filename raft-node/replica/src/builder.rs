@@ -10,6 +10,7 @@ use std::{
 };
 
 use raft_node::{MemberId, SharedRecorder, disk::Disk};
+use raft_node_runtime::RaftRuntime;
 use transport_http::net::{Acceptor, Connector};
 #[cfg(feature = "tls-light")]
 use transport_http::tls::{Tls, TlsSettings};
@@ -17,7 +18,6 @@ use transport_http::tls::{Tls, TlsSettings};
 use crate::{
     error::{Ended, StartError},
     port::{Listener, Network},
-    raft_runtime::RaftRuntime,
     replica::Replica,
     settings::{FirstState, Origin, Settings},
     start,

@@ -14,9 +14,10 @@ use raft_node::{
     disk::DiskFile,
     wal::{Metadata, WalError},
 };
+use raft_node_runtime::marker;
 
 use crate::{
-    bookmark::Bookmark, error::StartError, join::marker, machine::Saved, membership::Beginning,
+    bookmark::Bookmark, error::StartError, machine::Saved, membership::Beginning,
     settings::Settings, snapshots::Snapshots, state::Application,
 };
 

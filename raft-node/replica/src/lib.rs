@@ -29,14 +29,11 @@ mod founding;
 #[cfg(doc)]
 #[doc = include_str!("../GUIDE.md")]
 pub mod guide {}
-#[doc(hidden)]
-pub mod join;
 mod machine;
 mod membership;
 mod metrics;
 mod node_transport;
 mod port;
-mod raft_runtime;
 mod replica;
 mod settings;
 mod shared;
@@ -62,7 +59,9 @@ pub use node_transport::{NodeReceiver, NodeTransport};
 pub use raft_node::{
     Damage, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status, Trouble,
 };
-pub use raft_runtime::RaftRuntime;
+#[doc(hidden)]
+pub use raft_node_runtime as join;
+pub use raft_node_runtime::RaftRuntime;
 pub use replica::Replica;
 pub use state::{Application, OnDisk, Persistent, Replicated, View};
 pub use subscription::{Gap, Subscription};

@@ -8,12 +8,11 @@ use std::{
 use raft_node::{
     DurableLog, Leadership, MemberId, Message, Node, NodeConfig, Snapshot, StateMachine,
 };
+use raft_node_runtime::{NodeAdapter, send_snapshot};
 use transport_core::handshake::Membership;
 use transport_http::{
     ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, TransportConfig, Tried,
 };
-
-use crate::join::{self, NodeAdapter};
 
 /// Runs a `raft-node` [`Node`] on a `transport-http` [`Transport`]. `R` is the state machine's response type.
 ///
@@ -134,7 +133,7 @@ impl<R: Send + 'static, I: SnapshotSource> raft_node::Transport<I> for NodeSende
     }
 
     fn send_snapshot(&self, message: Message, image: I) {
-        join::send_snapshot(&self.0, message, image);
+        send_snapshot(&self.0, message, image);
     }
 
     fn leadership(&self, now: Leadership) {

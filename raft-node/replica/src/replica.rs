@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use raft_node::{
     Damage, Health, Leadership, MemberId, ProposeError, ReadError, Role, Status, Trouble,
 };
+use raft_node_runtime::RaftRuntime;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
@@ -26,7 +27,6 @@ use crate::{
     error::{Ended, Error, ErrorKind},
     membership::Member,
     metrics::subscription_bytes,
-    raft_runtime::RaftRuntime,
     shared::Answer,
     state::Application,
     subscription::Subscription,

@@ -15,6 +15,7 @@ use std::{
 
 use futures_util::FutureExt;
 use raft_node::{Damage, FatalError, Health, MemberId, Node, Role, Trouble};
+use raft_node_runtime::founder;
 use tokio::time::{sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -22,7 +23,6 @@ use crate::{
     directory::{self, Tombstone},
     entry,
     error::{Ended, REPLACE, StartError},
-    join::founder,
     membership::Change,
     metrics::Metrics,
     port::{self, Listener, Report},

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use raft_node::{Leadership, MemberId, Message, Snapshot};
+use raft_node_runtime::{NodeAdapter, send_snapshot};
 use transport_core::raftpb::MessageType;
 use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, Tried};
 
 use crate::{
-    join::{self, NodeAdapter},
     shared::Shared,
     snapshots::{Reader, SnapshotFile, Snapshots},
     state::Application,
@@ -75,7 +75,7 @@ impl<S: Application> raft_node::Transport<Arc<SnapshotFile>> for Outbound<S> {
     }
 
     fn send_snapshot(&self, message: Message, file: Arc<SnapshotFile>) {
-        join::send_snapshot(&self.peers, message, Reader::new(file));
+        send_snapshot(&self.peers, message, Reader::new(file));
     }
 
     fn leadership(&self, now: Leadership) {

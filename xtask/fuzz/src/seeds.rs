@@ -33,7 +33,7 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
             clients::first_requests(&root.join("node-bin/api/tests/fixtures/first-requests.txt"))
         }
         "gateway" => clients::json_requests(),
-        "jwt" => clients::tokens(&root.join("node-bin/member/tests/fixtures/jwt/tokens.txt")),
+        "jwt" => clients::tokens(&root.join("node-bin/auth/tests/fixtures/jwt/tokens.txt")),
         "yaml" => clients::configurations(),
         _ => Vec::new(),
     }

@@ -14,7 +14,7 @@ use h2::{Reason, SendStream, server::SendResponse};
 use http::{Request, Response, header::CONTENT_LENGTH};
 use http_body::Body;
 use kvstore::pb::method_table::Traffic;
-use node_member::in_flight::{Account, Kind, Share};
+use node_admission::in_flight::{Account, Kind, Share};
 use tokio_util::task::TaskTracker;
 use transport_http::OpenRequest;
 

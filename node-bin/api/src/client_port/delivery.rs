@@ -15,8 +15,8 @@ use std::{
     time::Duration,
 };
 
+use node_admission::in_flight::Account;
 use node_host::send_queue;
-use node_member::in_flight::Account;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},

@@ -9,7 +9,8 @@ use axum::body::Body;
 use http::{Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use node_member::{backend::ServerBackend, in_flight::Account};
+use node_admission::in_flight::Account;
+use node_member_core::backend::ServerBackend;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -26,7 +26,7 @@ use h2::{
     server::{self, Handshake, SendResponse},
 };
 use http::Request;
-use node_member::in_flight::{Account, Kind, Share};
+use node_admission::in_flight::{Account, Kind, Share};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::TaskTracker;
 
@@ -240,7 +240,7 @@ mod tests {
     use h2::client::{self, ResponseFuture, SendRequest};
     use http::Response;
     use kvstore::pb::method_table::Traffic;
-    use node_member::in_flight::InFlight;
+    use node_admission::in_flight::InFlight;
     use tokio::{
         io::{BufWriter, DuplexStream, duplex},
         time::timeout,

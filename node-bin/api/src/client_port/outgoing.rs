@@ -21,7 +21,7 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};
-use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
+use node_admission::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
 use transport_http::OpenRequest;
 
 use crate::grpc::response::ResponseBody;

@@ -11,7 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use node_member::in_flight::{Account, Stall};
+use node_admission::in_flight::{Account, Stall};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// A socket wrapper that fails permanently once its client has stalled.

@@ -10,7 +10,7 @@
 use std::{pin::Pin, sync::Arc, task::Context, time::Duration};
 
 use h2::server::{Builder, Connection};
-use node_member::in_flight::{Account, Kind};
+use node_admission::in_flight::{Account, Kind};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{OwnedSemaphorePermit, Semaphore},

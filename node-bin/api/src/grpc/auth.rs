@@ -17,7 +17,7 @@ use kvstore::{
     },
     version::{MIN_CLUSTER_VERSION, Version},
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},

@@ -17,7 +17,7 @@ use kvstore::pb::{
     etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest, request_op},
     method_table::{AtLearner, Effect, Traffic, WhenBehind},
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 use tokio::time::Instant;
 

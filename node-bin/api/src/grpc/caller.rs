@@ -10,10 +10,8 @@ use std::{
 };
 
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
-use node_member::{
-    backend::bare_token,
-    in_flight::{Account, InFlight},
-};
+use node_admission::in_flight::{Account, InFlight};
+use node_member_core::backend::bare_token;
 use node_telemetry::traces::{CallSpan, Tracer};
 use tokio::time::Instant;
 use tonic::Code;

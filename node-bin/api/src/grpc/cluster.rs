@@ -13,7 +13,7 @@ use kvstore::{
     },
 };
 use node_config::Url;
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use transport_core::MemberId;
 
 use super::{error::Result, services::Call};

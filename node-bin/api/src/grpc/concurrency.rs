@@ -17,7 +17,7 @@ use kvstore::{
     watch::{Content, EventBatch, WatchStream},
 };
 use node_client::contest::{self, Entry, Place};
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use tokio::runtime::Handle;
 
 use super::{

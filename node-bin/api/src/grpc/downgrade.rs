@@ -13,7 +13,7 @@ use kvstore::{
     version::may_start_downgrade,
 };
 use node_config::version::{Version, short};
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},

@@ -15,7 +15,7 @@ use kvstore::pb::{
     },
 };
 use node_client::contest;
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 
 use super::{
     concurrency::Changes,

@@ -5,7 +5,7 @@
 //! Invariant: the messages are identical to etcd's, because clients use them to tell errors apart.
 
 use kvstore::{ApplyError, pb::method_table::Traffic};
-use node_member::error::{CallError, MemberError};
+use node_member_core::error::{CallError, MemberError};
 use raft_node::Trouble;
 use tonic::{Code, Status};
 

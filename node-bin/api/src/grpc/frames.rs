@@ -13,7 +13,7 @@ use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream
 use http::{HeaderMap, request::Parts};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
-use node_member::in_flight::Account;
+use node_admission::in_flight::Account;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::Code;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use tonic::Code;
 
 use super::{

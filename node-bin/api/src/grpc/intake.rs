@@ -18,7 +18,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use h2::{Reason, RecvStream};
 use http_body::{Body, Frame};
-use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall, Taking};
+use node_admission::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall, Taking};
 use parking_lot::Mutex;
 
 use super::error::{Result, ServerError};

@@ -4,7 +4,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use kvstore::pb::method_table::WhenBehind;
-use node_member::{backend::ServerBackend, error::CallError};
+use node_member_core::{backend::ServerBackend, error::CallError};
 use parking_lot::Mutex;
 use raft_node::Trouble;
 use tokio_util::sync::CancellationToken;

@@ -18,7 +18,7 @@ use kvstore::{
     },
     quota::{cost_of_put, cost_of_txn},
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 
 use super::{

@@ -15,7 +15,7 @@ use kvstore::{
     },
     quota::LEASE_COST,
 };
-use node_member::{backend::ServerBackend, error::MemberError};
+use node_member_core::{backend::ServerBackend, error::MemberError};
 use prost::Message;
 
 use super::{

@@ -9,7 +9,7 @@ use kvstore::pb::{
     etcdserverpb::DeleteRangeRequest,
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 
 use super::{error::Result, services::Call};
 

@@ -13,10 +13,8 @@ use kvstore::{
         etcdserverpb::{AuthenticateRequest, AuthenticateResponse, InternalAuthenticateRequest},
     },
 };
-use node_member::{
-    auth::{Tokens, jwt::Claims, simple::SimpleTokens},
-    backend::ServerBackend,
-};
+use node_auth::{Tokens, jwt::Claims, simple::SimpleTokens};
+use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},

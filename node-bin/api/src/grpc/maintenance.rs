@@ -16,7 +16,8 @@ use kvstore::{
     },
     version::storage_version,
 };
-use node_member::{backend::ServerBackend, error::CallError, in_flight::Kind};
+use node_admission::in_flight::Kind;
+use node_member_core::{backend::ServerBackend, error::CallError};
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::Instant,

@@ -22,10 +22,8 @@ use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use http::{Request, Response, Uri};
 use kvstore::pb::method_table::Traffic;
-use node_member::{
-    backend::ServerBackend,
-    in_flight::{Account, Kind},
-};
+use node_admission::in_flight::{Account, Kind};
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 use tonic::Code;
 

@@ -5,7 +5,7 @@
 //! does.
 
 use kvstore::{ApplyError, Operation, auth::Identity};
-use node_member::backend::{ServerBackend, try_identify};
+use node_member_core::backend::{ServerBackend, try_identify};
 
 use super::{error::Result, services::Call};
 

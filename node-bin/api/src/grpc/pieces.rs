@@ -12,7 +12,7 @@ use std::pin::pin;
 use bytes::{BufMut, Bytes};
 use futures_util::{Stream, StreamExt, stream};
 use kvstore::{Answer, ApplyError};
-use node_member::{
+use node_admission::{
     in_flight::{Kind, PIECE_BYTES, Share},
     offload::{DiskThreads, Offload, joined},
 };

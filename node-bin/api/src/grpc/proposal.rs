@@ -10,10 +10,10 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use kvstore::{Request, Response, auth::Identity};
-use node_member::{
+use node_admission::in_flight::QUIET_PROPOSAL_BYTES;
+use node_member_core::{
     backend::ServerBackend,
     error::{CallError, MemberError},
-    in_flight::QUIET_PROPOSAL_BYTES,
     request::limits,
 };
 use prost::Message;

@@ -11,7 +11,8 @@ use kvstore::{
         range_request::{SortOrder, SortTarget},
     },
 };
-use node_member::{backend::ServerBackend, in_flight::Kind};
+use node_admission::in_flight::Kind;
+use node_member_core::backend::ServerBackend;
 use node_telemetry::traces::Streamed;
 use prost::Message;
 use tonic::Code;

@@ -7,10 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::{Answer, ApplyError, Deferred, Reader};
-use node_member::{
-    backend::ServerBackend,
-    in_flight::{Account, Kind, PIECE_BYTES, SMALL_BYTES, Share},
-};
+use node_admission::in_flight::{Account, Kind, PIECE_BYTES, SMALL_BYTES, Share};
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 use tonic::Code;
 

@@ -6,12 +6,10 @@ use std::{
 };
 
 use kvstore::{Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota};
+use node_admission::in_flight::{Account, InFlight};
 use node_config::version::Version;
-use node_member::{
-    backend::ServerBackend,
-    in_flight::{Account, InFlight},
-    prefix_limits::PrefixLimits,
-    prefix_metrics::PrefixMetrics,
+use node_member_core::{
+    backend::ServerBackend, prefix_limits::PrefixLimits, prefix_metrics::PrefixMetrics,
     readiness::ReadinessGate,
 };
 use node_telemetry::{

@@ -8,7 +8,7 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use kvstore::{Image, pb::etcdserverpb::SnapshotResponse};
-use node_member::offload::Offload;
+use node_admission::offload::Offload;
 use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len},

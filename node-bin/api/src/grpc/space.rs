@@ -7,7 +7,7 @@ use kvstore::{
     ApplyError, Operation,
     pb::etcdserverpb::{AlarmMember, AlarmType},
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},

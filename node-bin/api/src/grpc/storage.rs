@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use node_member::{backend::ServerBackend, error::CallError};
+use node_member_core::{backend::ServerBackend, error::CallError};
 use raft_node::Trouble;
 use tokio::time::{Instant, sleep};
 

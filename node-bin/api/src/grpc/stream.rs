@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use node_member::in_flight::{Account, Kind};
+use node_admission::in_flight::{Account, Kind};
 use prost::Message;
 
 pub use self::outbox::Encode;

@@ -11,7 +11,7 @@ use kvstore::{
     pb::{etcdserverpb::WatchRequest, methods::Method, nodebinpb::*},
     usage::{self, PREFIX_BYTES_MAX},
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 

@@ -13,7 +13,8 @@ use kvstore::{
     pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
     watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
 };
-use node_member::{backend::ServerBackend, error::CallError, in_flight::SMALL_BYTES};
+use node_admission::in_flight::SMALL_BYTES;
+use node_member_core::{backend::ServerBackend, error::CallError};
 use raft_node::Trouble;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 

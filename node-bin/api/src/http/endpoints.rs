@@ -18,7 +18,7 @@ use kvstore::{
 use node_go::http::{
     JSON, TEXT, accepts_gzip, build_response, error, gzip, method_not_allowed, not_found,
 };
-use node_member::{
+use node_member_core::{
     backend::ServerBackend, error::MemberError, peers::versions::Versions,
     readiness::ReadinessGate, server::RunningMember,
 };

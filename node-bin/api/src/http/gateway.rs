@@ -29,8 +29,9 @@ use axum::{
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Limited};
 use kvstore::pb::method_table::Traffic;
+use node_admission::in_flight::Account;
 use node_go::http::error;
-use node_member::{backend::ServerBackend, in_flight::Account};
+use node_member_core::backend::ServerBackend;
 use tonic::Code;
 
 pub(crate) use self::errors::Errors;

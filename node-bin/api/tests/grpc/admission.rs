@@ -7,9 +7,9 @@ use std::{future::poll_fn, ops::Range, sync::atomic::Ordering::SeqCst, time::Dur
 use bytes::Bytes;
 use h2::{RecvStream, client::SendRequest};
 use kvstore::pb::etcdserverpb::RangeRequest;
+use node_admission::{in_flight::InFlightOptions, offload::Offload};
 use node_api::grpc::frames;
 use node_host::listen::PeerListener;
-use node_member::{in_flight::InFlightOptions, offload::Offload};
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use testkit::{request, scrape};

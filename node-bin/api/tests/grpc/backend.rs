@@ -25,15 +25,15 @@ use kvstore::{
     },
     watch::WatchHub,
 };
+use node_admission::offload::Offload;
+use node_auth::{Authentication, Tokens, passwords::Passwords};
 use node_config::{AuthToken, Url};
-use node_member::{
-    auth::{Authentication, Tokens, passwords::Passwords},
+use node_member_core::{
     backend::{LeaseBackend, MembershipBackend, ServerBackend},
     deadlines::Deadlines,
     error::MemberError,
-    offload::Offload,
-    upkeep::watchers,
 };
+use node_upkeep::watchers;
 use parking_lot::Mutex;
 use prost::Message;
 use raft_node::{Role, Status};

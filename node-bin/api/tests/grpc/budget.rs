@@ -8,8 +8,8 @@ use h2::{
     client::{ResponseFuture, SendRequest},
 };
 use kvstore::pb::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest, StatusResponse};
+use node_admission::in_flight::{InFlightOptions, Kind, Share};
 use node_api::grpc::frames;
-use node_member::in_flight::{InFlightOptions, Kind, Share};
 use testkit::request;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

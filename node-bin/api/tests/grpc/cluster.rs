@@ -6,7 +6,7 @@ use kvstore::pb::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, ResponseHeader,
 };
-use node_member::error::MemberError;
+use node_member_core::error::MemberError;
 use tonic::Code;
 
 use super::{

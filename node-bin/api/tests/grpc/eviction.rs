@@ -2,9 +2,9 @@
 
 use std::{io, time::Duration};
 
+use node_admission::{in_flight::InFlightOptions, offload::Offload};
 use node_api::client_port::ServerOptions;
 use node_host::listen::{ListeningSocket, PeerListener};
-use node_member::{in_flight::InFlightOptions, offload::Offload};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, duplex},
     net::{TcpListener, TcpSocket},

@@ -121,7 +121,7 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
     let response = client.call(compaction).await.unwrap();
     assert_eq!(response.header, header_at(4));
     assert_eq!(
-        node_member::backend::ServerBackend::reader(&*server.member).finished_compaction(),
+        node_member_core::backend::ServerBackend::reader(&*server.member).finished_compaction(),
         3
     );
 

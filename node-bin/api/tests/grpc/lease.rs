@@ -6,7 +6,7 @@ use kvstore::pb::etcdserverpb::{
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, PutResponse,
 };
-use node_member::error::MemberError;
+use node_member_core::error::MemberError;
 use testkit::request;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;

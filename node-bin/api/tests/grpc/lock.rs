@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvstore::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use testkit::request;
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Status};

@@ -31,6 +31,7 @@ use kvstore::{
     pb::etcdserverpb::{PutResponse, RangeResponse},
     quota::Quota,
 };
+use node_admission::in_flight::{InFlight, InFlightOptions};
 use node_api::{
     client_port::{Endpoint, Security, ServerOptions, serve_within},
     grpc::{
@@ -43,7 +44,6 @@ use node_api::{
 };
 use node_config::{Config, FeatureGates, MetricsDetail, version::ANNOUNCED};
 use node_host::listen::PeerListener;
-use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
 use testkit::{request, scrape};

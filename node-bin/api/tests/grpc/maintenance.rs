@@ -20,7 +20,7 @@ use kvstore::{
 };
 use node_api::grpc::health::{HealthCheckRequest, HealthCheckResponse};
 use node_config::version::ANNOUNCED;
-use node_member::{backend::ServerBackend, error::MemberError};
+use node_member_core::{backend::ServerBackend, error::MemberError};
 use testkit::{internal, request};
 use tonic::Code;
 

@@ -7,11 +7,9 @@ use kvstore::pb::etcdserverpb::{
     DeleteRangeResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
     range_request::SortOrder, request_op::Request,
 };
+use node_admission::in_flight::{InFlightOptions, Kind, PIECE_BYTES};
 use node_api::grpc::frames;
-use node_member::{
-    backend::ServerBackend,
-    in_flight::{InFlightOptions, Kind, PIECE_BYTES},
-};
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 use testkit::{
     internal,

@@ -9,7 +9,7 @@ use kvstore::{
         MemberListRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
     },
 };
-use node_member::{
+use node_member_core::{
     backend::ServerBackend,
     error::MemberError::{self, *},
     prefix_limits::PrefixLimits,

@@ -10,7 +10,7 @@ use kvstore::pb::{
         WatchResponse, watch_request::RequestUnion,
     },
 };
-use node_member::backend::ServerBackend;
+use node_member_core::backend::ServerBackend;
 use testkit::{internal, request};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;

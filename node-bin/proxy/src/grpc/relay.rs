@@ -24,6 +24,7 @@ use kvstore::{
     },
     pb::method_table::{Properties, Reserve},
 };
+use node_admission::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
 use node_api::grpc::{
     caller::Caller,
     check,
@@ -31,7 +32,6 @@ use node_api::grpc::{
     frames::{self, FrameReader},
 };
 use node_client::{Client, Error, Responses, keep_alive::KeepAliveStream, namespace::Namespace};
-use node_member::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;

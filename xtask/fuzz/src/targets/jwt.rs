@@ -7,14 +7,14 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
-use node_member::auth::jwt::JwtTokens;
+use node_auth::jwt::JwtTokens;
 use ring::hmac;
 use serde_json::Value;
 
 /// Keys, and the tokens that Go's etcd has signed with them. Both packages with this file are two folders deep.
 const FIXTURES: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../../node-bin/member/tests/fixtures/jwt"
+    "/../../node-bin/auth/tests/fixtures/jwt"
 );
 
 /// One method of each kind, and its key.

@@ -2,7 +2,7 @@ use std::convert::Infallible;
 
 use futures_util::stream;
 use http_body_util::StreamBody;
-use node_member::in_flight::{InFlight, Kind};
+use node_admission::in_flight::{InFlight, Kind};
 
 use super::*;
 

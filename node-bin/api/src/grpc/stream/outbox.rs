@@ -14,7 +14,7 @@ use std::{
 
 use bytes::BytesMut;
 use futures_util::task::AtomicWaker;
-use node_member::in_flight::{Account, SMALL_BYTES, Share};
+use node_admission::in_flight::{Account, SMALL_BYTES, Share};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Notify;

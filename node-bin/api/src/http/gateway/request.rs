@@ -7,7 +7,7 @@ use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, future::OptionFuture, stream};
 use http::{HeaderMap, header::CONTENT_LENGTH};
-use node_member::{in_flight::Account, offload::Offload};
+use node_admission::{in_flight::Account, offload::Offload};
 use node_schema::Message;
 use tokio::time::timeout;
 use tonic::Code;

@@ -8,11 +8,11 @@ use axum::body::Body;
 use bytes::{Buf, Bytes};
 use futures_util::stream::{empty, unfold};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use node_go::http::{JSON, build_response};
-use node_member::{
+use node_admission::{
     in_flight::{Account, Kind},
     offload::{Converters, Offload},
 };
+use node_go::http::{JSON, build_response};
 use node_schema::Message;
 use tonic::Code;
 
@@ -158,8 +158,8 @@ mod tests {
     use futures_util::FutureExt;
     use http_body_util::BodyExt;
     use kvstore::pb::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
+    use node_admission::in_flight::InFlight;
     use node_config::MetricsDetail;
-    use node_member::in_flight::InFlight;
     use node_telemetry::metrics::Metrics;
 
     use super::*;

@@ -1,0 +1,9 @@
+//! Admission control: bounds the memory ([`in_flight`]) and the threads ([`offload`]) that client requests may use.
+//!
+//! This crate is internal to `node-bin`, and its API may change in any release.
+
+#![forbid(unsafe_code)]
+
+mod compat;
+pub mod in_flight;
+pub mod offload;

@@ -1,0 +1,502 @@
+//! A separate runtime for long computations, such as large requests, reads of many keys and large responses.
+//!
+//! The threads that serve sockets must not run long computations or block on the disk, so that work is offloaded here.
+//!
+//! Invariants: the number of concurrent long reads is bounded, and a read stops as soon as its request is cancelled.
+//! Some threads always remain available for computations, even if reads are blocked on the disk. Permits are awaited in
+//! spawned tasks rather than in response streams. A stream is not polled while its client is not reading, so it would
+//! hold on to any permit that it was granted during that time.
+
+mod converters;
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use kvstore::{ApplyError, Pace, Reader};
+use node_member_error::{CallError, MemberError, Result};
+use raft_node::Trouble;
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinHandle,
+    time::timeout,
+};
+use tokio_util::task::AbortOnDropHandle;
+
+#[doc(hidden)]
+pub use self::converters::Converters;
+
+/// Blocking threads per core that are reserved for computations.
+const THREADS_PER_CORE: usize = 2;
+/// Blocking threads per core that may wait for the disk. Long reads and response chunks use half of them.
+const DISK_THREADS_PER_CORE: usize = 3;
+/// Blocking threads for delivering new and historical watch events. These may also wait for the disk.
+const WATCH_THREADS: usize = 2;
+/// Timeout for obtaining a thread that may read from the disk.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Bytes that a read may scan before it counts as long; about 1 ms of work.
+const SHORT_READ_BYTES: usize = 1 << 20;
+
+/// A runtime for long computations. Dropping it does not wait for them.
+pub struct Offload {
+    /// Empty if the threads belong to another runtime.
+    runtimes: Vec<Runtime>,
+    /// Permits for long reads. They also limit the memory of concurrent reads.
+    long_reads: Arc<Semaphore>,
+    disk: DiskThreads,
+    bulk: DiskThreads,
+    converters: Converters,
+}
+
+impl Offload {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    /// Fails if the operating system cannot create the runtime.
+    pub fn start() -> io::Result<Offload> {
+        let cores = node_host::threads::cores();
+        let runtime = Builder::new_multi_thread()
+            .thread_name("requests")
+            .worker_threads(cores.div_ceil(2))
+            .max_blocking_threads(
+                (THREADS_PER_CORE + DISK_THREADS_PER_CORE) * cores + WATCH_THREADS,
+            )
+            .enable_time()
+            .build()?;
+        // Only this runtime's blocking pool is used. Its threads are spawned by the threads that submit work.
+        let bulk = Builder::new_current_thread()
+            .thread_name("bulk")
+            .max_blocking_threads(cores)
+            .on_thread_start(node_host::threads::lower_priority)
+            .build()?;
+        Ok(Offload::on(
+            runtime.handle().clone(),
+            bulk.handle().clone(),
+            vec![runtime, bulk],
+        ))
+    }
+
+    /// Runs offloaded work on the current runtime instead of a separate one. This is for tests in simulated time,
+    /// because tokio's paused clock only waits for the threads of its own runtime.
+    #[doc(hidden)]
+    pub fn on_current_runtime() -> Offload {
+        Offload::on(Handle::current(), Handle::current(), Vec::new())
+    }
+
+    fn on(handle: Handle, bulk: Handle, runtimes: Vec<Runtime>) -> Offload {
+        let cores = node_host::threads::cores();
+        Offload {
+            converters: Converters::new(handle.clone(), cores.div_ceil(2)),
+            bulk: DiskThreads {
+                pool: bulk,
+                runtime: handle.clone(),
+                permits: Arc::new(Semaphore::new(cores)),
+            },
+            disk: DiskThreads {
+                pool: handle.clone(),
+                runtime: handle,
+                permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
+            },
+            runtimes,
+            long_reads: Arc::new(Semaphore::new(cores.div_ceil(2))),
+        }
+    }
+
+    /// Runs a future that does CPU-heavy work between await points.
+    ///
+    /// # Errors
+    /// Returns `Other` if the future panicked, and `Stopped` if the runtime has shut down.
+    pub async fn serve<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T> {
+        joined(self.disk.runtime.spawn(call)).await
+    }
+
+    /// Runs a blocking computation. Use [`disk`](Self::disk) for one that reads the database.
+    ///
+    /// # Errors
+    /// The same as for [`serve`](Self::serve).
+    pub async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        joined(self.disk.runtime.spawn_blocking(work)).await
+    }
+
+    /// The threads that may wait for the disk.
+    pub fn disk(&self) -> &DiskThreads {
+        &self.disk
+    }
+
+    /// Like [`disk`](Self::disk), but these threads have a low scheduling priority. Their work must not spawn threads, or
+    /// take the key index's lock.
+    #[doc(hidden)]
+    pub fn bulk(&self) -> &DiskThreads {
+        &self.bulk
+    }
+
+    /// The threads that convert large messages to and from JSON.
+    #[doc(hidden)]
+    pub fn converters(&self) -> &Converters {
+        &self.converters
+    }
+
+    /// Reads the store. If the read turns out to be long, it is aborted, waits for a long-read permit, and then starts
+    /// again. Short reads therefore never wait for long ones.
+    ///
+    /// # Errors
+    /// Returns any error from `read` or [`DiskThreads::run`].
+    pub async fn read<T: Send + 'static>(
+        &self,
+        reader: &Reader,
+        read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
+    ) -> Result<T> {
+        let read = self.try_read_in_turn(reader, async { Ok(()) }, read);
+        Ok(read.await?)
+    }
+
+    /// Like [`read`](Self::read), but a long read first awaits `turn`, and holds the resulting permit until it
+    /// finishes.
+    ///
+    /// # Errors
+    /// Returns any error from `turn` or [`read`](Self::read).
+    #[doc(hidden)]
+    pub async fn try_read_in_turn<T: Send + 'static, Turn: Send>(
+        &self,
+        reader: &Reader,
+        turn: impl Future<Output = Result<Turn>> + Send + 'static,
+        read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
+    ) -> Result<T, CallError> {
+        let read = Arc::new(read);
+        let short = self
+            .disk
+            .read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
+        match short.await {
+            Err(CallError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
+            outcome => return outcome,
+        }
+        let (disk, reader) = (self.disk.clone(), reader.clone());
+        let places = Arc::clone(&self.long_reads);
+        let long = self.serve(async move {
+            let _turn = turn.await?;
+            let _place = places.acquire().await.map_err(|_| MemberError::Stopped)?;
+            disk.read_within(usize::MAX, &reader, read).await
+        });
+        long.await?
+    }
+}
+
+/// The offload threads that may wait for the disk. Cheap to clone.
+#[derive(Clone)]
+pub struct DiskThreads {
+    /// Runs the work.
+    pool: Handle,
+    /// Runs the tasks that wait for a permit.
+    runtime: Handle,
+    permits: Arc<Semaphore>,
+}
+
+impl DiskThreads {
+    /// Runs work that reads the database. If all threads are busy, the future waits without occupying a thread.
+    /// Dropping a waiting future leaves no work queued.
+    ///
+    /// # Errors
+    /// Returns any error from [`Offload::serve`], or a stalled-disk error if no thread becomes available within a
+    /// minute.
+    #[doc(hidden)]
+    pub async fn try_run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let (pool, permits) = (self.pool.clone(), Arc::clone(&self.permits));
+        // The thread owns the permit, because it may stay blocked after the request is cancelled.
+        let start = move |permit: OwnedSemaphorePermit| {
+            joined(pool.spawn_blocking(move || {
+                let _permit = permit;
+                work()
+            }))
+        };
+        if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
+            return Ok(start(permit).await?);
+        }
+        let waiting = self.runtime.spawn(async move {
+            let permit = timeout(DISK_WAIT_MAX, permits.acquire_owned());
+            let permit = permit
+                .await
+                .map_err(|_| CallError::Unwell(Trouble::DiskStalled))?;
+            Ok(start(permit.map_err(|_| MemberError::Stopped)?).await?)
+        });
+        joined(waiting).await?
+    }
+
+    /// Runs `read` until it completes, has scanned `bytes_max` bytes, or this future is dropped.
+    async fn read_within<T: Send + 'static>(
+        &self,
+        bytes_max: usize,
+        reader: &Reader,
+        read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
+    ) -> Result<T, CallError> {
+        let caller = Arc::new(());
+        let (waits, seen) = (Arc::downgrade(&caller), AtomicUsize::new(0));
+        let reader = reader.paced(Pace::new(move |bytes| {
+            let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
+            waits.strong_count() > 0 && seen <= bytes_max
+        }));
+        let outcome = self.try_run(move || read(&reader)).await?;
+        drop(caller);
+        Ok(outcome?)
+    }
+}
+
+impl Drop for Offload {
+    fn drop(&mut self) {
+        for runtime in self.runtimes.drain(..) {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Waits for a task, and aborts it when this future is dropped.
+pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
+    let outcome = AbortOnDropHandle::new(task).await;
+    outcome.map_err(task_error)
+}
+
+/// The error for a request whose task has panicked, or was dropped by a runtime that is shutting down.
+fn task_error(error: tokio::task::JoinError) -> MemberError {
+    if error.is_panic() {
+        MemberError::Other("etcdserver: the request handler panicked".into())
+    } else {
+        MemberError::Stopped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread};
+
+    use futures_util::future::join_all;
+    use kvstore::{
+        Store, StoreConfig,
+        backend::memory::MemoryBackend,
+        pb::etcdserverpb::{InternalRaftRequest, PutRequest, RangeRequest},
+    };
+    use prost::Message;
+
+    use super::*;
+
+    const DEADLINE: Duration = Duration::from_secs(20);
+
+    /// A store with a range of this many bytes.
+    fn store(bytes: usize) -> (Store, RangeRequest) {
+        let mut store = Store::open_on(
+            StoreConfig::new("unused"),
+            Arc::new(MemoryBackend::default()),
+        )
+        .unwrap();
+        for key in 0..4_u8 {
+            let put = PutRequest {
+                key: vec![b'k', key].into(),
+                value: vec![7; bytes / 4].into(),
+                ..Default::default()
+            };
+            let request = InternalRaftRequest {
+                id: 1,
+                put: Some(put),
+                ..Default::default()
+            };
+            let index = u64::from(key) + 1;
+            let applied = store.apply(index, 1, &request.encode_to_vec().into());
+            applied.unwrap().outcome.unwrap();
+        }
+        store.publish().unwrap();
+        let range = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..Default::default()
+        };
+        (store, range)
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_read_ends_at_once() {
+        let offload = Offload::start().unwrap();
+        let (store, range) = store(1000);
+        let (begun, has_begun) = mpsc::channel();
+        let (ended, has_ended) = mpsc::channel();
+        let reader = store.reader();
+        let reading = offload.read(&reader, move |reader| {
+            begun.send(()).unwrap();
+            let outcome = loop {
+                if let Err(error) = reader.range(&range) {
+                    break error;
+                }
+            };
+            ended.send(outcome.clone()).unwrap();
+            Err::<(), _>(outcome)
+        });
+        // The read runs twice: the first run is stopped because it is long.
+        let second_run = async {
+            for _ in 0..2 {
+                while has_begun.try_recv().is_err() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+        tokio::select! {
+            _ = reading => panic!("it ended by itself"),
+            () = second_run => {}
+        }
+        for _ in 0..2 {
+            let ended = has_ended.recv_timeout(DEADLINE);
+            assert_eq!(ended, Ok(ApplyError::Interrupted));
+        }
+    }
+
+    #[tokio::test]
+    async fn concurrent_long_reads_are_limited_and_do_not_delay_short_ones() {
+        let offload = Offload::start().unwrap();
+        let places = offload.long_reads.available_permits();
+        let (large, large_range) = store(2 * SHORT_READ_BYTES);
+        let (small, small_range) = store(1000);
+        let (running, runs) = mpsc::channel();
+        let (release, released) = mpsc::channel::<()>();
+        let released = Arc::new(parking_lot::Mutex::new(released));
+        let reader = large.reader();
+        let long = || {
+            let (running, released, range) =
+                (running.clone(), Arc::clone(&released), large_range.clone());
+            offload.read(&reader, move |reader| {
+                let found = reader.range(&range)?;
+                running.send(()).unwrap();
+                // Returns when the channel is closed.
+                let _ = released.lock().recv();
+                Ok(found.count)
+            })
+        };
+        let all = join_all((0..places + 2).map(|_| long()));
+        let short = async {
+            while runs.try_recv().is_err() {
+                tokio::task::yield_now().await;
+            }
+            let reader = small.reader();
+            let read = offload.read(&reader, move |reader| reader.range(&small_range));
+            let found = tokio::time::timeout(DEADLINE, read).await.unwrap();
+            assert_eq!(found.unwrap().count, 4);
+            assert!(runs.try_iter().count() < places);
+            drop(release);
+        };
+        let (counts, ()) = tokio::join!(all, short);
+        assert!(counts.iter().all(|count| *count == Ok(4)));
+    }
+
+    #[tokio::test]
+    async fn reads_that_hang_leave_threads_for_computations() {
+        let offload = Offload::start().unwrap();
+        let threads = offload.disk.permits.available_permits();
+        let (disk, begun) = (
+            Arc::new(parking_lot::RwLock::new(())),
+            Arc::new(AtomicUsize::new(0)),
+        );
+        let (release, released) = mpsc::channel::<()>();
+        let (locked, is_locked) = mpsc::channel();
+        let hanging = Arc::clone(&disk);
+        let fault = thread::spawn(move || {
+            let _hangs = hanging.write();
+            locked.send(()).unwrap();
+            // Returns when the channel is closed.
+            let _ = released.recv();
+        });
+        is_locked.recv().unwrap();
+        // Each caller gives up, as clients with a deadline do.
+        for caller in 1..=10 * threads {
+            let (disk, count) = (Arc::clone(&disk), Arc::clone(&begun));
+            let read = offload.disk().try_run(move || {
+                count.fetch_add(1, Relaxed);
+                drop(disk.read());
+            });
+            let has_begun = async {
+                while begun.load(Relaxed) < caller.min(threads) {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = read => panic!("the disk hangs"),
+                () = has_begun => {}
+            }
+        }
+        assert_eq!(timeout(DEADLINE, offload.compute(|| 7)).await, Ok(Ok(7)));
+        // The tasks of the callers that gave up end in the background.
+        while offload.disk.runtime.metrics().num_alive_tasks() > 0 {
+            tokio::task::yield_now().await;
+        }
+        drop(release);
+        fault.join().unwrap();
+        assert_eq!(offload.disk().try_run(|| 7).await, Ok(7));
+        assert_eq!(begun.load(Relaxed), threads);
+    }
+
+    #[tokio::test]
+    async fn reads_that_are_not_polled_keep_no_permit() {
+        let offload = Offload::start().unwrap();
+        let (store, range) = store(2 * SHORT_READ_BYTES);
+        let reader = store.reader();
+        let long = || {
+            let range = range.clone();
+            Box::pin(offload.read(&reader, move |reader| Ok(reader.range(&range)?.count)))
+        };
+        let pause = Duration::from_millis(50);
+        let places = offload.long_reads.available_permits();
+        let taken = offload.long_reads.acquire_many(places as u32).await;
+        let mut paused_long: Vec<_> = (0..places).map(|_| long()).collect();
+        assert!(timeout(pause, join_all(&mut paused_long)).await.is_err());
+        let threads = offload.disk.permits.available_permits();
+        let taken = (
+            taken,
+            offload.disk.permits.acquire_many(threads as u32).await,
+        );
+        let short = |_| Box::pin(offload.disk().try_run(|| ()));
+        let mut paused_short: Vec<_> = (0..threads).map(short).collect();
+        let _ = timeout(pause, join_all(&mut paused_short)).await;
+        drop(taken);
+        assert_eq!(timeout(DEADLINE, long()).await, Ok(Ok(4)));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn only_bulk_work_has_a_lower_priority() {
+        let niceness = || {
+            let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            let mut fields = stat.rsplit_once(") ").unwrap().1.split(' ');
+            fields.nth(16).unwrap().parse::<i32>().unwrap()
+        };
+        let (offload, normal) = (Offload::start().unwrap(), niceness());
+        let both = |_| async {
+            let bulk = offload.bulk().try_run(niceness).await.unwrap();
+            (bulk, offload.disk().try_run(niceness).await.unwrap())
+        };
+        assert_eq!(
+            join_all((0..50).map(both)).await,
+            [((normal + 5).min(19), normal); 50]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_panic_fails_only_its_request() {
+        let offload = Offload::start().unwrap();
+        let failed = offload.compute(|| panic!("on purpose")).await;
+        let text = "etcdserver: the request handler panicked".into();
+        assert_eq!(failed, Err::<(), _>(MemberError::Other(text)));
+        let here = thread::current().id();
+        let there = offload.serve(async { thread::current().id() }).await;
+        assert_ne!(there, Ok(here));
+    }
+}

@@ -1,0 +1,142 @@
+//! Password hashing with bcrypt, on the offload threads. One hash takes about 60 ms of CPU time.
+//!
+//! At most half of the cores hash concurrently, and further requests wait in FIFO order. Invariant: both the queue
+//! length and the waiting time are bounded. A hash that has started runs to completion even if its request is
+//! cancelled.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kvstore::auth::password;
+use node_admission::offload::Offload;
+use node_member_error::{MemberError, Result};
+use tokio::sync::Semaphore;
+
+/// Maximum number of requests waiting to hash a password.
+const WAITING_MAX: usize = 1000;
+
+/// Hashes and verifies passwords.
+pub struct Passwords {
+    cost: u32,
+    timeout: Duration,
+    places: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+}
+
+impl Passwords {
+    /// Creates a hasher. `cost` is `--bcrypt-cost`. A request that waits longer than `timeout` fails with
+    /// `TooManyRequests`.
+    pub fn new(cost: u32, timeout: Duration) -> Passwords {
+        let cores = node_host::threads::cores();
+        Passwords {
+            cost,
+            timeout,
+            places: Arc::new(Semaphore::new((cores / 2).max(1))),
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+        }
+    }
+
+    /// Hashes a password, and returns the hash in the encoding used in Raft entries.
+    pub async fn hash(&self, offload: &Offload, password: Bytes) -> Result<Bytes> {
+        let cost = self.cost;
+        let hashed = self.run(offload, move || {
+            password::hash(&password, rand::random(), cost)
+        });
+        match hashed.await? {
+            Ok(hash) => Ok(password::to_entry(&hash)),
+            Err(error) => Err(MemberError::Other(error.to_string())),
+        }
+    }
+
+    /// Whether `stored` is the hash of this password.
+    pub async fn matches(&self, offload: &Offload, stored: Bytes, password: Bytes) -> Result<bool> {
+        self.run(offload, move || password::matches(&stored, &password))
+            .await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        offload: &Offload,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let waiting = self.waiting.try_acquire();
+        let waiting = waiting.map_err(|_| MemberError::TooManyRequests)?;
+        let place = Arc::clone(&self.places).acquire_owned();
+        let place = tokio::time::timeout(self.timeout, place).await;
+        let place = place.map_err(|_| MemberError::TooManyRequests)?;
+        drop(waiting);
+        let holding = move || {
+            let _place = place;
+            work()
+        };
+        offload.compute(holding).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn passwords() -> Passwords {
+        Passwords::new(password::COST_MIN, Duration::from_secs(20))
+    }
+
+    #[tokio::test]
+    async fn a_password_matches_its_hash() {
+        use base64::{Engine, engine::general_purpose::STANDARD};
+        let (offload, passwords) = (Offload::start().unwrap(), passwords());
+        let hashed = passwords.hash(&offload, "secret".into()).await.unwrap();
+        assert_ne!(
+            hashed,
+            passwords.hash(&offload, "secret".into()).await.unwrap()
+        );
+        let stored = Bytes::from(STANDARD.decode(hashed).unwrap());
+        let matches =
+            |password: &'static str| passwords.matches(&offload, stored.clone(), password.into());
+        assert_eq!(
+            (matches("secret").await, matches("x").await),
+            (Ok(true), Ok(false))
+        );
+        let long = passwords.hash(&offload, vec![b'x'; 73].into()).await;
+        let text = "bcrypt: password length exceeds 72 bytes";
+        assert_eq!(long, Err(MemberError::Other(text.into())));
+    }
+
+    #[tokio::test]
+    async fn hashing_does_not_block_the_runtime() {
+        let (offload, passwords) = (Offload::start().unwrap(), passwords());
+        let mut hashing = std::pin::pin!(passwords.hash(&offload, "secret".into()));
+        let mut yields = 0;
+        let hashed = loop {
+            tokio::select! {
+                biased;
+                hashed = &mut hashing => break hashed,
+                () = tokio::task::yield_now() => yields += 1,
+            }
+        };
+        assert!(hashed.is_ok() && yields > 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_number_of_waiting_callers_and_their_time_are_limited() {
+        let offload = Arc::new(Offload::start().unwrap());
+        let passwords = Arc::new(passwords());
+        let places = passwords.places.available_permits();
+        let all = passwords.places.acquire_many(places as u32).await.unwrap();
+        let wait = |_| {
+            let (offload, passwords) = (Arc::clone(&offload), Arc::clone(&passwords));
+            tokio::spawn(async move { passwords.hash(&offload, "x".into()).await })
+        };
+        let waiting: Vec<_> = (0..WAITING_MAX).map(wait).collect();
+        while passwords.waiting.available_permits() > 0 {
+            tokio::task::yield_now().await;
+        }
+        let refused = Err(MemberError::TooManyRequests);
+        assert_eq!(passwords.hash(&offload, "x".into()).await, refused);
+        for waits in waiting {
+            assert_eq!(waits.await.unwrap(), refused);
+        }
+        drop(all);
+        assert!(passwords.hash(&offload, "x".into()).await.is_ok());
+    }
+}

@@ -1,0 +1,404 @@
+//! Queries the other members, and changes the membership through their client ports.
+//!
+//! The client API is the same for etcd and node-bin, and it enforces authentication and `--strict-reconfig-check`.
+//! Invariant: a password is only sent over verified TLS or to a host in `--initial-cluster`, because the URLs may come
+//! from an untrusted source.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    fs, io,
+    mem::take,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use kvstore::{
+    ApplyError,
+    membership::Member,
+    pb::{
+        etcdserverpb::{
+            AlarmRequest, AuthUserListRequest, MemberAddRequest, MemberListRequest, StatusRequest,
+            alarm_request::AlarmAction,
+        },
+        methods::Method,
+    },
+};
+use node_client::{Client, Error, User};
+use node_config::{
+    Config, Url,
+    cluster::{InitialCluster, SystemResolver, same_urls},
+    healing::HealingConfig,
+    url,
+};
+use node_member_core::{
+    bootstrap::{
+        boot::blocking,
+        join::{self, RemoteCluster},
+    },
+    error::MemberError,
+    peers::{
+        endpoints::{CLUSTER_ID, OURS},
+        peer_client::{HttpGet, PeerClient},
+    },
+};
+use raft_node::Trouble;
+use transport_core::{ClusterId, MemberId};
+use transport_http::net::Connector;
+
+use super::{
+    context::Context,
+    data_dir::HealingRecord,
+    error::HealError,
+    view::{CallError, ClusterView, MemberStatus, has_started},
+};
+
+/// Why a request to the cluster has not succeeded yet.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChangeError {
+    #[error("waiting for another member to respond on its client URL")]
+    NoMember,
+    #[error("retrying the {0} request, which failed at {text}", text = .1.text)]
+    Failed(&'static str, CallError),
+}
+
+/// A client for the other members.
+pub(super) struct ClusterClient {
+    peers: PeerClient,
+    settings: HealingConfig,
+    /// The connector for client ports, if the members use an in-process network instead of sockets.
+    network: Option<Arc<dyn Connector>>,
+    config: Arc<Config>,
+    dial_timeout: Duration,
+}
+
+/// Checks that the files named by the self-heal flags are usable.
+pub(super) fn check_files(settings: &HealingConfig) -> Result<(), HealError> {
+    user(settings)?;
+    if settings.tls.cert_file.is_some() || settings.tls.trusted_ca_file.is_some() {
+        let mut client = node_client::Config::new("");
+        client.tls = settings.tls.clone();
+        client.tls_connector("h2")?;
+    }
+    Ok(())
+}
+
+/// Reads the credentials. This happens on every use, because the password may change while the member runs.
+fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
+    let Some(path) = &settings.user_file else {
+        return Ok(None);
+    };
+    let parse = |text: String| {
+        let parts = text.trim_end_matches(['\r', '\n']).split_once(':');
+        let user = parts.map(|(name, password)| Some(User::new(name, password)));
+        user.ok_or_else(|| io::Error::other("the file must contain user:password"))
+    };
+    fs::read_to_string(path)
+        .and_then(parse)
+        .map_err(|source| HealError::File {
+            doing: "read",
+            path: path.clone(),
+            source,
+        })
+}
+
+impl ClusterClient {
+    /// Creates a client that dials peer ports with `connector`.
+    pub(super) fn new(cx: &Context, connector: Arc<dyn Connector>) -> ClusterClient {
+        let config = &cx.config;
+        let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
+        ClusterClient {
+            peers: PeerClient::new(client, None),
+            settings: cx.settings.clone(),
+            network: Some(cx.network.clone()).filter(|network| !network.uses_sockets()),
+            config: config.clone(),
+            dial_timeout: config.peer_dial_timeout(),
+        }
+    }
+
+    pub(super) fn peers(&self) -> &PeerClient {
+        &self.peers
+    }
+
+    /// Fetches the cluster ID and member list from each of these peer URLs that responds.
+    pub(super) async fn lists(
+        &self,
+        urls: &[String],
+    ) -> impl Iterator<Item = RemoteCluster> + use<> {
+        let ask = |url| join::described_by(&self.peers, url, self.dial_timeout);
+        let asking: Vec<_> = urls.iter().map(String::as_str).map(ask).collect();
+        join_all(asking).await.into_iter().flatten()
+    }
+
+    /// Returns the peer URLs that did not identify themselves as an empty initial member of `cluster`.
+    pub(super) async fn not_empty(&self, urls: &[String], cluster: ClusterId) -> Vec<String> {
+        let ask = |url: String| async move {
+            let answer = self
+                .peers
+                .get(&format!("{url}{OURS}"), self.dial_timeout)
+                .await;
+            let is_empty = answer.is_ok_and(|answer| {
+                // Earlier releases do not send the cluster ID.
+                let id = answer.headers().get(CLUSTER_ID);
+                answer.status() == StatusCode::NO_CONTENT
+                    && id.is_none_or(|id| *id == cluster.to_string())
+            });
+            (!is_empty).then_some(url)
+        };
+        let asking: Vec<_> = urls.iter().cloned().map(ask).collect();
+        join_all(asking).await.into_iter().flatten().collect()
+    }
+
+    /// Fetches the member lists from `urls`, then from the members named in those lists, and merges the results. Some
+    /// lists may be stale.
+    pub(super) async fn members(&self, cluster: ClusterId, urls: Vec<String>) -> Vec<Member> {
+        let (mut all, mut asked, mut next) = (BTreeMap::new(), BTreeSet::new(), urls);
+        for _ in 0..2 {
+            next.retain(|url| asked.insert(url.clone()));
+            let lists = self.lists(&take(&mut next)).await;
+            for member in lists
+                .filter(|list| list.id == cluster)
+                .flat_map(|list| list.members)
+            {
+                next.extend(member.peer_urls.clone());
+                if has_started(&member) || !all.contains_key(&member.id) {
+                    all.insert(member.id, member);
+                }
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// Filters `members` down to those that have a WAL and respond, because startup would otherwise wait for each
+    /// unresponsive member. The transport learns about the omitted members later.
+    pub(super) async fn responding(&self, members: Vec<Member>) -> Vec<Member> {
+        let ask =
+            |member: Member| async { self.lists(&member.peer_urls).await.next().map(|_| member) };
+        let asking: Vec<_> = members.into_iter().map(ask).collect();
+        join_all(asking).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the members that match this member's name and peer URLs. An added member has no name until it starts.
+    pub(super) async fn matching(&self, members: &[Member]) -> Result<Vec<Member>, HealError> {
+        let (mut members, config) = (members.to_vec(), self.config.clone());
+        let own = url::strings(&config.advertise_peer_urls);
+        let is_own = move |member: &Member| {
+            (member.name == config.name || (member.name.is_empty() && !has_started(member)))
+                && same_urls(&member.peer_urls, &own, &SystemResolver::once()).is_ok()
+        };
+        Ok(blocking(move || members.extract_if(.., |member| is_own(member)).collect()).await?)
+    }
+
+    /// Fetches each member's status, and then the current member list from a voter.
+    pub(super) async fn view(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
+        let asking: Vec<_> = members
+            .iter()
+            .map(|member| self.status(cluster, member))
+            .collect();
+        let mut view = ClusterView::default();
+        for answer in join_all(asking).await {
+            match answer {
+                Ok(answer) => view.answers.push(answer),
+                Err(refusal) => view.refusal = view.refusal.max(refusal),
+            }
+        }
+        // Prefer the leader. A follower would forward the request, and the identity of a user who authenticated with a
+        // certificate would be lost on the way.
+        view.answers
+            .sort_by_key(|answer| (answer.leader != answer.id, answer.is_learner));
+        view.members = members;
+        if view
+            .answers
+            .first()
+            .is_some_and(|first| first.leader.0 != 0)
+        {
+            let (url, request) = (
+                &view.answers[0].url,
+                MemberListRequest { linearizable: true },
+            );
+            let listed = self.call(url, request, self.config.request_timeout()).await;
+            if let Ok(listed) = listed.map_err(|refusal| view.refusal = Some(refusal)) {
+                let member = |member: kvstore::pb::etcdserverpb::Member| Member {
+                    id: MemberId(member.id),
+                    peer_urls: member.peer_urls,
+                    is_learner: member.is_learner,
+                    name: member.name,
+                    client_urls: member.client_urls,
+                };
+                view.members = listed.members.into_iter().map(member).collect();
+                view.is_current = true;
+            }
+        }
+        view
+    }
+
+    async fn status(
+        &self,
+        cluster: ClusterId,
+        member: &Member,
+    ) -> Result<MemberStatus, Option<CallError>> {
+        let mut refusal = None;
+        for url in &member.client_urls {
+            let status = match self.call(url, StatusRequest {}, self.dial_timeout).await {
+                Ok(status) => status,
+                Err(error) => {
+                    refusal = Some(error);
+                    continue;
+                }
+            };
+            // A URL such as `localhost` can lead to a different member.
+            let header = status.header.unwrap_or_default();
+            if (header.cluster_id, header.member_id) == (cluster.0, member.id.0) {
+                return Ok(MemberStatus {
+                    id: member.id,
+                    url: url.clone(),
+                    leader: MemberId(status.leader),
+                    is_learner: status.is_learner,
+                    has_fault: (status.errors.iter()).any(|text| {
+                        let is_it =
+                            |trouble: &Trouble| MemberError::from(*trouble).to_string() == *text;
+                        Trouble::ALL.iter().any(is_it)
+                    }),
+                    database_bytes: status.db_size.try_into().unwrap_or(0),
+                });
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Checks that the configured user has the root role, using a read that requires it.
+    pub(super) async fn check_root(&self, view: &ClusterView) -> Result<(), ChangeError> {
+        let listed = self.change(view, AuthUserListRequest {}).await;
+        listed.map(drop)
+    }
+
+    pub(super) async fn add_learner(
+        &self,
+        view: &ClusterView,
+        record: &HealingRecord,
+    ) -> Result<(), ChangeError> {
+        self.clear_alarms(view, MemberId(record.old_id)).await?;
+        let (peer_urls, is_learner) = (record.peer_urls.clone(), true);
+        (self
+            .change(
+                view,
+                MemberAddRequest {
+                    peer_urls,
+                    is_learner,
+                },
+            )
+            .await)
+            .map(drop)
+    }
+
+    async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), ChangeError> {
+        let alarms = self.change(view, AlarmRequest::default()).await?.alarms;
+        let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
+        // When the last NOSPACE alarm or the last CORRUPT alarm is cleared, etcd 3.5 stops enforcing both types. It
+        // would then apply puts that other members reject.
+        if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
+            tracing::warn!(old_id = %of, "healing: the old member's alarms were not cleared, because NOSPACE and CORRUPT are both active; \
+                resolve them, and run `etcdctl alarm disarm`");
+            return Ok(());
+        }
+        for alarm in own() {
+            let request = AlarmRequest {
+                action: AlarmAction::Deactivate as i32,
+                member_id: alarm.member_id,
+                alarm: alarm.alarm,
+            };
+            self.change(view, request).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a request to the leader or, if the leader did not respond, to another voter.
+    pub(super) async fn change<R: Method>(
+        &self,
+        view: &ClusterView,
+        request: R,
+    ) -> Result<R::Response, ChangeError> {
+        let url = &view.answers.first().ok_or(ChangeError::NoMember)?.url;
+        let method = R::PATH.rsplit('/').next().unwrap_or_default();
+        let response = self.call(url, request, self.config.request_timeout()).await;
+        response.map_err(|error| ChangeError::Failed(method, error))
+    }
+
+    /// Sends a request once, without retries.
+    async fn call<R: Method>(
+        &self,
+        url: &str,
+        request: R,
+        within: Duration,
+    ) -> Result<R::Response, CallError> {
+        let refusal = |is_auth_failure, error: &dyn Display| CallError {
+            is_auth_failure,
+            text: format!("{url}: {error}"),
+        };
+        let mut config = node_client::Config::new("");
+        (config.endpoints, config.tls) = (vec![url.into()], self.settings.tls.clone());
+        let flags = InitialCluster::parse(&self.config.initial_cluster).unwrap_or_default();
+        let is_trusted = may_get_password(
+            url,
+            config.tls.trusted_ca_file.is_some(),
+            &flags.remote_urls(""),
+        );
+        if is_trusted {
+            config.user = user(&self.settings).map_err(|error| refusal(true, &error))?;
+        }
+        config.connector = self.network.clone();
+        (config.dial_timeout, config.timeout) = (self.dial_timeout, self.dial_timeout + within);
+        let client = Client::new(config).map_err(|error| refusal(false, &error))?;
+        let response = client.with_patience(Duration::ZERO).call(request).await;
+        let way_out = match is_trusted || self.settings.user_file.is_none() {
+            true => "--self-heal-user-file or the certificate must name a root user",
+            false => {
+                "the password was not sent, because the host is not in --initial-cluster and was not verified by \
+                 TLS; set --self-heal-cacert"
+            }
+        };
+        response.map_err(|error| match error.cause() {
+            cause if refuses_user(cause) => refusal(true, &format!("{cause}; {way_out}")),
+            cause => refusal(false, cause),
+        })
+    }
+}
+
+/// Whether the error is an authentication or authorization failure. etcd's API identifies errors by their message.
+fn refuses_user(error: &Error) -> bool {
+    let known =
+        [ApplyError::UserEmpty, ApplyError::PermissionDenied].map(|known| known.to_string());
+    matches!(error, Error::Login(_))
+        || matches!(error, Error::Status { message, .. } if known.contains(message))
+}
+
+/// Whether the password may be sent to `url`. `has_ca` is true if TLS is verified against a CA from the flags. The
+/// system roots are not enough, because anyone can obtain a publicly trusted certificate.
+fn may_get_password(url: &str, has_ca: bool, flagged: &[String]) -> bool {
+    let host = |url: &str| Some(url.parse::<Url>().ok()?.host_port()?.0.to_owned());
+    let is_verified = has_ca && url.parse().is_ok_and(|url: Url| url.is_secure());
+    is_verified
+        || host(url).is_some_and(|own| flagged.iter().any(|url| host(url) == Some(own.clone())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_goes_only_over_verified_tls_or_to_a_host_of_the_flags() {
+        let flagged = ["http://n1:2380".into()];
+        for (url, has_ca, gets) in [
+            ("http://n1:2379", false, true),
+            ("https://n2:2379", true, true),
+            ("https://n2:2379", false, false),
+            ("http://n2:2379", true, false),
+            ("http://n1.example:2379", true, false),
+            ("n1", true, false),
+        ] {
+            assert_eq!(may_get_password(url, has_ca, &flagged), gets, "{url}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! The state that self-healing and the members file share. It outlives the members that run in this process.
+
+use std::{sync::Arc, time::Duration};
+
+use node_config::{Config, healing::HealingConfig};
+use node_member_core::bootstrap::{boot::blocking, lost_data};
+use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
+use parking_lot::Mutex;
+use raft_node::wal::Metadata;
+use transport_core::MemberId;
+use transport_http::net::Connector;
+
+use super::{
+    data_dir::{self, DataDir, FileIdentity, Identities},
+    error::HealError,
+};
+
+/// Delay before querying the other members again.
+pub(super) const RETRY: Duration = Duration::from_millis(500);
+
+pub(super) struct Context {
+    pub config: Arc<Config>,
+    pub settings: HealingConfig,
+    pub dir: DataDir,
+    pub network: Arc<dyn Connector>,
+    /// The IDs of the member that last ran in this process, whose files may since have disappeared.
+    pub ran_as: Mutex<Option<Metadata>>,
+    pub metrics: Mutex<HealMetrics>,
+    /// What the process is waiting for, as shown in the log and by the probes.
+    pub status: Mutex<String>,
+    /// The files recorded by the last call to `remember_files`, and its `detect_writes` argument.
+    remembered: Mutex<Option<(Vec<FileIdentity>, bool)>>,
+}
+
+impl Context {
+    pub(super) fn new(
+        config: &Config,
+        settings: HealingConfig,
+        network: Arc<dyn Connector>,
+    ) -> Context {
+        Context {
+            dir: DataDir::of(config),
+            config: Arc::new(config.clone()),
+            settings,
+            network,
+            ran_as: Mutex::default(),
+            metrics: Mutex::new(HealMetrics::register(&SharedRecorder::default())),
+            status: Mutex::new("asking the other members".into()),
+            remembered: Mutex::default(),
+        }
+    }
+
+    /// Returns the name of the feature that status messages are prefixed with.
+    pub(super) fn topic(&self) -> &'static str {
+        match self.settings.members_file {
+            Some(_) => "members file",
+            None => "healing",
+        }
+    }
+
+    /// Publishes the current step, and logs its description if that has changed.
+    pub(super) fn set_status(&self, step: &'static str, text: impl AsRef<str>) {
+        if self.replace_status(step, text.as_ref()) {
+            tracing::info!(step, "{}: {}", self.topic(), text.as_ref());
+        }
+    }
+
+    /// Like [`set_status`](Self::set_status), for a wait that probably needs an operator.
+    pub(super) fn set_warning(&self, step: &'static str, text: &str) {
+        if self.replace_status(step, text) {
+            tracing::warn!(step, "{}: {text}", self.topic());
+        }
+    }
+
+    fn replace_status(&self, step: &'static str, text: &str) -> bool {
+        self.metrics.lock().enter(Some(step));
+        std::mem::replace(&mut *self.status.lock(), text.into()) != text
+    }
+
+    /// Makes an exit permanent if `--force-new-cluster` has dropped this member. The dropped members could otherwise
+    /// revive the old cluster while the forced one is down.
+    pub(super) async fn fence_if_dropped(&self, id: MemberId, error: &HealError) {
+        if let HealError::Dropped(by) = error {
+            let reason = format!(
+                "member {by} has removed this member with --force-new-cluster, and may be missing writes that this \
+                 member has"
+            );
+            let config = self.config.clone();
+            // A failure to write the marker is logged, and the process exits in any case.
+            let _ = blocking(move || lost_data::record(&config, id, reason)).await;
+        }
+    }
+
+    pub(super) fn record_running(&self, ids: Metadata) {
+        *self.ran_as.lock() = Some(ids);
+        let stored = ids.cluster_id;
+        if let Some(given) = self.settings.cluster_id.filter(|given| *given != stored) {
+            tracing::warn!("{}", HealError::OtherCluster { given, stored });
+        }
+    }
+
+    /// Records the identity of the data files before a member starts or stops. This guards against a time-of-check to
+    /// time-of-use race: files that appear later must be validated by a new start. With `detect_writes`, any
+    /// modification makes a file count as different. Otherwise, only a new inode does.
+    pub(super) async fn remember_files(&self, detect_writes: bool) -> Result<(), HealError> {
+        let (files, _) = self.dir.run(DataDir::identity).await?;
+        *self.remembered.lock() = Some((files, detect_writes));
+        Ok(())
+    }
+
+    /// Returns the files that the last start or run has examined.
+    pub(super) async fn examined_files(&self) -> Result<Identities, HealError> {
+        let mut examined = self.dir.run(DataDir::identity).await?;
+        match self.remembered.lock().take() {
+            Some((files, true)) => examined.0 = files,
+            Some((files, false)) => examined
+                .0
+                .retain(|file| !data_dir::has_arrived(file, &files)),
+            None => {}
+        }
+        Ok(examined)
+    }
+}

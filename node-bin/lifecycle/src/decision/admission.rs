@@ -1,0 +1,139 @@
+//! Decides whether a member that has started Raft with `--members-file` may serve clients.
+//!
+//! Invariant: silence never clears a conflict with another cluster.
+
+use transport_core::ClusterId;
+
+use crate::{
+    data_dir::Conflicts,
+    list::MemberList,
+    report::{Response, State, Survey},
+};
+
+/// A starting member, and everything that the listed members have told it so far.
+pub(crate) struct Applicant {
+    cluster: ClusterId,
+    /// Whether the operator has chosen this cluster with `--self-heal-cluster-id`, which overrides the records of
+    /// earlier runs and of peers.
+    is_pinned: bool,
+    /// The latest response from each URL, which outlasts silence.
+    known: Survey,
+    pub conflicts: Conflicts,
+}
+
+impl Applicant {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        pinned: Option<ClusterId>,
+        conflicts: Conflicts,
+    ) -> Applicant {
+        let is_pinned = pinned == Some(cluster);
+        let conflicts = if is_pinned {
+            Conflicts::new()
+        } else {
+            conflicts
+        };
+        Applicant {
+            cluster,
+            is_pinned,
+            known: Survey::default(),
+            conflicts,
+        }
+    }
+
+    pub(crate) fn has_heard_all(&self, list: &MemberList, own_name: &str) -> bool {
+        list.0
+            .iter()
+            .all(|it| it.name == own_name || !self.known.at(&it.urls).is_silent())
+    }
+
+    /// Takes in one round of responses.
+    pub(crate) fn observe(&mut self, list: &MemberList, survey: Survey) {
+        let own = self.cluster;
+        let peers = list
+            .0
+            .iter()
+            .filter(|it| survey.at(&it.urls).cluster() == Some(own));
+        let is_serving = survey.running_in(own).any(|peer| peer.is_admitted);
+        let is_majority = 2 * (1 + peers.count()) > list.0.len();
+        self.known.0.retain(|_, earlier| match earlier.running() {
+            // A minority that is down must not keep the majority from starting.
+            Some(peer) if peer.cluster == own.0 => !is_majority || !peer.conflicts.is_empty(),
+            _ => true,
+        });
+        self.known
+            .0
+            .extend(survey.0.into_iter().filter(|(_, it)| !it.is_silent()));
+
+        let known = &self.known;
+        // An operator has chosen this cluster if it is serving anyway, and the other one is no longer listed.
+        let is_dismissed =
+            |url: &String| is_serving && !list.0.iter().any(|it| it.urls.contains(url));
+        self.conflicts
+            .retain(|url, _| !answers_for(known, url, own) && !is_dismissed(url));
+        for url in list.0.iter().flat_map(|listed| &listed.urls) {
+            let admitted = known.0.get(url).filter(|it| it.is_admitted());
+            if let Some(other) = admitted.and_then(Response::cluster).filter(|id| *id != own) {
+                self.conflicts.insert(url.clone(), other.0);
+            }
+        }
+    }
+
+    /// Returns why another cluster keeps this member from serving, if one does.
+    pub(crate) fn conflict(&self, list: &MemberList, has_served: bool) -> Option<String> {
+        let (own, known) = (self.cluster, &self.known);
+        // A peer's record counts too, because that peer's votes could give this member a quorum.
+        let is_binding = known.has_yielded(own) && !self.is_pinned;
+        let reported = known.running_in(own).flat_map(|peer| &peer.conflicts);
+        let reported = reported.filter(|(url, _)| is_binding && !answers_for(known, url, own));
+        if let Some((url, other)) = self.conflicts.iter().chain(reported).next() {
+            let other = ClusterId(*other);
+            return Some(format!(
+                "the listed members belong to two clusters, {own} and {other}. Cluster {other} was serving first, at \
+                 {url}, so this member stays out of service even if that URL stops responding. To choose one \
+                  cluster, see \"Two clusters\" in the manual's page on --members-file"
+            ));
+        }
+        known
+            .other_cluster(list, own)
+            .filter(|_| !(has_served && self.takes_precedence(list)))
+    }
+
+    /// Whether this member may start although another cluster is starting too, so that one stray volume cannot keep a
+    /// working cluster from restarting. The other cluster's members must be held back by this same check, and must be
+    /// fewer, so that they cannot reach the same conclusion.
+    fn takes_precedence(&self, list: &MemberList) -> bool {
+        let (own, known) = (self.cluster, &self.known);
+        let responses = || list.0.iter().map(|listed| known.at(&listed.urls));
+        let peers = responses().filter(|it| it.cluster() == Some(own));
+        let foreign =
+            || responses().filter(|it| it.cluster().is_some_and(|id| known.opposes(id, own)));
+        foreign().all(|it| {
+            it.running()
+                .is_some_and(|it| !it.is_admitted && !it.is_unopposed)
+        }) && 1 + peers.count() > foreign().count()
+    }
+
+    /// Describes a listed member of the same cluster whose membership is newer than `index`, if there is one.
+    pub(crate) fn newer_membership(&self, list: &MemberList, index: u64) -> Option<String> {
+        list.0.iter().find_map(|listed| {
+            let peer = self.known.at(&listed.urls).running()?;
+            (peer.cluster == self.cluster.0 && peer.membership_index > index).then(|| format!(
+                "{} knows of membership changes that this member is missing; waiting to catch up. If this lasts, see \
+                 \"Outdated data\" in the manual's page on --members-file",
+                listed.name
+            ))
+        })
+    }
+}
+
+/// Whether the process at `url` is a member of `cluster`, or asks to become one.
+fn answers_for(survey: &Survey, url: &str, cluster: ClusterId) -> bool {
+    survey
+        .0
+        .get(url)
+        .is_some_and(|response| match response.state() {
+            Some(State::Joining(request)) => request.cluster == cluster.0,
+            _ => response.cluster() == Some(cluster),
+        })
+}

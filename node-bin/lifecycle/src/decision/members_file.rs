@@ -1,0 +1,380 @@
+//! The startup rules of `--members-file`.
+
+use std::collections::BTreeSet;
+
+use kvstore::membership::Member;
+use node_config::{ClusterState, Config, healing::MembersFileConfig, url};
+use node_member_core::bootstrap::join::RemoteCluster;
+use raft_node::{DurableLogError, wal::Metadata};
+use transport_core::{ClusterId, MemberId};
+
+use super::{HealStep, Local, Plan, wait};
+use crate::{
+    data::Data,
+    error::HealError,
+    list::{ListedMember, Loaded, MemberList},
+    report::{BootstrapTerms, JoinRequest, MemberState, Response, State, Survey},
+    stored::StoredMember,
+    view::has_started,
+};
+
+/// What a process has learned from the members file and from the listed members.
+pub(crate) struct Observation {
+    pub settings: MembersFileConfig,
+    pub list: Loaded,
+    pub survey: Survey,
+    /// The responses to the ID in the WAL, if the files are intact.
+    pub as_owner: Survey,
+    /// The listed members' member lists, if the files have other peer URLs.
+    pub member_lists: Vec<RemoteCluster>,
+    /// The random ID under which this process asks to be added.
+    pub new_id: MemberId,
+    /// The first cluster that the process has seen since it started to wait.
+    pub earlier_cluster: Option<ClusterId>,
+    /// A cluster that connects to this process, but cannot be reached from here.
+    pub unreachable: Option<ClusterId>,
+    /// A cluster that has recently asked for this process's report.
+    pub surveyor: Option<ClusterId>,
+    /// Whether the process has held this list long enough for an existing cluster to connect.
+    pub has_listened: bool,
+    /// Why `--initial-root-password-file` is unusable.
+    pub password_error: Option<String>,
+}
+
+impl Observation {
+    pub(crate) fn new(settings: MembersFileConfig, list: Loaded, new_id: MemberId) -> Observation {
+        Observation {
+            settings,
+            list,
+            new_id,
+            survey: Survey::default(),
+            as_owner: Survey::default(),
+            member_lists: Vec::new(),
+            earlier_cluster: None,
+            unreachable: None,
+            surveyor: None,
+            has_listened: false,
+            password_error: None,
+        }
+    }
+
+    /// Returns the list and this member's entry in it, or else the reason to wait.
+    pub(crate) fn entry(&self, config: &Config) -> Result<(&MemberList, &ListedMember), String> {
+        let list = self.list.as_deref()?;
+        let (name, path) = (&config.name, self.settings.path.display());
+        let advertised = url::strings(&config.advertise_peer_urls);
+        match list.named(name) {
+            None => Err(format!(
+                "waiting, because {path} does not list this member's name, {name:?}"
+            )),
+            Some(own) if !own.has_urls(&advertised) => Err(format!(
+                "waiting, because {path} lists {name} at {}, but --initial-advertise-peer-urls is {}",
+                own.urls.join(","),
+                advertised.join(",")
+            )),
+            Some(own) => Ok((list, own)),
+        }
+    }
+}
+
+/// Returns the condition of intact files on which Raft must not start without asking the listed members.
+pub(crate) fn classify(config: &Config, stored: &StoredMember) -> Option<Data> {
+    if stored.is_removed {
+        return Some(Data::Removed);
+    }
+    let urls = stored.peer_urls.clone()?;
+    (!are_advertised(config, &urls)).then_some(Data::OtherUrls(stored.ids, urls))
+}
+
+fn are_advertised(config: &Config, urls: &[String]) -> bool {
+    let advertised = url::strings(&config.advertise_peer_urls);
+    advertised.iter().collect::<BTreeSet<_>>() == urls.iter().collect()
+}
+
+pub(super) fn decide(
+    config: &Config,
+    local: &Local,
+    seen: &Observation,
+) -> Result<Plan, HealError> {
+    let named = local.cluster(config)?;
+    if let Data::OtherUrls(ids, stored) = &local.data
+        && !seen.as_owner.confirms_removal(ids.cluster_id)
+    {
+        return with_other_urls(config, seen, *ids, stored);
+    }
+    let (list, own) = match seen.entry(config) {
+        Ok(entry) => entry,
+        Err(reason) => return Ok(wait(reason)),
+    };
+    let others = || {
+        list.0
+            .iter()
+            .filter(|it| *it != own)
+            .map(|it| seen.survey.at(&it.urls))
+    };
+    let is_without_data =
+        |it: &Response| matches!(it.state(), Some(State::Waiting | State::Empty(_)));
+    if let Some(finding) = local.finding().filter(|_| others().all(is_without_data)) {
+        return Err(HealError::NoOtherCopy(
+            finding.reason.clone(),
+            config.data_dir.clone(),
+        ));
+    }
+    let Some(cluster) = named.or(seen.survey.listed_cluster(list)) else {
+        return Ok(
+            bootstrap_veto(config, local, seen).map_or_else(|| bootstrap(seen, list, own), wait)
+        );
+    };
+    if let Some(conflict) = seen.survey.other_cluster(list, cluster) {
+        return Ok(wait(conflict));
+    }
+    if seen.survey.has_yielded(cluster) && others().any(Response::is_silent) {
+        return Ok(wait(format!(
+            "waiting for all listed members to respond, because cluster {cluster} has seen another cluster at their URLs"
+        )));
+    }
+    join_or_heal(config, local, seen, own, cluster)
+}
+
+/// Raft would connect to the stored URLs of the other members. If the files are a clone, those lead to the original
+/// cluster, which cannot tell the clone from its own member.
+fn with_other_urls(
+    config: &Config,
+    seen: &Observation,
+    ids: Metadata,
+    stored: &[String],
+) -> Result<Plan, HealError> {
+    let lists = seen
+        .member_lists
+        .iter()
+        .filter(|it| it.id == ids.cluster_id);
+    let mut members = lists.flat_map(|it| &it.members);
+    if members.any(|it| it.id == ids.node_id && are_advertised(config, &it.peer_urls)) {
+        return Ok(Plan::Restart);
+    }
+    let reason = describe_other_urls(config, ids, stored);
+    match &seen.list {
+        Ok(list) if list.0.iter().all(|it| it.name == config.name) => {
+            Err(HealError::OtherUrls(reason))
+        }
+        Ok(_) => Ok(wait(format!("waiting, because {reason}"))),
+        Err(error) => Ok(wait(error)),
+    }
+}
+
+pub(crate) fn describe_other_urls(config: &Config, ids: Metadata, stored: &[String]) -> String {
+    format!(
+        "the data directory belongs to member {} at {}, but --initial-advertise-peer-urls is {}. A member that moves \
+         needs `etcdctl member update` first, and a clone needs `etcdutl repair` and a restore; see \"Different peer \
+         URLs\" in the manual's page on --members-file",
+        ids.node_id,
+        stored.join(","),
+        url::strings(&config.advertise_peer_urls).join(",")
+    )
+}
+
+fn join_or_heal(
+    config: &Config,
+    local: &Local,
+    seen: &Observation,
+    own: &ListedMember,
+    cluster: ClusterId,
+) -> Result<Plan, HealError> {
+    let survey = &seen.survey;
+    let states: Vec<_> = survey.running_in(cluster).collect();
+    let leader = states.iter().find(|state| state.is_confirmed_leader);
+    let is_own = |member: &&Member| own.matches(member) && own.has_urls(&member.peer_urls);
+    for state in leader.map_or(&states[..], std::slice::from_ref) {
+        let entry = state.members.iter().find(is_own);
+        if let Some(entry) = entry.filter(|it| may_start_as(local, seen, it, state)) {
+            let ids = Metadata {
+                node_id: entry.id,
+                cluster_id: cluster,
+            };
+            let mut members = state.members.clone();
+            members.retain(|member| survey.at(&member.peer_urls).cluster() == Some(cluster));
+            return Ok(Plan::Join(ids, members));
+        }
+    }
+    let Some(leader) = leader else {
+        return Ok(wait(no_leader(cluster, survey)));
+    };
+    let is_owner = |member: &&Member| local.owner.is_some_and(|ids| ids.node_id == member.id);
+    if let Some(other) = (leader.members.iter().find(is_owner)).filter(|it| !is_own(it)) {
+        return Ok(wait(format!(
+            "waiting, because the data directory belongs to member {} at {}; mount the right volume, or move the \
+                 files aside",
+            other.id,
+            other.peer_urls.join(",")
+        )));
+    }
+    // The member that has dropped this one may have been down when the removal was confirmed.
+    seen.as_owner.check_not_dropped(cluster)?;
+    let old = leader.members.iter().find(is_own);
+    let is_healing =
+        local.is_healing || old.is_some_and(|old| has_started(old) || local.finding().is_some());
+    if is_healing {
+        local.check_interval(config)?;
+    }
+    let request = JoinRequest {
+        cluster: cluster.0,
+        id: seen.new_id.0,
+        is_healing,
+    };
+    Ok(Plan::Heal(HealStep::AskLeader(
+        request,
+        leader.database_bytes,
+    )))
+}
+
+/// Whether this process may start with an empty log as `entry`, which `source` lists. That is safe only if the
+/// cluster does not rely on anything that was acknowledged under that ID.
+fn may_start_as(local: &Local, seen: &Observation, entry: &Member, source: &MemberState) -> bool {
+    let survey = &seen.survey;
+    if entry.id == seen.new_id {
+        return true;
+    }
+    let states = || survey.running_in(ClusterId(source.cluster));
+    let mut known = states().flat_map(|state| &state.members);
+    let has_run = known.any(|member| member.id == entry.id && has_started(member))
+        || local.ran_as.is_some_and(|ids| ids.node_id == entry.id);
+    if has_run || !local.is_empty() || local.is_healing {
+        false
+    } else if local.owner.is_some_and(|ids| ids.node_id == entry.id) {
+        // The WAL is intact, but the last process stopped before it received any entry.
+        true
+    } else if entry.is_learner {
+        // The ID may have run without publishing its URLs, and replacing a learner costs nothing.
+        false
+    } else if source.is_confirmed_leader {
+        // The leader has committed an entry, and with it all earlier ones, without this member.
+        source.unheard.contains(&entry.id.0)
+    } else if entry.name.is_empty() {
+        // `etcdctl member add` has added a voter, without which the cluster may have no quorum.
+        states().all(|state| state.leader.is_none())
+    } else {
+        // An initial member, in a cluster that has never had a leader.
+        let mut others = source.members.iter().filter(|other| other.id != entry.id);
+        others.all(|other| {
+            !matches!(
+                survey.at(&other.peer_urls).state(),
+                None | Some(State::Forcing)
+            )
+        }) && states().all(|state| state.is_pristine)
+    }
+}
+
+fn no_leader(cluster: ClusterId, survey: &Survey) -> String {
+    let mut responses = survey.0.iter();
+    match responses.find(|(_, response)| matches!(response, Response::Unsupported(_))) {
+        Some((url, _)) => format!(
+            "waiting, because the member at {url} does not follow the members file; restart it as node-bin with \
+             --members-file, and without --force-new-cluster"
+        ),
+        None => {
+            let running = (survey.0.iter()).filter(|(_, it)| it.cluster() == Some(cluster));
+            let urls: Vec<_> = running.map(|(url, _)| &**url).collect();
+            format!(
+                "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: \
+                 [{}]). If too many are lost for good, see \"Quorum loss\" in the manual",
+                urls.join(" ")
+            )
+        }
+    }
+}
+
+/// Returns why this process does not agree to a new cluster, although it has found none at the listed URLs.
+fn bootstrap_veto(config: &Config, local: &Local, seen: &Observation) -> Option<String> {
+    let never = |reason: &str| {
+        format!(
+            "waiting for a running cluster at the listed URLs. This member does not bootstrap one, because {reason}"
+        )
+    };
+    Some(if let Some(cluster) = seen.unreachable {
+        format!(
+            "waiting, because cluster {cluster} connects to this member, but cannot be reached from here"
+        )
+    } else if !local.is_empty() {
+        never("it has the files of an earlier member")
+    } else if config.initial_cluster_state == ClusterState::Existing {
+        never("--initial-cluster-state is \"existing\"")
+    } else if let Some(snapshot) = &local.rescued {
+        never(&DurableLogError::Rescued(snapshot.clone()).to_string())
+    } else if let Some(cluster) = seen.earlier_cluster {
+        never(&format!(
+            "it has seen cluster {cluster} since it was started. List a running member of that cluster or, if it is \
+             gone for good, restart this member"
+        ))
+    } else if let Some(cluster) = seen.surveyor {
+        format!(
+            "waiting, because cluster {cluster} is looking for this member, but none of its members responds at a \
+             listed URL; the list must name at least one of its running members"
+        )
+    } else if !seen.has_listened {
+        "listening for an existing cluster".into()
+    } else {
+        seen.password_error.clone()?
+    })
+}
+
+/// Lets the first listed member create the cluster, once all others have agreed.
+fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> Plan {
+    let (settings, survey) = (&seen.settings, &seen.survey);
+    let terms = BootstrapTerms {
+        first: list.0[0].name.clone(),
+        restores: settings.snapshot_file.is_some(),
+        has_root_password: settings.root_password_file.is_some(),
+    };
+    let others = list.0.iter().filter(|listed| *listed != own);
+    let objections: Vec<_> = others
+        .filter_map(|listed| objection(listed, list, &terms, survey))
+        .collect();
+    let text = if terms.first != own.name {
+        format!(
+            "no cluster was found at the listed URLs; waiting for one to respond, or for {} to bootstrap a new one",
+            terms.first
+        )
+    } else if objections.is_empty() {
+        return match &settings.snapshot_file {
+            Some(path) => Plan::Restore(path.clone(), MemberList(vec![own.clone()])),
+            None => Plan::Bootstrap(Some(list.clone())),
+        };
+    } else {
+        format!(
+            "no cluster was found at the listed URLs; waiting for the other members: {}",
+            objections.join("; ")
+        )
+    };
+    Plan::Wait(State::Empty(terms), text)
+}
+
+/// Returns why a listed member stands in the way of a new cluster, if it does.
+fn objection(
+    listed: &ListedMember,
+    list: &MemberList,
+    own: &BootstrapTerms,
+    survey: &Survey,
+) -> Option<String> {
+    let name = &listed.name;
+    let report = match survey.at(&listed.urls) {
+        Response::Silent(error) => return Some(format!("{name} does not respond ({error})")),
+        Response::Unsupported(_) => return Some(format!("{name} runs without --members-file")),
+        Response::Report(report) => report,
+    };
+    let reason = match &report.state {
+        _ if report.list != Some(list.digest()) => "has a different members file",
+        State::Empty(terms) if terms.first != own.first => "lists a different member first",
+        State::Empty(terms) if terms.restores && !own.restores => {
+            "has --initial-snapshot-file, which this member needs too"
+        }
+        State::Empty(terms) if terms.has_root_password != own.has_root_password => {
+            "differs in --initial-root-password-file, which all members need or none"
+        }
+        State::Empty(_) => return None,
+        _ => "has not agreed to a new cluster; its log says why",
+    };
+    Some(format!("{name} {reason}"))
+}
+
+#[cfg(test)]
+mod tests;

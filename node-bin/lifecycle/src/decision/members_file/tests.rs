@@ -1,0 +1,266 @@
+//! The safety rules in the manual's page on `--members-file`, in the same order. The local member is `a`.
+
+use super::*;
+use crate::{
+    data::{Cause, Finding},
+    data_dir::Conflicts,
+    decision::{self, Peers, admission::Applicant},
+    report::Report,
+};
+
+const OWN: ClusterId = ClusterId(7);
+const IDS: Metadata = Metadata {
+    node_id: MemberId('a' as u64),
+    cluster_id: OWN,
+};
+
+fn url_of(name: char) -> String {
+    format!("http://{name}:1")
+}
+
+fn member(name: char) -> Member {
+    Member {
+        id: MemberId(name.into()),
+        name: name.into(),
+        peer_urls: vec![url_of(name)],
+        client_urls: vec![format!("http://{name}:2")],
+        is_learner: false,
+    }
+}
+
+/// Returns the list and the responses of `b`, `c` and so on. Each has one word, whose parts are joined by `+`.
+fn peers(words: &str) -> (MemberList, Survey) {
+    let names = ('a'..).take(1 + words.split_whitespace().count());
+    let entries: String = names.map(|it| format!("{it}={},", url_of(it))).collect();
+    let list = MemberList::parse(&entries).unwrap();
+    let respond = |(name, word): (char, &str)| {
+        let has = |part| word.split('+').any(|it| it == part);
+        let mut members = ['a', 'b', 'c'].map(member).to_vec();
+        if has("added") {
+            (members[0].id, members[0].is_learner) = (MemberId(1000), true);
+        } else if has("removed") {
+            members.remove(0);
+        }
+        let state = match word {
+            "silent" => return (url_of(name), Response::Silent("refused".into())),
+            "etcd" => return (url_of(name), Response::Unsupported(ClusterId(8))),
+            "waiting" => State::Waiting,
+            "joining" => State::Joining(JoinRequest {
+                cluster: OWN.0,
+                id: 2000,
+                is_healing: false,
+            }),
+            _ if has("empty") => State::Empty(BootstrapTerms {
+                first: "a".into(),
+                restores: false,
+                has_root_password: has("password"),
+            }),
+            _ => State::Running(MemberState {
+                cluster: if has("foreign") { 8 } else { OWN.0 },
+                is_admitted: !has("starting") && !has("opposed") && !has("yielded"),
+                is_unopposed: has("starting"),
+                is_confirmed_leader: has("leader"),
+                has_removed_asker: has("removed"),
+                has_dropped_asker: has("forced"),
+                membership_index: if has("newer") { 9 } else { 6 },
+                conflicts: has("yielded")
+                    .then(|| (url_of('c'), 9))
+                    .into_iter()
+                    .collect(),
+                members,
+                ..MemberState::default()
+            }),
+        };
+        let (urls, list) = (
+            vec![url_of(name)],
+            (!has("otherlist")).then(|| list.digest()),
+        );
+        (
+            url_of(name),
+            Response::Report(Report {
+                name: name.into(),
+                urls,
+                list,
+                state,
+            }),
+        )
+    };
+    let survey = Survey(('b'..).zip(words.split_whitespace()).map(respond).collect());
+    (list, survey)
+}
+
+fn plan(conditions: &str, responses: &str) -> String {
+    let flags = [
+        "--name=a",
+        "--members-file=f",
+        "--initial-advertise-peer-urls=http://a:1",
+    ];
+    let mut config = Config::from_flags(&flags).unwrap();
+    let settings = config.healing.clone().unwrap().members_file.unwrap();
+    let (list, survey) = peers(responses);
+    let mut seen = Observation::new(settings, Ok(list.into()), MemberId(1000));
+    (seen.as_owner, seen.survey, seen.has_listened) = (survey.clone(), survey, true);
+    let mut local = Local {
+        owner: Some(IDS),
+        ..Local::default()
+    };
+    for condition in conditions.split(' ') {
+        match condition {
+            "intact" | "cloned" | "removed" => {
+                let stored = StoredMember {
+                    ids: IDS,
+                    peer_urls: Some(vec![url_of(if condition == "cloned" { 'z' } else { 'a' })]),
+                    is_removed: condition == "removed",
+                    membership_index: 6,
+                };
+                local.data = classify(&config, &stored).unwrap_or_default();
+            }
+            "empty" => (local.data, local.owner) = (Data::Empty, None),
+            "damaged" => {
+                local.data = Data::Damaged(Finding {
+                    cause: Cause::Damaged,
+                    reason: String::new(),
+                })
+            }
+            "healed-today" => local.last_healing = Some(Default::default()),
+            "existing" => config.initial_cluster_state = ClusterState::Existing,
+            "unlisted" => config.name = "z".into(),
+            "snapshot" => seen.settings.snapshot_file = Some("s".into()),
+            "just-started" => seen.has_listened = false,
+            "saw-cluster" => seen.earlier_cluster = Some(OWN),
+            "bad-file" => seen.list = Err("bad file".into()),
+            "bad-password" => seen.password_error = Some("bad password".into()),
+            "updated" => seen.member_lists.push(RemoteCluster {
+                id: OWN,
+                members: vec![member('a')],
+            }),
+            "updated-elsewhere" => seen.member_lists.push(RemoteCluster {
+                id: ClusterId(8),
+                members: vec![member('a')],
+            }),
+            _ => panic!("unknown condition {condition}"),
+        }
+    }
+    format!(
+        "{:?}",
+        decision::decide(&config, &local, &Peers::MembersFile(&seen))
+    )
+}
+
+#[test]
+fn plans_follow_the_safety_rules_in_the_manual() {
+    #[rustfmt::skip]
+    let rows = [
+        // Bootstrapping requires all listed members.
+        ("empty", "empty empty", "Bootstrap("),
+        ("empty snapshot", "empty empty", "Restore("),
+        ("empty", "empty silent", "c does not respond"),
+        ("empty", "empty waiting", "c has not agreed"),
+        ("empty", "empty empty+otherlist", "c has a different members file"),
+        ("empty", "empty empty+password", "all members need or none"),
+        ("empty just-started", "empty empty", "listening"),
+        ("empty saw-cluster", "empty empty", "has seen cluster 7"),
+        ("empty existing snapshot", "empty empty", "does not bootstrap"),
+        ("empty bad-password", "empty empty", "bad password"),
+        // Data is used only at its own peer URLs.
+        ("intact", "silent silent", "Restart"),
+        ("cloned", "waiting silent", "belongs to member 61"),
+        ("cloned", "leader peer", "belongs to member 61"),
+        ("cloned updated", "peer silent", "Restart"),
+        ("cloned updated-elsewhere", "foreign silent", "belongs to member 61"),
+        ("cloned", "leader+removed peer", "is_healing: false"),
+        ("cloned", "", "Exit(OtherUrls"),
+        // A second cluster at the listed URLs stays unready.
+        ("empty", "leader foreign", "two clusters"),
+        ("empty", "foreign+yielded leader", "cluster: 7"),
+        ("empty", "leader+yielded silent", "all listed members to respond"),
+        ("empty", "leader+yielded waiting", "cluster: 7"),
+        ("empty", "leader+yielded foreign+yielded", "two clusters"),
+        // A member is replaced only at its own request.
+        ("empty", "leader peer", "is_healing: true"),
+        ("damaged", "leader peer", "is_healing: true"),
+        ("damaged", "peer silent", "waiting for a leader"),
+        ("damaged", "silent silent", "waiting for a leader"),
+        ("damaged", "", "Exit(NoOtherCopy"),
+        ("damaged", "empty waiting", "Exit(NoOtherCopy"),
+        ("damaged healed-today", "leader peer", "Exit(Again"),
+        ("removed healed-today", "leader+removed peer", "is_healing: false"),
+        // A bad file changes nothing.
+        ("intact bad-file", "", "Restart"),
+        ("damaged bad-file", "leader peer", "bad file"),
+        ("empty unlisted", "leader peer", "does not list"),
+        // No data is deleted.
+        ("damaged", "leader+added peer", "Join("),
+        ("removed", "leader+removed+forced peer", "Exit(Dropped"),
+    ];
+    for (local, responses, expected) in rows {
+        let plan = plan(local, responses);
+        assert!(plan.contains(expected), "{local} with {responses}: {plan}");
+    }
+}
+
+/// Returns the verdict after a sequence of surveys and restarts.
+fn admission(rounds: &str) -> &'static str {
+    let (mut applicant, mut verdict) = (Applicant::new(OWN, None, Conflicts::new()), "");
+    for round in rounds.split(", ") {
+        if let "restart" | "pin" = round {
+            applicant = Applicant::new(OWN, (round == "pin").then_some(OWN), applicant.conflicts);
+            continue;
+        }
+        let (list, survey) = peers(round);
+        applicant.observe(&list, survey);
+        verdict = match (
+            applicant.conflict(&list, true),
+            applicant.newer_membership(&list, 6),
+        ) {
+            (Some(_), _) => "conflict",
+            (None, Some(_)) => "outdated",
+            (None, None) => "admitted",
+        };
+    }
+    verdict
+}
+
+#[test]
+fn admission_follows_the_safety_rules_in_the_manual() {
+    #[rustfmt::skip]
+    let rows = [
+        ("silent silent", "admitted"),
+        // A second cluster at the listed URLs stays unready.
+        ("peer foreign", "conflict"),
+        ("peer foreign, restart, peer silent", "conflict"),
+        ("peer etcd, restart, peer silent", "conflict"),
+        ("peer foreign, peer foreign+opposed", "conflict"),
+        ("peer foreign, peer waiting", "conflict"),
+        ("peer foreign, starting", "conflict"),
+        ("peer foreign, peer", "admitted"),
+        ("peer foreign, peer peer", "admitted"),
+        ("peer foreign, yielded joining", "admitted"),
+        ("peer foreign, pin, yielded silent", "admitted"),
+        ("peer foreign, pin, peer foreign, peer silent", "conflict"),
+        ("yielded silent, silent silent", "conflict"),
+        ("foreign+yielded foreign+opposed", "admitted"),
+        // If both clusters are starting, the larger one goes first.
+        ("opposed foreign+opposed", "admitted"),
+        ("opposed foreign+starting", "conflict"),
+        ("silent foreign+opposed, silent silent", "conflict"),
+        ("silent foreign+opposed, silent waiting", "admitted"),
+        // An outdated member serves no clients.
+        ("peer newer", "outdated"),
+        ("newer newer, silent silent", "outdated"),
+        ("peer newer, peer silent", "admitted"),
+        ("peer foreign+yielded+newer", "admitted"),
+    ];
+    for (rounds, expected) in rows {
+        assert_eq!(admission(rounds), expected, "{rounds}");
+    }
+}
+
+#[test]
+fn a_report_from_version_0_1_2_has_no_membership_index() {
+    let text = r#"{"cluster":7,"id":1,"leader":1,"is_healthy":true,"is_admitted":true,"is_verified":false,
+        "is_pristine":false,"has_removed_asker":false,"has_dropped_asker":false,"members":[],
+        "is_confirmed_leader":true,"unheard":[],"database_bytes":1}"#;
+    let state: MemberState = serde_json::from_str(text).unwrap();
+    assert!(state.membership_index == 0 && state.conflicts.is_empty());
+}

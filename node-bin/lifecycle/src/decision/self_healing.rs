@@ -1,0 +1,253 @@
+//! The startup rules of `--self-heal`.
+
+use std::collections::BTreeSet;
+
+use kvstore::membership::Member;
+use node_config::{ClusterState, Config};
+use raft_node::wal::Metadata;
+use transport_core::{ClusterId, MemberId};
+
+use super::{HealStep, Local, Plan, pinned_cluster, wait};
+use crate::{
+    data_dir::HealingRecord,
+    error::HealError,
+    view::{CallError, ClusterView, MemberStatus, has_started},
+};
+
+/// Advice for the operator in case the other members do not come back.
+const WITHOUT_OTHERS: &str = "see \"Quorum loss\" in the manual";
+
+/// What a self-healing process has learned from the other members.
+#[derive(Default)]
+pub(crate) struct Observation {
+    /// The cluster ID derived from the flags and the token.
+    pub derived: ClusterId,
+    /// The clusters that respond at the peer URLs in the flags.
+    pub configured: BTreeSet<ClusterId>,
+    /// The clusters that list this member's name and peer URLs, including those that only connect to it.
+    pub listing: BTreeSet<ClusterId>,
+    /// Whether this member's own cluster has been seen at any time since the process started to wait.
+    pub has_seen_cluster: bool,
+    /// Whether the process has listened long enough for an existing cluster to connect.
+    pub has_listened: bool,
+    /// The URLs of the initial members that have not agreed to a bootstrap.
+    pub not_empty: Vec<String>,
+    /// The state of this member's own cluster.
+    pub view: ClusterView,
+    /// The members in that view that have this member's name and peer URLs.
+    pub matching: Vec<Member>,
+    /// The member IDs that the peers expect to find at this address.
+    pub expected: Vec<MemberId>,
+}
+
+impl Observation {
+    /// Returns the clusters that list this member, and that its flags or files identify. An incoming connection alone
+    /// identifies nothing.
+    pub(crate) fn own_clusters(&self, named: Option<ClusterId>) -> Vec<ClusterId> {
+        let is_own = |id: &ClusterId| match named {
+            Some(named) => *id == named,
+            None => *id == self.derived || self.configured.contains(id),
+        };
+        self.listing.iter().copied().filter(is_own).collect()
+    }
+
+    /// Whether this process agrees to a new cluster. Any cluster that lists it rules that out, because a restore may
+    /// have changed the ID of its own.
+    pub(crate) fn agrees_to_bootstrap(&self, config: &Config, local: &Local) -> bool {
+        is_new(config, local)
+            && local.rescued.is_none()
+            && local.owner.is_none_or(|ids| ids.cluster_id == self.derived)
+            && !self.has_seen_cluster
+            && self.listing.is_empty()
+    }
+}
+
+/// Whether neither the flags nor the files point to an existing cluster. The empty WAL of an interrupted bootstrap does
+/// not count.
+pub(crate) fn is_new(config: &Config, local: &Local) -> bool {
+    config.initial_cluster_state == ClusterState::New
+        && pinned_cluster(config).is_none()
+        && local.is_empty()
+        && local.record.is_none()
+        && local.ran_as.is_none()
+}
+
+pub(super) fn decide(
+    config: &Config,
+    local: &Local,
+    seen: &Observation,
+) -> Result<Plan, HealError> {
+    if let Some(record) = local.record.as_ref().filter(|_| local.is_healing) {
+        return resume(record, &seen.view);
+    }
+    let named = local.cluster(config)?;
+    if !local.is_empty() || seen.matching.iter().any(has_started) {
+        local.check_interval(config)?;
+    }
+    Ok(match seen.own_clusters(named)[..] {
+        [cluster] => join_or_heal(config, local, seen, cluster)?,
+        [one, other, ..] => wait(format!(
+            "clusters {one} and {other} both list this member; choose one with --self-heal-cluster-id"
+        )),
+        [] if !seen.agrees_to_bootstrap(config, local) => {
+            wait(unlisted(named, seen.listing.last().copied()))
+        }
+        [] if !seen.has_listened => wait("listening for the other members"),
+        [] if !seen.not_empty.is_empty() => wait(format!(
+            "waiting for {}: bootstrapping needs all initial members to be running and empty, with the same \
+             --initial-cluster and token",
+            seen.not_empty.join(" and ")
+        )),
+        [] => Plan::Bootstrap(None),
+    })
+}
+
+fn join_or_heal(
+    config: &Config,
+    local: &Local,
+    seen: &Observation,
+    cluster: ClusterId,
+) -> Result<Plan, HealError> {
+    // Stale member lists may contain the old ID as well as the new one.
+    let Some(member) = seen
+        .matching
+        .iter()
+        .max_by_key(|member| has_started(member))
+    else {
+        return Ok(wait(unlisted(None, None)));
+    };
+    let (id, view) = (member.id, &seen.view);
+    let is_other = local
+        .owner
+        .or(local.ran_as)
+        .is_some_and(|ids| ids.node_id != id);
+    if local.is_empty() && seen.matching.len() == 1 && !has_started(member) && !is_other {
+        return Ok(join(cluster, id, view));
+    } else if view.answers.iter().any(|answer| answer.id == id) {
+        return Err(HealError::Alive(id));
+    }
+    Ok(match missing_majority(id, view) {
+        Some(missing) => wait(missing),
+        None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
+        None if is_other => return Err(HealError::Readded(id)),
+        // Wait until peers connect to this process under that ID, so that a clone of the machine cannot remove the
+        // original member.
+        None if !seen.expected.contains(&id) => wait(format!(
+            "waiting until the other members reach this process at {}",
+            member.peer_urls.join(",")
+        )),
+        None if other_learners(id, view) >= config.max_learners => wait(
+            "waiting to join as a learner, because the cluster already has as many as --max-learners allows",
+        ),
+        None => Plan::Heal(HealStep::SetAside(cluster, id, view.clone())),
+    })
+}
+
+fn join(cluster_id: ClusterId, node_id: MemberId, view: &ClusterView) -> Plan {
+    Plan::Join(
+        Metadata {
+            node_id,
+            cluster_id,
+        },
+        view.members.clone(),
+    )
+}
+
+fn other_learners(id: MemberId, view: &ClusterView) -> usize {
+    let members = view.members.iter();
+    members
+        .filter(|other| other.is_learner && other.id != id)
+        .count()
+}
+
+/// Whether a running member with a corrupt database can stop and heal immediately. Unhealthy members do not count
+/// toward the remaining quorum, because they may stop too.
+pub(crate) fn is_replaceable(id: MemberId, mut view: ClusterView, max_learners: usize) -> bool {
+    view.answers.retain(|answer| !answer.has_fault);
+    missing_majority(id, &view).is_none() && other_learners(id, &view) < max_learners
+}
+
+/// Builds the status text for a member that is missing from its own cluster's member list. `stranger` is another
+/// cluster that does list the member, if there is one.
+fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
+    let cluster = named.map_or("the cluster in --initial-cluster".into(), |id| {
+        format!("cluster {id}")
+    });
+    let way_out = match stranger {
+        Some(id) => format!(
+            "Cluster {id} lists this member's name and peer URLs, and is connecting to this member; if that is the \
+             right cluster, set --self-heal-cluster-id={id}"
+        ),
+        None => format!("If there are no others, or they are lost for good, {WITHOUT_OTHERS}"),
+    };
+    format!(
+        "waiting until {cluster} lists this member's name and peer URLs; a removed member is never healed, and needs \
+         `etcdctl member add`. {way_out}"
+    )
+}
+
+/// Returns why self-healing must wait, or `None` if a quorum of the voters agrees on a leader. `old` does not count
+/// toward that quorum.
+fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
+    let voters: Vec<_> = view
+        .members
+        .iter()
+        .filter(|member| !member.is_learner)
+        .collect();
+    let votes = |id: MemberId| id != old && voters.iter().any(|voter| voter.id == id);
+    let led = || {
+        view.answers
+            .iter()
+            .filter(|answer| votes(answer.id) && votes(answer.leader))
+    };
+    let followers = |of: &MemberStatus| led().filter(|answer| answer.leader == of.leader).count();
+    let (healthy, needed) = (
+        led().map(followers).max().unwrap_or(0),
+        voters.len() / 2 + 1,
+    );
+    (healthy < needed || !view.is_current).then(|| match &view.refusal {
+        Some(CallError { is_auth_failure: true, text }) => format!("the other members reject this member's credentials: {text}"),
+        refusal => format!(
+            "waiting for a quorum of the other members: {healthy} healthy, {needed} needed{}. If they are lost \
+             for good, {WITHOUT_OTHERS}",
+            refusal.as_ref().map_or(String::new(), |refusal| format!(" ({})", refusal.text))
+        ),
+    })
+}
+
+/// Determines the next step once the old files have been moved. The step is derived from the cluster's member list, so
+/// self-healing can resume after a crash at any point.
+fn resume(record: &HealingRecord, view: &ClusterView) -> Result<Plan, HealError> {
+    let (cluster, old) = (ClusterId(record.cluster_id), MemberId(record.old_id));
+    if let Some(missing) = missing_majority(old, view) {
+        return Ok(wait(format!(
+            "{missing} (member.healing names cluster {cluster})"
+        )));
+    }
+    if view.members.iter().any(|member| member.id == old) {
+        if view.answers.iter().any(|answer| answer.id == old) {
+            return Err(HealError::Alive(old));
+        }
+        return Ok(Plan::Heal(HealStep::RemoveOld(old, view.clone())));
+    }
+    let holder = view.members.iter().find(|member| match record.new_id {
+        Some(id) => member.id.0 == id,
+        None => member
+            .peer_urls
+            .iter()
+            .any(|url| record.peer_urls.contains(url)),
+    });
+    match (holder, record.new_id) {
+        (None, None) => Ok(Plan::Heal(HealStep::AddLearner(
+            record.clone(),
+            view.clone(),
+        ))),
+        (Some(new), _) if !has_started(new) => Ok(join(cluster, new.id, view)),
+        // The new ID is recorded before the new member starts, so any other member that has started is an operator's.
+        (Some(_), Some(_)) => Ok(Plan::Heal(HealStep::StartOver)),
+        _ => Err(HealError::Removed),
+    }
+}
+
+#[cfg(test)]
+mod tests;

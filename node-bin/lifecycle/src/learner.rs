@@ -1,0 +1,56 @@
+//! The checks that a new learner passes before it is promoted (Raft thesis, §4.2.1).
+
+use std::time::Duration;
+
+use node_member_core::{backend::ServerBackend, server::RunningMember};
+use node_upkeep::corruption::{Verification, verify};
+use tokio::time::{Instant, sleep};
+
+use super::context::Context;
+
+/// How long a learner must keep up with the leader before it is promoted.
+const STABLE: Duration = Duration::from_secs(10);
+/// Initial and maximum delay between a learner's checks.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
+/// Timeout for hashing an empty database.
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The hashing rate by which the timeout grows. It allows for random reads from a slow disk.
+const HASH_BYTES_PER_SECOND: u64 = 2 << 20;
+
+/// Waits until the learner has kept up with the leader for a while, and has the same hash as the voters. Returns
+/// false if an operator has promoted it first.
+pub(super) async fn catch_up(cx: &Context, member: &RunningMember) -> bool {
+    let speed = cx.config.upkeep_speed;
+    cx.set_status("learning", "catching up as a learner");
+    let (mut since, mut pause) = (Instant::now(), PAUSES.0);
+    loop {
+        if member.try_linearizable().await.is_err() {
+            since = Instant::now();
+        } else if since.elapsed() >= STABLE / speed {
+            break;
+        }
+        sleep(pause / speed).await;
+    }
+    while member.is_learner() {
+        let within =
+            HASH_TIMEOUT + Duration::from_secs(member.reader.size() / HASH_BYTES_PER_SECOND);
+        cx.set_status(
+            "learning",
+            "comparing this learner's hash with those of the other members",
+        );
+        let reason = match verify(member, within).await {
+            Verification::Equal => return true,
+            // If the members' data has diverged, another voter on one side would obscure which side is correct.
+            Verification::Different => {
+                "waiting, because hashes differ; see `etcdctl endpoint hashkv --cluster`"
+            }
+            Verification::Inconclusive => {
+                "no voter has returned a comparable hash yet; retrying before the promotion"
+            }
+        };
+        cx.set_warning("learning", reason);
+        sleep(pause / speed).await;
+        pause = PAUSES.1.min(2 * pause);
+    }
+    false
+}

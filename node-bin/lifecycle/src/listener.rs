@@ -1,0 +1,180 @@
+//! A passive listener on the peer port that records which members try to connect. It serves no Raft requests.
+//!
+//! Other members continually try to open their Raft streams. The request headers contain their cluster ID, the member
+//! ID they expect at this address, and their own URLs. Such a request suggests which members to query, and shows that
+//! the expected member's peer URL leads to this process. It does not prove anyone's identity.
+
+use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
+
+use futures_util::{FutureExt, StreamExt, future::join_all, stream};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use node_config::Url;
+use node_host::listen::PeerListener;
+use node_member_core::peers::endpoints::{CLUSTER_ID, OURS, REPORT};
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::{Instant, sleep, timeout},
+};
+use transport_core::{ClusterId, MemberId, handshake::Headers};
+use transport_http::{
+    net::{Accepted, Acceptor},
+    tls::{Tls, TlsAcceptor},
+};
+
+/// How long to listen for connections from an existing cluster before bootstrapping. If such a cluster exists, its
+/// members try to connect ten times per second.
+pub(super) const LISTEN: Duration = Duration::from_secs(2);
+/// Timeout for a peer's handshake and request.
+const DEADLINE: Duration = Duration::from_secs(2);
+/// How long a request is remembered.
+const RECENT: Duration = Duration::from_secs(5);
+/// Delay after a failed accept.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Limits on the size of a request head, on concurrent connections, and on the number of remembered peers.
+const HEAD_BYTES_MAX: usize = 8 << 10;
+const CONNECTIONS_MAX: usize = 64;
+const CALLERS_MAX: usize = 32;
+
+/// A stream request from another member.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StreamRequest {
+    pub cluster: ClusterId,
+    pub to: MemberId,
+    /// The sender's peer URLs.
+    pub urls: Vec<String>,
+}
+
+#[derive(Default)]
+pub(super) struct PassiveListener {
+    /// When each request was last received.
+    calls: Mutex<BTreeMap<StreamRequest, Instant>>,
+    bootstrap_offer: Mutex<Option<ClusterId>>,
+    report: Mutex<Option<Vec<u8>>>,
+    /// The last cluster whose member has asked for the report, and when.
+    surveyed: Mutex<Option<(ClusterId, Instant)>>,
+}
+
+impl PassiveListener {
+    /// Sets whether to tell the other initial members that this member is empty and ready to bootstrap `cluster`.
+    pub(super) fn offer_bootstrap(&self, cluster: Option<ClusterId>) {
+        *self.bootstrap_offer.lock() = cluster;
+    }
+
+    /// Sets the JSON report that this process publishes for `--members-file`.
+    pub(super) fn set_report(&self, report: Option<Vec<u8>>) {
+        *self.report.lock() = report;
+    }
+
+    /// Returns a running cluster that has recently asked for the report, which means that it lists this process.
+    pub(super) fn surveyor(&self) -> Option<ClusterId> {
+        let (cluster, at) = (*self.surveyed.lock())?;
+        (at.elapsed() < RECENT).then_some(cluster)
+    }
+
+    pub(super) fn recent(&self) -> Vec<StreamRequest> {
+        let mut calls = self.calls.lock();
+        calls.retain(|_, at| at.elapsed() < RECENT);
+        calls.keys().cloned().collect()
+    }
+
+    /// Records incoming requests until the future is dropped. Each listener corresponds to the URL at the same index.
+    pub(super) async fn listen(
+        &self,
+        listeners: Vec<PeerListener>,
+        urls: &[Url],
+        tls: Option<Tls>,
+    ) -> Infallible {
+        let all = listeners
+            .into_iter()
+            .zip(urls)
+            .map(|(listener, url)| match &tls {
+                Some(tls) if url.is_secure() => {
+                    self.accept(TlsAcceptor::new(listener, tls.clone())).boxed()
+                }
+                _ => self.accept(listener).boxed(),
+            });
+        join_all(all.collect::<Vec<_>>()).await;
+        pending().await
+    }
+
+    async fn accept(&self, acceptor: impl Acceptor) {
+        let connections = stream::unfold(acceptor, |mut acceptor| async move {
+            loop {
+                match acceptor.accept(DEADLINE).await {
+                    Ok(accepted) => return Some((accepted, acceptor)),
+                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                }
+            }
+        });
+        let note = |accepted| async move {
+            let head = timeout(DEADLINE, self.head(accepted)).await.ok().flatten();
+            let Some(caller) = head.and_then(|head| caller(&head)) else {
+                return;
+            };
+            let mut callers = self.calls.lock();
+            if callers.len() < CALLERS_MAX || callers.contains_key(&caller) {
+                callers.insert(caller, Instant::now());
+            }
+        };
+        connections.for_each_concurrent(CONNECTIONS_MAX, note).await;
+    }
+
+    async fn head(&self, accepted: Accepted) -> Option<Vec<u8>> {
+        let (mut io, mut head) = (accepted.handshake.await.ok()?, Vec::with_capacity(1024));
+        while !head.ends_with(b"\r\n\r\n") {
+            if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {
+                return None;
+            }
+        }
+        let is_asked = head.starts_with(format!("GET {OURS} ").as_bytes());
+        let bootstrap_offer = *self.bootstrap_offer.lock();
+        if let Some(id) = bootstrap_offer.filter(|_| is_asked) {
+            let empty = format!(
+                "HTTP/1.1 204 No Content\r\n{CLUSTER_ID}: {id}\r\nConnection: close\r\n\r\n"
+            );
+            io.write_all(empty.as_bytes()).await.ok()?;
+            io.shutdown().await.ok()?;
+        } else if head.starts_with(format!("GET {REPORT}").as_bytes()) {
+            if let Some(cluster) =
+                headers(&head).and_then(|all| Headers::new(&all).cluster_id()?.parse().ok())
+            {
+                *self.surveyed.lock() = Some((cluster, Instant::now()));
+            }
+            let report = self.report.lock().clone()?;
+            let start = format!(
+                "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+                report.len()
+            );
+            let response = [start.into_bytes(), report].concat();
+            io.write_all(&response).await.ok()?;
+            io.shutdown().await.ok()?;
+        }
+        Some(head)
+    }
+}
+
+fn headers(head: &[u8]) -> Option<HeaderMap> {
+    let mut lines = [httparse::EMPTY_HEADER; 32];
+    let mut request = httparse::Request::new(&mut lines);
+    request.parse(head).ok()?;
+    let header = |line: &httparse::Header<'_>| {
+        Some((
+            HeaderName::try_from(line.name).ok()?,
+            HeaderValue::from_bytes(line.value).ok()?,
+        ))
+    };
+    Some(request.headers.iter().filter_map(header).collect())
+}
+
+/// Parses an HTTP request head. Returns `None` if it is not a stream request.
+fn caller(head: &[u8]) -> Option<StreamRequest> {
+    let headers = headers(head)?;
+    let headers = Headers::new(&headers);
+    let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
+    let (cluster, to) = (
+        headers.cluster_id()?.parse().ok()?,
+        headers.raft_to()?.parse().ok()?,
+    );
+    Some(StreamRequest { cluster, to, urls })
+}

@@ -1,0 +1,187 @@
+//! The checks that a starting member passes before it publishes its client URLs and becomes ready.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use node_member_core::{
+    bootstrap::{boot::blocking, lost_data},
+    readiness::{Admission, ReadinessGate},
+    server::RunningMember,
+};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{MembersFile, root_user};
+use crate::{
+    context::RETRY,
+    data_dir::Conflicts,
+    decision::admission::Applicant,
+    error::HealError,
+    list::{ListedMember, MemberList},
+    report::Survey,
+    view::has_started,
+};
+
+/// How long a sole voter waits for a response from the other listed members. They have either not been added yet, or its
+/// data is from before they were, and only they can tell. The wait is bounded because they may never start, but
+/// outlasts 30 s of stale DNS records.
+const SOLE_VOTER_GRACE: Duration = Duration::from_secs(35);
+
+pub(super) fn has_published(member: &RunningMember) -> bool {
+    (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
+}
+
+/// Waits until the member may serve clients, and then opens its readiness gate. Returns false if the member must
+/// restart, because it opened its client ports while it had no quorum, and has since found a reason not to serve.
+pub(super) async fn admit(
+    mode: &MembersFile,
+    member: &RunningMember,
+    gate: &ReadinessGate,
+) -> Result<bool, HealError> {
+    let caught_up = CancellationToken::new();
+    let catching_up = async {
+        catch_up(member).await?;
+        caught_up.cancel();
+        pending().await
+    };
+    tokio::select! {
+        failed = catching_up => failed,
+        admitted = check_until_admitted(mode, member, gate, &caught_up) => admitted,
+    }
+}
+
+/// Waits for a linearizable read. Its index covers everything that was committed before, unless the other members have
+/// been rolled back. Raft never repairs that, and does not even notice it in an idle cluster.
+async fn catch_up(member: &RunningMember) -> Result<(), HealError> {
+    let committed = member.node.status().committed;
+    let index = loop {
+        match member.node.read_index().await {
+            Ok(index) => break index,
+            Err(_) => sleep(member.config.tick()).await,
+        }
+    };
+    if index >= committed {
+        return Ok(());
+    }
+    let reason = format!(
+        "the cluster has lost data that this member has: entry {committed} is committed here, but the leader has only \
+         committed entry {index}. The other members were probably restored from older copies"
+    );
+    let (config, id) = (member.config.clone(), member.id());
+    Err(HealError::LostData(
+        blocking(move || lost_data::record(&config, id, reason)).await?,
+    ))
+}
+
+async fn check_until_admitted(
+    mode: &MembersFile,
+    member: &RunningMember,
+    gate: &ReadinessGate,
+    caught_up: &CancellationToken,
+) -> Result<bool, HealError> {
+    let had_auth = member.reader.auth().enabled();
+    let mut saved = mode.checks.lock().conflicts.clone();
+    let mut applicant = match mode.interrupted.lock().take() {
+        Some((ids, applicant)) if ids == member.ids => applicant,
+        _ => Applicant::new(
+            member.ids.cluster_id,
+            mode.cx.settings.cluster_id,
+            saved.clone(),
+        ),
+    };
+    let grace_ends = Instant::now() + SOLE_VOTER_GRACE / member.config.upkeep_speed;
+    let mut last_list = None;
+    loop {
+        // A broken file neither keeps an intact member out of service, nor turns the checks off.
+        last_list = mode.file.loaded().await.ok().or(last_list);
+        let list = last_list.clone().unwrap_or_else(|| stored_list(member));
+        // The deciding survey must start after the quorum has formed, because any member of it may have an objection.
+        let has_quorum = caught_up.is_cancelled();
+        applicant.observe(&list, Survey::by_member(member, Some(&list)).await);
+        if saved != applicant.conflicts && save(mode, member, applicant.conflicts.clone()).await {
+            saved.clone_from(&applicant.conflicts);
+        }
+        let conflict = applicant.conflict(&list, has_published(member));
+        let outdated = {
+            let mut checks = mode.checks.lock();
+            (checks.is_opposed, checks.conflicts) =
+                (conflict.is_some(), applicant.conflicts.clone());
+            applicant.newer_membership(&list, checks.membership_index(member))
+        };
+        let outdated = outdated.or_else(|| {
+            let is_sole = has_published(member) && member.voters().len() == 1;
+            (is_sole && !applicant.has_heard_all(&list, &member.config.name) && Instant::now() < grace_ends)
+                .then(|| "waiting up to 35 s for the other listed members, in case this member's data is outdated".into())
+        });
+        gate.set_may_campaign_alone(outdated.is_none());
+        let mut objection = conflict.or(outdated);
+        if objection.is_none() && !has_quorum {
+            gate.set(Admission::AwaitingLeader);
+            let _ = timeout(RETRY, caught_up.cancelled()).await;
+            continue;
+        }
+        if let (None, Some(path)) = (&objection, &mode.settings.root_password_file) {
+            objection = root_user::ensure(member, path).await.err();
+        }
+        let Some(reason) = objection else {
+            warn_of_ignored_flags(mode, member, had_auth);
+            gate.set(Admission::Admitted);
+            return Ok(true);
+        };
+        if gate.obstacle().as_ref() != Some(&reason) {
+            tracing::warn!("members file: not ready: {reason}");
+        }
+        gate.set(Admission::Blocked(reason));
+        if gate.is_local_only() {
+            tracing::warn!("members file: restarting the member to disconnect its clients");
+            *mode.interrupted.lock() = Some((member.ids, applicant));
+            return Ok(false);
+        }
+        sleep(RETRY).await;
+    }
+}
+
+fn stored_list(member: &RunningMember) -> Arc<MemberList> {
+    let members = member.reader.members().into_iter();
+    Arc::new(MemberList(
+        members
+            .map(|it| ListedMember {
+                name: it.name,
+                urls: it.peer_urls,
+            })
+            .collect(),
+    ))
+}
+
+/// A failure is not fatal, because exiting would lose the record in memory too.
+async fn save(mode: &MembersFile, member: &RunningMember, conflicts: Conflicts) -> bool {
+    let id = member.id();
+    let saved = mode
+        .cx
+        .dir
+        .run(move |dir| dir.save_conflicts(id, &conflicts))
+        .await;
+    if let Err(error) = &saved {
+        mode.cx.set_warning("waiting", &error.to_string());
+    }
+    saved.is_ok()
+}
+
+fn warn_of_ignored_flags(mode: &MembersFile, member: &RunningMember, had_auth: bool) {
+    if mode.settings.snapshot_file.is_some() && member.reader.members().iter().any(has_started) {
+        tracing::warn!("--initial-snapshot-file is ignored, because the cluster already exists");
+    }
+    if mode.settings.root_password_file.is_none() {
+        return;
+    }
+    if !member.reader.auth().enabled() {
+        tracing::warn!(
+            "authentication is disabled: --initial-root-password-file has no effect, because the cluster is not new; \
+             use `etcdctl auth enable`"
+        );
+    } else if had_auth {
+        tracing::warn!(
+            "--initial-root-password-file is ignored, because authentication is already enabled; root keeps its \
+             existing password"
+        );
+    }
+}

@@ -1,0 +1,247 @@
+//! The loop in which a running member compares the membership with its list. Only the leader acts on a difference.
+//!
+//! Invariant: a change is appended only in the term in which it was decided, and is never forwarded to another leader.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvstore::{
+    Request,
+    auth::Identity,
+    membership::{Member, json},
+    pb::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
+};
+use node_member_core::{
+    backend::ServerBackend, error::CallError, membership::rules::is_learner_ready,
+    readiness::ReadinessGate, server::RunningMember,
+};
+use node_telemetry::metrics::chores::MembersFileMetrics;
+use tokio::time::{Instant, sleep};
+use transport_core::{
+    MemberId,
+    raftpb::{ConfChange, ConfChangeType},
+};
+
+use super::{
+    admission::has_published,
+    rules::{Blocker, Change, View, blocked, is_in_sync},
+};
+use crate::{
+    list::{ListFile, MemberList},
+    report::Survey,
+};
+
+/// Delay between rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How long a learner may be unavailable before it has to give up its slot. This covers a pod restart followed by 30 s
+/// of stale DNS records.
+const LEARNER_GRACE: Duration = Duration::from_secs(45);
+
+pub(super) fn view<'a>(
+    member: &RunningMember,
+    list: &'a MemberList,
+    members: &'a [Member],
+    survey: &'a Survey,
+) -> View<'a> {
+    View {
+        cluster: member.ids.cluster_id,
+        local: member.id(),
+        leader: member.node.status().leader,
+        is_healthy: member.trouble().is_none(),
+        list,
+        members,
+        survey,
+        max_learners: member.config.max_learners,
+    }
+}
+
+pub(super) struct Reconciler<'a> {
+    member: &'a RunningMember,
+    file: &'a ListFile,
+    metrics: MembersFileMetrics,
+    /// The state that was last logged: whether the cluster differed from the list, and what blocked a change.
+    shown: (bool, Option<Blocker>),
+    /// The learners that are not live or do not hold the list, and since when.
+    unavailable: BTreeMap<MemberId, Instant>,
+}
+
+impl<'a> Reconciler<'a> {
+    pub(super) fn new(
+        member: &'a RunningMember,
+        file: &'a ListFile,
+        metrics: MembersFileMetrics,
+    ) -> Self {
+        Reconciler {
+            member,
+            file,
+            metrics,
+            shown: (false, None),
+            unavailable: BTreeMap::new(),
+        }
+    }
+
+    /// Runs until another member reports that this one has been removed. Raft alone cannot tell a member that knows
+    /// none of the current members.
+    pub(super) async fn until_removed(mut self, gate: &ReadinessGate) {
+        let member = self.member;
+        loop {
+            let (list, status) = (self.file.loaded().await, member.node.status());
+            // The read waits until the changes of earlier leaders have been applied.
+            let leads = status.leader == Some(member.id())
+                && gate.obstacle().is_none()
+                && has_published(member)
+                && member.try_linearizable().await.is_ok();
+            let members = member.reader.members();
+            let differs = !list.as_ref().is_ok_and(|list| is_in_sync(list, &members));
+            let mut survey = Survey::default();
+            if leads || differs || status.leader.is_none() {
+                survey = Survey::by_member(member, list.as_deref().ok()).await;
+            }
+            if survey.confirms_removal(member.ids.cluster_id) {
+                return;
+            }
+            if !leads {
+                self.unavailable.clear();
+            }
+            let outcome = match &list {
+                Err(error) => blocked("unusable_file", "", error.clone()),
+                Ok(list) if leads => {
+                    let view = view(member, list, &members, &survey);
+                    self.lead(&view, status.term).await
+                }
+                Ok(_) if !differs || !has_published(member) => Ok(()),
+                Ok(_) if status.leader.is_none() => {
+                    let text = "this member has no leader; a majority of the current voters must be running, including \
+                                any that the list omits";
+                    blocked("no_leader", "", text.into())
+                }
+                Ok(list) => view(member, list, &members, &survey).check_agreement(),
+            };
+            self.show(differs, outcome.err());
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn lead(&mut self, view: &View<'_>, term: u64) -> Result<(), Blocker> {
+        let stalled = self.stalled_learners(view);
+        let change = view.next_change(&stalled)?;
+        let changing = async {
+            self.clear_alarms_of_removed(view).await?;
+            match change {
+                Some(change) => self.apply(change, view, term).await,
+                None => Ok(()),
+            }
+        };
+        changing.await.or_else(|error| {
+            let text = format!("the last membership change failed and will be retried: {error}");
+            blocked("change_failed", "", text)
+        })
+    }
+
+    fn stalled_learners(&mut self, view: &View<'_>) -> Vec<MemberId> {
+        let learners = view.learners().filter(|learner| !view.supports(learner));
+        let since = |id| (id, *self.unavailable.get(&id).unwrap_or(&Instant::now()));
+        self.unavailable = learners.map(|learner| since(learner.id)).collect();
+        let grace = LEARNER_GRACE / self.member.config.upkeep_speed;
+        let stalled = (self.unavailable.iter()).filter(|(_, since)| since.elapsed() >= grace);
+        stalled.map(|(id, _)| *id).collect()
+    }
+
+    async fn apply(&self, change: Change, view: &View<'_>, term: u64) -> Result<(), CallError> {
+        let member = self.member;
+        if let Change::Promote(id) = change {
+            is_learner_ready(&member.node.current_progress().await, member.id(), id)?;
+        }
+        // The survey takes time, during which an operator may have changed the membership or the file.
+        if member.reader.members() != view.members
+            || self.file.current().as_deref() != Ok(view.list)
+            || member.node.status().term != term
+        {
+            return Ok(());
+        }
+        let name = |id| {
+            let found = view.members.iter().find(|member| member.id == id);
+            found.map(|member| view.name(member))
+        };
+        let (kind, id, context) = match change {
+            Change::TransferLeadership(id) => {
+                tracing::info!(
+                    name = name(id),
+                    "members file: transferring leadership, because the list omits this member"
+                );
+                return Ok(member.move_leader(id).await?);
+            }
+            Change::AddLearner(id, listed) => {
+                tracing::info!(name = listed.name, %id, "members file: adding a learner");
+                let learner = Member {
+                    id,
+                    peer_urls: listed.urls,
+                    is_learner: true,
+                    ..Member::default()
+                };
+                (ConfChangeType::AddLearnerNode, id, json::member(&learner))
+            }
+            Change::Promote(id) => {
+                tracing::info!(name = name(id), %id, "members file: promoting a learner");
+                (ConfChangeType::AddNode, id, json::promotion(id))
+            }
+            Change::Remove(id, reason) => {
+                tracing::warn!(name = name(id), %id, reason, "members file: removing a member");
+                (ConfChangeType::RemoveNode, id, Vec::new())
+            }
+        };
+        let change = ConfChange {
+            id: member.request_ids.next(),
+            change_type: kind as i32,
+            node_id: id.0,
+            context: context.into(),
+        };
+        let propose = || member.node.propose_conf_change_in_term(change, term);
+        member.result_of(propose).await?;
+        if kind == ConfChangeType::AddNode {
+            member.metrics.learner_promote_successes.increment(1);
+        }
+        Ok(())
+    }
+
+    /// Clears the alarms of removed members, which would otherwise keep blocking writes.
+    async fn clear_alarms_of_removed(&self, view: &View<'_>) -> Result<(), CallError> {
+        let (reader, alarms) = (&self.member.reader, self.member.reader.alarms());
+        // As in plain self-healing, alarms stay if both types are active, because etcd 3.5 would stop enforcing both.
+        if alarms.iter().any(|alarm| alarm.alarm != alarms[0].alarm)
+            || view.check_agreement().is_err()
+        {
+            return Ok(());
+        }
+        for alarm in alarms {
+            if reader.is_removed(MemberId(alarm.member_id)) {
+                let request = Request::Alarm(AlarmRequest {
+                    action: AlarmAction::Deactivate as i32,
+                    member_id: alarm.member_id,
+                    alarm: alarm.alarm,
+                });
+                (self.member.try_propose_as(Identity::default(), request)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn show(&mut self, differs: bool, blocker: Option<Blocker>) {
+        let now = (differs || blocker.is_some(), blocker);
+        if now == self.shown {
+            return;
+        }
+        let labels = now.1.as_ref().map(|it| (it.reason, &*it.member));
+        self.metrics.show(now.0, labels);
+        match &now {
+            (_, Some(Blocker { reason, text, .. })) if *reason == "catching_up" => {
+                tracing::info!(reason, "members file: {text}");
+            }
+            (_, Some(Blocker { reason, text, .. })) => {
+                tracing::warn!(reason, "members file: cannot follow the list: {text}");
+            }
+            (false, None) => tracing::info!("members file: the cluster matches the list"),
+            (true, None) => {}
+        }
+        self.shown = now;
+    }
+}

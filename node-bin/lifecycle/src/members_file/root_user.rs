@@ -1,0 +1,108 @@
+//! `--initial-root-password-file`: enables authentication before a new cluster serves its first client.
+//!
+//! A cluster is new for as long as no member has published its client URLs, and members publish only after this setup.
+//! That makes the setup resumable by any leader, and ensures that it never runs again, even after `auth disable`.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use kvstore::{
+    Request,
+    auth::{AuthStore, Identity},
+    pb::etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserDeleteRequest,
+        AuthUserGrantRoleRequest,
+    },
+};
+use node_member_core::{backend::ServerBackend, error::MemberError, server::RunningMember};
+
+use crate::{list::read_file, view::has_started};
+
+const ROOT: Bytes = Bytes::from_static(b"root");
+/// The longest password that bcrypt supports.
+const PASSWORD_BYTES_MAX: usize = 72;
+const FILE_BYTES_MAX: u64 = 4096;
+
+pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
+    let unusable = |reason: &str| {
+        let path = path.display();
+        format!("cannot use --initial-root-password-file {path}: {reason}")
+    };
+    let bytes = read_file(path, FILE_BYTES_MAX).await;
+    let bytes = bytes.map_err(|error| unusable(&error.to_string()))?;
+    let text = str::from_utf8(&bytes).map_err(|_| unusable("the file is not UTF-8 text"))?;
+    let password = (text.trim_start_matches('\u{feff}')).trim_end_matches(['\r', '\n']);
+    if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) || password.contains(['\n', '\0']) {
+        return Err(unusable("the file must contain one line of 1 to 72 bytes"));
+    }
+    Ok(password.to_owned().into())
+}
+
+/// Succeeds once authentication is enabled, or if the flag does not apply to this cluster. Otherwise, returns what the
+/// member is waiting for. The member must have caught up with a leader.
+pub(super) async fn ensure(member: &RunningMember, path: &Path) -> Result<(), String> {
+    let failed = |error: MemberError| format!("cannot enable authentication yet: {error}");
+    let is_done =
+        || member.reader.members().iter().any(has_started) || member.reader.auth().enabled();
+    if is_done() {
+        return Ok(());
+    }
+    let password = read_password(path).await?;
+    let status = member.node.status();
+    if status.leader != Some(member.id()) {
+        return Err("waiting for the leader to enable authentication".into());
+    }
+    // The read waits until the steps of earlier leaders have been applied.
+    member
+        .try_linearizable()
+        .await
+        .map_err(|error| failed(error.into()))?;
+    if is_done() {
+        return Ok(());
+    }
+    (enable(member, &member.reader.auth(), password, status.term).await).map_err(failed)
+}
+
+async fn enable(
+    member: &RunningMember,
+    auth: &AuthStore,
+    password: Bytes,
+    term: u64,
+) -> Result<(), MemberError> {
+    if password.trim_ascii().len() < password.len() {
+        tracing::warn!(
+            "the password in --initial-root-password-file starts or ends with whitespace, which is part of the password"
+        );
+    }
+    let mut steps = Vec::new();
+    // A restored `root` may have no password, or one that anybody could set while authentication was disabled.
+    if auth.user(ROOT).is_some() {
+        tracing::warn!(
+            "replacing the existing root user with one that has the password in --initial-root-password-file"
+        );
+        steps.push(Request::AuthUserDelete(AuthUserDeleteRequest {
+            name: ROOT,
+        }));
+    }
+    let passwords = &member.authentication.passwords;
+    steps.push(Request::AuthUserAdd(AuthUserAddRequest {
+        name: ROOT,
+        hashed_password: passwords.hash(&member.offload, password).await?,
+        ..AuthUserAddRequest::default()
+    }));
+    if auth.role(ROOT).is_none() {
+        steps.push(Request::AuthRoleAdd(AuthRoleAddRequest { name: ROOT }));
+    }
+    steps.push(Request::AuthUserGrantRole(AuthUserGrantRoleRequest {
+        user: ROOT,
+        role: ROOT,
+    }));
+    steps.push(Request::AuthEnable(AuthEnableRequest {}));
+    for step in steps {
+        let id = member.request_ids.next();
+        let entry = step.encode(&Identity::default().header(id));
+        member.submit_in_term(id, entry, term).await?;
+    }
+    tracing::info!("created the root user and enabled authentication");
+    Ok(())
+}

@@ -1,0 +1,359 @@
+//! The report that each process publishes on its peer port, and the survey that collects the reports of the others.
+//!
+//! Reports are JSON, and members of different releases exchange them, so fields are never renamed or removed.
+//! Invariant: a report counts only for a URL that its sender advertises, because a stale DNS record can lead to an
+//! unrelated pod with the same name.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use kvstore::membership::Member;
+use node_config::url;
+use node_member_core::{
+    backend::ServerBackend,
+    bootstrap::{forced, join},
+    peers::{
+        endpoints::REPORT,
+        peer_client::{HttpGet, PeerClient},
+    },
+    readiness::ReadinessGate,
+    server::RunningMember,
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use transport_core::{ClusterId, MemberId};
+
+use super::{
+    data_dir::Conflicts, error::HealError, list::MemberList, stored::membership_index,
+    view::has_started,
+};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub name: String,
+    pub urls: Vec<String>,
+    /// The digest of the sender's list, or `None` if its file is unusable.
+    pub list: Option<String>,
+    pub state: State,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum State {
+    /// The process has no usable data, and asks for nothing yet.
+    Waiting,
+    /// The process is empty, has found no cluster, and agrees to a new one.
+    Empty(BootstrapTerms),
+    /// The process has no usable data, and asks to be added in place of any member that has its URLs.
+    Joining(JoinRequest),
+    /// The process is about to start with `--force-new-cluster`.
+    Forcing,
+    Running(MemberState),
+}
+
+/// What the members must agree on, in addition to the list, before a cluster is bootstrapped.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct BootstrapTerms {
+    /// The name of the first listed member, which creates the cluster.
+    pub first: String,
+    pub restores: bool,
+    pub has_root_password: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct JoinRequest {
+    pub cluster: u64,
+    /// A random ID that exists only in the memory of the waiting process, which proves that it has never started.
+    pub id: u64,
+    /// Whether the process has lost a member's data, as opposed to being new or having been removed.
+    pub is_healing: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct MemberState {
+    pub cluster: u64,
+    pub id: u64,
+    pub leader: Option<u64>,
+    /// Whether the member has no local fault, such as a full disk or a corrupt database.
+    pub is_healthy: bool,
+    /// Whether it has passed the checks after its start, and may be serving clients.
+    pub is_admitted: bool,
+    /// Whether it is a learner that has caught up and compared its hash.
+    pub is_verified: bool,
+    /// Whether its log has no entries from an elected leader.
+    pub is_pristine: bool,
+    /// Whether it has applied the removal of the member that asked.
+    pub has_removed_asker: bool,
+    /// Whether it has done so with `--force-new-cluster`.
+    pub has_dropped_asker: bool,
+    #[serde(with = "etcd_format")]
+    pub members: Vec<Member>,
+    /// Whether it is the leader, and a quorum has confirmed that `members` is current.
+    pub is_confirmed_leader: bool,
+    /// The members that have acknowledged no entry to this leader.
+    pub unheard: Vec<u64>,
+    pub database_bytes: u64,
+    /// See [`membership_index`]. Version 0.1.2 sends neither this field nor the following ones.
+    #[serde(default)]
+    pub membership_index: u64,
+    /// Whether no other cluster holds it back, so that it may be admitted at any moment.
+    #[serde(default)]
+    pub is_unopposed: bool,
+    #[serde(default)]
+    pub conflicts: Conflicts,
+}
+
+/// The results of the checks that a running member has made since its start.
+#[derive(Clone, Default)]
+pub(super) struct Checks {
+    /// The membership index in its files. The applied one is lower until the WAL has been replayed.
+    pub stored_index: u64,
+    pub is_opposed: bool,
+    pub conflicts: Conflicts,
+    pub is_verified: bool,
+}
+
+impl Checks {
+    pub(super) fn membership_index(&self, member: &RunningMember) -> u64 {
+        membership_index(&member.reader.membership()).max(self.stored_index)
+    }
+}
+
+impl Report {
+    pub(super) async fn of_running(
+        member: &RunningMember,
+        gate: &ReadinessGate,
+        list: Option<Arc<MemberList>>,
+        checks: &Mutex<Checks>,
+        asker: MemberId,
+    ) -> Report {
+        let (config, status) = (&member.config, member.node.status());
+        let confirming = async {
+            member.is_leader().then_some(())?;
+            member.try_linearizable().await.ok()?;
+            Some(member.node.current_progress().await)
+        };
+        let progress = timeout(config.election_timeout(), confirming).await;
+        let progress = progress.ok().flatten().unwrap_or_default();
+        let has_removed_asker = member.reader.is_removed(asker);
+        let has_dropped_asker = has_removed_asker && forced::has_dropped(config, asker).await;
+        let members = member.reader.members();
+        let own = members.iter().filter(|own| own.id == member.id());
+        let mut urls = url::strings(&config.advertise_peer_urls);
+        urls.extend(own.flat_map(|own| own.peer_urls.clone()));
+        let unheard = progress.iter().filter(|(_, matched)| *matched == 0);
+        let checks = checks.lock().clone();
+        let state = MemberState {
+            cluster: member.ids.cluster_id.0,
+            id: member.id().0,
+            leader: status.leader.map(|id| id.0),
+            is_healthy: member.trouble().is_none(),
+            is_admitted: gate.obstacle().is_none(),
+            is_verified: checks.is_verified,
+            membership_index: checks.membership_index(member),
+            is_unopposed: !checks.is_opposed,
+            conflicts: checks.conflicts,
+            // The entries that add the initial members have term 1.
+            is_pristine: member.node.last_term() == u64::from(!members.is_empty())
+                && !members.iter().any(has_started),
+            has_removed_asker,
+            has_dropped_asker,
+            is_confirmed_leader: !progress.is_empty() && member.node.status().term == status.term,
+            unheard: unheard.map(|(id, _)| id.0).collect(),
+            database_bytes: member.reader.size(),
+            members,
+        };
+        Report {
+            name: config.name.clone(),
+            urls,
+            list: list.map(|list| list.digest()),
+            state: State::Running(state),
+        }
+    }
+
+    pub(super) fn json(&self) -> Vec<u8> {
+        // Cannot fail: a report consists of strings, numbers and lists.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+/// What was found at a peer URL.
+#[derive(Clone, Debug)]
+pub(super) enum Response {
+    /// There was no usable response, for the given reason.
+    Silent(String),
+    /// A member that runs etcd, an earlier release, or without `--members-file`.
+    Unsupported(ClusterId),
+    Report(Report),
+}
+
+impl Response {
+    pub(super) fn state(&self) -> Option<&State> {
+        match self {
+            Response::Report(report) => Some(&report.state),
+            _ => None,
+        }
+    }
+
+    pub(super) fn running(&self) -> Option<&MemberState> {
+        match self.state()? {
+            State::Running(state) => Some(state),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        matches!(self, Response::Silent(_))
+    }
+
+    /// Whether this is a member that may be serving clients.
+    pub(super) fn is_admitted(&self) -> bool {
+        matches!(self, Response::Unsupported(_)) || self.running().is_some_and(|it| it.is_admitted)
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        match self {
+            Response::Unsupported(cluster) => Some(*cluster),
+            _ => Some(ClusterId(self.running()?.cluster)),
+        }
+    }
+}
+
+/// The responses from one round of requests, keyed by peer URL.
+#[derive(Clone, Default)]
+pub(super) struct Survey(pub BTreeMap<String, Response>);
+
+impl Survey {
+    /// Queries every other member, and every other entry in the list.
+    pub(super) async fn by_member(member: &RunningMember, list: Option<&MemberList>) -> Survey {
+        let (config, mut survey) = (&member.config, Survey::default());
+        let listed = list.iter().flat_map(|list| &list.0);
+        let listed = listed.filter(|listed| listed.name != config.name);
+        let mut urls: BTreeSet<_> = listed.flat_map(|listed| listed.urls.clone()).collect();
+        let mut others = member.reader.members();
+        others.retain(|other| other.id != member.id());
+        urls.extend(others.into_iter().flat_map(|other| other.peer_urls));
+        let within = config.peer_dial_timeout();
+        survey.ask(&member.peers, urls, member.id(), within).await;
+        survey
+    }
+
+    /// Queries the URLs that have not been queried yet.
+    pub(super) async fn ask(
+        &mut self,
+        peers: &PeerClient,
+        mut urls: BTreeSet<String>,
+        asker: MemberId,
+        within: Duration,
+    ) {
+        urls.retain(|url| !self.0.contains_key(url));
+        let ask = |url: String| async move {
+            let response = request(peers, &url, asker, within).await;
+            (url, response.unwrap_or_else(Response::Silent))
+        };
+        let asking: Vec<_> = urls.into_iter().map(ask).collect();
+        self.0.extend(join_all(asking).await);
+    }
+
+    /// Returns the best response from a member's URLs.
+    pub(super) fn at(&self, urls: &[String]) -> &Response {
+        static NOT_ASKED: Response = Response::Silent(String::new());
+        let responses = urls.iter().filter_map(|url| self.0.get(url));
+        let rank =
+            |response: &&Response| (response.cluster().is_some(), response.state().is_some());
+        responses.max_by_key(rank).unwrap_or(&NOT_ASKED)
+    }
+
+    pub(super) fn running_in(&self, cluster: ClusterId) -> impl Iterator<Item = &MemberState> {
+        let running = self.0.values().filter_map(Response::running);
+        running.filter(move |state| state.cluster == cluster.0)
+    }
+
+    pub(super) fn confirms_removal(&self, cluster: ClusterId) -> bool {
+        self.running_in(cluster)
+            .any(|state| state.has_removed_asker)
+    }
+
+    /// Fails if a member has removed the asker with `--force-new-cluster`.
+    pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
+        let forced = self.running_in(cluster).find(|it| it.has_dropped_asker);
+        forced.map_or(Ok(()), |it| Err(HealError::Dropped(MemberId(it.id))))
+    }
+
+    /// Whether a cluster has yielded to another: one of its members has recorded a conflict, and none is admitted.
+    pub(super) fn has_yielded(&self, cluster: ClusterId) -> bool {
+        let mut members = self.0.values().filter(|it| it.cluster() == Some(cluster));
+        self.running_in(cluster).any(|it| !it.conflicts.is_empty())
+            && !members.any(Response::is_admitted)
+    }
+
+    /// Returns the cluster that a process without data finds at the listed URLs, preferring one that has not yielded.
+    pub(super) fn listed_cluster(&self, list: &MemberList) -> Option<ClusterId> {
+        let clusters = list.0.iter().filter_map(|it| self.at(&it.urls).cluster());
+        clusters.min_by_key(|id| self.has_yielded(*id))
+    }
+
+    /// Whether `other` stands in the way of `own`. Two clusters that have both yielded still oppose each other.
+    pub(super) fn opposes(&self, other: ClusterId, own: ClusterId) -> bool {
+        other != own && (!self.has_yielded(other) || self.has_yielded(own))
+    }
+
+    /// Describes a listed member of a cluster that opposes `own`, if there is one.
+    pub(super) fn other_cluster(&self, list: &MemberList, own: ClusterId) -> Option<String> {
+        list.0.iter().find_map(|listed| {
+            let other = self.at(&listed.urls).cluster().filter(|id| self.opposes(*id, own))?;
+            Some(format!(
+                "the listed members belong to two clusters, {own} and {other} ({} at {}). Restart the members of \
+                 the unwanted cluster with their data and WAL directories moved aside",
+                listed.name,
+                listed.urls.join(",")
+            ))
+        })
+    }
+}
+
+async fn request(
+    peers: &PeerClient,
+    url: &str,
+    asker: MemberId,
+    within: Duration,
+) -> Result<Response, String> {
+    let response = peers.get(&format!("{url}{REPORT}{asker}"), within).await?;
+    let (advertised, response) = if response.status() == StatusCode::OK {
+        let report: Report = serde_json::from_slice(response.body())
+            .map_err(|_| "the response is not a member's report")?;
+        (report.urls.clone(), Response::Report(report))
+    } else {
+        let cluster = join::described_by(peers, url, within).await;
+        let cluster = cluster.ok_or_else(|| format!("status {}", response.status()))?;
+        let urls = cluster.members.into_iter().flat_map(|it| it.peer_urls);
+        (urls.collect(), Response::Unsupported(cluster.id))
+    };
+    if !advertised.iter().any(|advertised| advertised == url) {
+        return Err("the server at this URL advertises a different peer URL".into());
+    }
+    Ok(response)
+}
+
+/// Serializes members as `/members` does.
+mod etcd_format {
+    use kvstore::membership::{Member, json};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+    use serde_json::Value;
+
+    pub(super) fn serialize<S: Serializer>(members: &[Member], to: S) -> Result<S::Ok, S::Error> {
+        let value = serde_json::from_slice::<Value>(json::members(members).as_ref());
+        value.map_err(ser::Error::custom)?.serialize(to)
+    }
+
+    pub(super) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<Vec<Member>, D::Error> {
+        let text = Value::deserialize(from)?.to_string();
+        json::parse_members(text.as_bytes()).map_err(de::Error::custom)
+    }
+}

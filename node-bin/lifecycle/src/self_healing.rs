@@ -1,0 +1,101 @@
+//! Self-healing (`--self-heal`): a member whose files are missing or corrupt replaces itself with a new member.
+//!
+//! It sets its files aside, removes its old ID and adds a learner through the other members' client ports, and later
+//! promotes that learner. From Raft's point of view, the old member has simply crashed.
+//!
+//! Invariants, checked by `cargo xtask simulate --mistakes`:
+//! - A member only joins a cluster that its own flags or files identify.
+//! - A member only bootstraps a cluster if all initial members are empty. It never starts afresh under a member ID that
+//!   it knows has run before.
+//! - A directory is only moved aside because of a missing or corrupt file, and nothing that was moved aside is deleted.
+//! - A learner that is awaiting promotion does not report itself as ready.
+
+mod observer;
+
+use std::time::Duration;
+
+use kvstore::pb::etcdserverpb::MemberPromoteRequest;
+use node_go::duration;
+use node_member_core::{backend::ServerBackend, server::RunningMember};
+use tokio::time::sleep;
+
+pub(super) use self::observer::Observer;
+use super::{
+    client::ClusterClient,
+    context::{Context, RETRY},
+    data_dir::{self, DataDir, HealingRecord},
+    decision,
+    error::HealError,
+    learner,
+};
+
+/// The state of `--self-heal` that outlives the members that run in this process.
+pub struct SelfHealing {
+    pub(super) cx: Context,
+}
+
+impl SelfHealing {
+    /// Completes the healing that has added the running member, if there is one.
+    pub(super) async fn complete(&self, member: &RunningMember) -> Result<(), HealError> {
+        let dir = &self.cx.dir;
+        match dir.unfinished()? {
+            Some(record) if record.is_moved => promote(&self.cx, member, &record).await,
+            Some(_) => {
+                tracing::warn!(plan = %dir.record_path().display(), "healing: the member started normally; cancelling the interrupted self-healing, which had \
+                    changed nothing");
+                dir.run(DataDir::finish).await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the other members form a quorum without this one, and could add its replacement.
+    pub(super) async fn is_replaceable(&self, member: &RunningMember) -> bool {
+        let client = ClusterClient::new(&self.cx, self.cx.network.clone());
+        let mut members = member.reader.members();
+        members.retain(|other| other.id != member.id());
+        let view = client.view(member.ids.cluster_id, members).await;
+        decision::self_healing::is_replaceable(member.id(), view, self.cx.config.max_learners)
+    }
+}
+
+async fn promote(
+    cx: &Context,
+    member: &RunningMember,
+    record: &HealingRecord,
+) -> Result<(), HealError> {
+    let is_verified = learner::catch_up(cx, member).await;
+    let (reader, id) = (&member.reader, member.id());
+    // Only client ports are used here, so peer TLS is not needed.
+    let others = ClusterClient::new(cx, cx.network.clone());
+    while member.is_learner() && !record.stays_learner {
+        let mut members = reader.members();
+        members.retain(|other| other.id != id);
+        let view = others.view(member.ids.cluster_id, members).await;
+        match others
+            .change(&view, MemberPromoteRequest { id: id.0 })
+            .await
+        {
+            Ok(_) => break,
+            Err(error) => cx.set_status("learning", error.to_string()),
+        }
+        sleep(RETRY).await;
+    }
+    cx.dir.run(DataDir::finish).await?;
+    cx.metrics.lock().healed(&record.cause);
+    let took = duration::format(Duration::from_secs(
+        data_dir::now().saturating_sub(record.began),
+    ));
+    let is_voter = !record.stays_learner;
+    if !is_voter {
+        tracing::warn!(
+            "healing: this member stays a learner, as the old one was; `etcdctl member promote` makes it a voter"
+        );
+    }
+    if is_verified {
+        tracing::info!(new_id = %id, is_voter, took, "healing: the data equals that of the other members; self-healing is complete");
+    } else {
+        tracing::info!(new_id = %id, took, "healing: this member is already a voter; self-healing is complete");
+    }
+    Ok(())
+}

@@ -1,0 +1,337 @@
+//! The loop of a process that cannot start Raft yet: observe the peers, decide, and carry out the plan.
+//!
+//! Invariant: a plan is carried out only if the data files are still the ones that it was decided for.
+
+use std::{mem, path::Path, time::Duration};
+
+use kvstore::{membership::Member, pb::etcdserverpb::MemberRemoveRequest};
+use node_config::url;
+use node_host::listen::PeerListener;
+use node_member_core::{bootstrap::plan::StartPlan, peer_port::PeerSecurity};
+use node_upkeep::files::rescued;
+use raft_node::wal::Metadata;
+use tokio::time::sleep;
+use transport_core::ClusterId;
+
+use super::{
+    client::ClusterClient,
+    context::{Context, RETRY},
+    data::Data,
+    data_dir::{DataDir, HealingRecord, Identities},
+    decision::{HealStep, Local, Peers, Plan, decide},
+    error::HealError,
+    list::MemberList,
+    listener::PassiveListener,
+    members_file::{self, MembersFile},
+    report::{Report, State},
+    restore::{RestoreSnapshot, Restorer},
+    self_healing,
+};
+
+/// How long newly appeared data files must stay unchanged before the member starts on them. If they were still being
+/// copied, startup would mistake the incomplete copy for a torn write.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// The cause in the record of a member that joins without having lost any data.
+const JOINED: &str = "joined";
+
+enum Observer<'a> {
+    SelfHealing(self_healing::Observer<'a>),
+    MembersFile(members_file::Observer<'a>),
+}
+
+struct Startup<'a> {
+    cx: &'a Context,
+    client: ClusterClient,
+    listener: &'a PassiveListener,
+    observer: Observer<'a>,
+    restorer: Restorer,
+    local: Local,
+    /// The files that `local` describes.
+    examined: Identities,
+}
+
+/// Serves the peer port, and waits indefinitely until a start is proven safe.
+pub(super) async fn run(
+    cx: &Context,
+    members_file: Option<&MembersFile>,
+    data: Data,
+    sockets: Vec<PeerListener>,
+    restore: RestoreSnapshot,
+) -> Result<StartPlan, HealError> {
+    let config = &cx.config;
+    let security = PeerSecurity::load(config, &Default::default(), cx.network.clone())?;
+    let client = ClusterClient::new(cx, security.connector());
+    let listener = &PassiveListener::default();
+    let starting = async {
+        let (examined, local) = (cx.examined_files().await?, read_local(cx, data).await?);
+        if let Some(finding) = local.finding() {
+            tracing::error!(reason = finding.reason, "this member's data is damaged");
+        }
+        let observer = match members_file {
+            Some(mode) => Observer::MembersFile(members_file::Observer::new(mode)),
+            None => Observer::SelfHealing(self_healing::Observer::new(config, &local).await?),
+        };
+        let restorer = Restorer::new(restore);
+        let mut startup = Startup {
+            cx,
+            client,
+            listener,
+            observer,
+            restorer,
+            local,
+            examined,
+        };
+        loop {
+            let plan = startup.next_plan().await?;
+            if let Some(start) = startup.carry_out(plan).await? {
+                return Ok(start);
+            }
+        }
+    };
+    let start = tokio::select! {
+        start = starting => start,
+        never = listener.listen(sockets, &config.listen_peer_urls, security.tls().cloned()) => match never {},
+    };
+    cx.metrics.lock().enter(None);
+    start
+}
+
+async fn read_local(cx: &Context, data: Data) -> Result<Local, HealError> {
+    let (record, owner) = (
+        cx.dir.run(DataDir::unfinished).await?,
+        cx.dir.run(DataDir::owner).await?,
+    );
+    // With a members file, an interrupted healing is not resumed, because the leader makes the changes.
+    let is_resumable = matches!(data, Data::Empty) && !cx.config.has_members_file();
+    Ok(Local {
+        is_healing: is_resumable && record.as_ref().is_some_and(|record| record.is_moved),
+        data,
+        owner,
+        record,
+        ran_as: *cx.ran_as.lock(),
+        last_healing: None,
+        rescued: rescued(&cx.config),
+    })
+}
+
+impl Startup<'_> {
+    async fn next_plan(&mut self) -> Result<Plan, HealError> {
+        let (cx, local) = (self.cx, &mut self.local);
+        let (client, listener) = (&self.client, self.listener);
+        let peers = match &mut self.observer {
+            Observer::SelfHealing(it) => {
+                Peers::SelfHealing(it.observe(local, client, listener).await?)
+            }
+            Observer::MembersFile(it) => {
+                Peers::MembersFile(it.observe(local, client, listener).await)
+            }
+        };
+        local.last_healing = cx.dir.run(DataDir::last_healing).await?;
+        // A late mount or an operator can replace the data files at any time, and only opening them validates them.
+        if cx.dir.run(DataDir::identity).await? != self.examined {
+            listener.set_report(None);
+            listener.offer_bootstrap(None);
+            wait_for_stable_files(cx).await?;
+            local.data = Data::Unopened;
+        }
+        Ok(decide(&cx.config, local, &peers))
+    }
+
+    /// Returns how to start the member, or `None` if another round is needed.
+    async fn carry_out(&mut self, plan: Plan) -> Result<Option<StartPlan>, HealError> {
+        match plan {
+            Plan::Restart => Ok(Some(match self.local.data {
+                Data::OtherUrls(ids, _) => StartPlan::RestartMoved(ids),
+                _ => StartPlan::Restart,
+            })),
+            Plan::Bootstrap(None) => {
+                tracing::info!("healing: all initial members are empty; bootstrapping the cluster");
+                Ok(Some(StartPlan::ByFlags))
+            }
+            Plan::Bootstrap(Some(list)) => {
+                let token = self.prepare_new_cluster().await?;
+                tracing::info!(members = %list, "members file: all listed members are empty; bootstrapping a cluster");
+                Ok(Some(StartPlan::Bootstrap {
+                    members: list.to_string(),
+                    token,
+                }))
+            }
+            Plan::Restore(path, list) => self.restore(&path, &list).await,
+            Plan::Join(ids, members) => self.join(ids, members).await,
+            Plan::Heal(step) => self.heal(step).await.map(|()| None),
+            Plan::Wait(state, reason) => {
+                self.wait("waiting", state, reason).await;
+                Ok(None)
+            }
+            Plan::Exit(error) => {
+                if let Some(owner) = self.local.owner {
+                    self.cx.fence_if_dropped(owner.node_id, &error).await;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    async fn wait(&self, step: &'static str, state: State, reason: String) {
+        if let Observer::MembersFile(observer) = &self.observer {
+            let report = Report {
+                name: self.cx.config.name.clone(),
+                urls: url::strings(&self.cx.config.advertise_peer_urls),
+                list: observer.seen.list.as_ref().ok().map(|list| list.digest()),
+                state,
+            };
+            self.listener.set_report(Some(report.json()));
+            let seen = &observer.seen;
+            if seen.list.is_err()
+                || seen.password_error.is_some()
+                || matches!(self.local.data, Data::OtherUrls(..))
+            {
+                self.cx.set_warning(step, &reason);
+            }
+        }
+        self.cx.set_status(step, reason);
+        sleep(RETRY).await;
+    }
+
+    async fn are_files_unchanged(&self) -> Result<bool, HealError> {
+        Ok(self.cx.dir.run(DataDir::identity).await? == self.examined)
+    }
+
+    /// Clears the data directory, and returns a random cluster token. A cluster that is created again from the same
+    /// list therefore has new IDs, and rejects the volumes that are left from the old one.
+    async fn prepare_new_cluster(&mut self) -> Result<String, HealError> {
+        self.listener.set_report(None);
+        self.cx.dir.run(DataDir::clear_for_bootstrap).await?;
+        (self.local.owner, self.examined.0) = (None, Vec::new());
+        Ok(format!(
+            "{}-{:x}",
+            self.cx.config.initial_cluster_token,
+            rand::random::<u64>()
+        ))
+    }
+
+    async fn restore(
+        &mut self,
+        path: &Path,
+        list: &MemberList,
+    ) -> Result<Option<StartPlan>, HealError> {
+        let mut config = (*self.cx.config).clone();
+        config.initial_cluster_token = self.prepare_new_cluster().await?;
+        config.initial_cluster = list.to_string();
+        let Err(error) = self.restorer.restore(self.cx, path, config).await else {
+            return Ok(Some(StartPlan::Restart));
+        };
+        let reason = format!(
+            "waiting for a complete snapshot at {}: {error}",
+            path.display()
+        );
+        self.cx.set_warning("waiting", &reason);
+        self.wait("waiting", State::Waiting, reason).await;
+        Ok(None)
+    }
+
+    async fn join(
+        &mut self,
+        ids: Metadata,
+        mut members: Vec<Member>,
+    ) -> Result<Option<StartPlan>, HealError> {
+        let (dir, local) = (&self.cx.dir, &self.local);
+        let (id, cluster_id, is_healing) = (ids.node_id, ids.cluster_id, local.is_healing);
+        if let Observer::MembersFile(_) = self.observer {
+            if local.owner != Some(ids) {
+                let old = local.owner.map(|ids| ids.node_id).unwrap_or_default();
+                let mut record = HealingRecord::new((cluster_id, old), &members, local.finding());
+                record.peer_urls = url::strings(&self.cx.config.advertise_peer_urls);
+                record.new_id = Some(id.0);
+                if !is_healing {
+                    record.cause = JOINED.into();
+                }
+                let old_files = mem::take(&mut self.examined.0);
+                dir.run(move |dir| dir.replace(record, is_healing, &old_files))
+                    .await?;
+            }
+            tracing::info!(%id, %cluster_id, "members file: joining the cluster");
+            return Ok(Some(StartPlan::Join(ids, members)));
+        }
+        members = self.client.responding(members).await;
+        if !self.are_files_unchanged().await? {
+            return Ok(None);
+        }
+        if let Some(mut record) = local.record.clone().filter(|_| is_healing) {
+            tracing::info!(new_id = %id, %cluster_id, "healing: joining as a learner");
+            record.new_id = Some(id.0);
+            dir.run(move |dir| dir.save(&record)).await?;
+        } else {
+            tracing::info!(%id, %cluster_id, "healing: joining as a member that has never started");
+        }
+        Ok(Some(StartPlan::Join(ids, members)))
+    }
+
+    async fn heal(&mut self, step: HealStep) -> Result<(), HealError> {
+        let (dir, client) = (&self.cx.dir, &self.client);
+        let (step, result) = match step {
+            HealStep::AskLeader(request, bytes) => {
+                if request.is_healing && !mem::replace(&mut self.local.is_healing, true) {
+                    tracing::warn!(
+                        "members file: this member has lost its data, and needs a new ID"
+                    );
+                }
+                dir.run(move |dir| dir.check_room(bytes)).await?;
+                let reason = format!(
+                    "waiting for the leader of cluster {} to add this member; if that takes long, `doctor` and the \
+                     leader's log say why",
+                    ClusterId(request.cluster)
+                );
+                self.wait("waiting", State::Joining(request), reason).await;
+                return Ok(());
+            }
+            HealStep::SetAside(cluster, old, view) => {
+                // Move nothing unless the membership changes that follow will be permitted.
+                let permitted = client.check_root(&view).await;
+                if permitted.is_ok() && self.are_files_unchanged().await? {
+                    let sizes = view.answers.iter().map(|answer| answer.database_bytes);
+                    let (bytes, old_files) =
+                        (sizes.max().unwrap_or(0), mem::take(&mut self.examined.0));
+                    let record =
+                        HealingRecord::new((cluster, old), &view.members, self.local.finding());
+                    dir.run(move |dir| dir.begin(record, bytes, &old_files))
+                        .await?;
+                    self.examined.1 = dir.run(DataDir::identity).await?.1;
+                    self.local = read_local(self.cx, Data::Empty).await?;
+                }
+                ("waiting", permitted)
+            }
+            HealStep::RemoveOld(old, view) => {
+                let removed = client
+                    .change(&view, MemberRemoveRequest { id: old.0 })
+                    .await;
+                let log = |_| tracing::warn!(old_id = %old, "healing: removed the old member");
+                ("removing", removed.map(log))
+            }
+            HealStep::AddLearner(record, view) => {
+                ("joining", client.add_learner(&view, &record).await)
+            }
+            HealStep::StartOver => {
+                self.local.is_healing = false;
+                return Ok(());
+            }
+        };
+        if let Err(error) = result {
+            self.wait(step, State::Waiting, error.to_string()).await;
+        }
+        Ok(())
+    }
+}
+
+async fn wait_for_stable_files(cx: &Context) -> Result<(), HealError> {
+    cx.set_status(
+        "waiting",
+        "the files in the data directory are changing; waiting until they stop",
+    );
+    let mut last = None;
+    while last.replace(cx.dir.run(DataDir::identity).await?) != last {
+        sleep(SETTLE_TIME / cx.config.upkeep_speed).await;
+    }
+    tracing::warn!("{}: the files have changed; starting again", cx.topic());
+    Ok(())
+}

@@ -1,0 +1,451 @@
+//! The first phase of startup: determines the member ID and cluster ID, then opens or creates the WAL.
+//!
+//! Invariant: nothing is written until every possible check has passed, and an existing WAL is never overwritten.
+
+use std::io;
+
+use kvstore::membership::{Member, json};
+use node_config::{
+    ClusterState, Config,
+    cluster::{ClusterError, InitialCluster, SystemResolver},
+    discovery::Discovery,
+    srv::{self, SrvError},
+};
+use node_go::url;
+use raft_node::{DurableLog, DurableLogError, DurableLogOptions, wal::Metadata};
+use transport_core::{ClusterId, MemberId};
+
+use super::{
+    cluster_version::Incompatible,
+    history,
+    join::{self, JoinError, MEMBERS_TIME, RemoteCluster},
+    plan::StartPlan,
+    registry::{self, RegistryError},
+    v2_data::{self, V2DataError},
+};
+use crate::peers::peer_client::PeerClient;
+
+/// The identity and WAL of a starting member.
+pub struct Boot {
+    /// The WAL, whose metadata holds the member ID and cluster ID.
+    pub log: DurableLog,
+    /// Whether the log existed before this start.
+    pub restarted: bool,
+    /// When joining a cluster, the other members and their peer URLs. They are used until the Raft log provides the
+    /// membership.
+    pub remotes: Vec<(MemberId, Vec<String>)>,
+}
+
+/// Why a member cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum BootError {
+    /// `--initial-cluster` is invalid.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    /// The running cluster is unreachable, or this member does not match it.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// Discovery through the discovery service failed.
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    /// Discovery through DNS SRV records failed.
+    #[error(transparent)]
+    Srv(#[from] SrvError),
+    /// The cluster is already running, and this member has already been part of it.
+    #[error("member {0} has already been bootstrapped")]
+    Bootstrapped(MemberId),
+    /// The running cluster has no member with this name. With `--self-heal`, this error means that the member must
+    /// query the other members before it can start.
+    #[error("couldn't find local name {0:?} among the members of the cluster")]
+    Unlisted(String),
+    /// The data directory belongs to a member with another name.
+    #[error(
+        "data directory {path} belongs to member {found}, {}, but the member named {given_name:?} is {own}",
+        called(.name)
+    )]
+    OtherMember {
+        /// The data directory.
+        path: String,
+        /// The member that the directory belongs to.
+        found: MemberId,
+        /// The name of that member; empty if it never published one.
+        name: String,
+        /// The name given with `--name`.
+        given_name: String,
+        /// The member that has this name in the cluster.
+        own: MemberId,
+    },
+    /// The data directory contains v2 data that this server would lose.
+    #[error(transparent)]
+    V2Data(#[from] V2DataError),
+    /// An earlier, interrupted start created the WAL for a different member ID.
+    #[error(
+        "data directory {path} holds the empty WAL of member {found}, but the flags describe member {own}; \
+         delete it if member {found} is not needed"
+    )]
+    LogOfOtherMember {
+        /// The data directory.
+        path: String,
+        /// The member ID in the WAL.
+        found: MemberId,
+        /// The member ID derived from the flags.
+        own: MemberId,
+    },
+    /// A blocking operation panicked.
+    #[error("a startup task panicked: {0}")]
+    Interrupted(#[from] tokio::task::JoinError),
+    /// The log cannot be opened or created.
+    #[error(transparent)]
+    Log(#[from] DurableLogError),
+    /// A directory cannot be created.
+    #[error("cannot access data directory {path}: {source}")]
+    Directory {
+        /// The directory.
+        path: String,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+}
+
+fn called(name: &str) -> String {
+    if name.is_empty() {
+        "which has no name yet".into()
+    } else {
+        format!("named {name:?}")
+    }
+}
+
+/// Runs a long operation, such as name resolution, on a blocking thread, so that signals are still handled.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, BootError> {
+    Ok(tokio::task::spawn_blocking(work).await?)
+}
+
+/// Determines this member's identity and opens or creates its log.
+pub async fn boot(
+    config: &Config,
+    options: &DurableLogOptions,
+    peers: &PeerClient,
+) -> Result<Boot, BootError> {
+    boot_with(config, &StartPlan::of(config), options, peers).await
+}
+
+/// Like [`boot`], but follows `plan` if there is no WAL.
+#[doc(hidden)]
+pub async fn boot_with(
+    config: &Config,
+    plan: &StartPlan,
+    options: &DurableLogOptions,
+    peers: &PeerClient,
+) -> Result<Boot, BootError> {
+    // Do not create an empty directory: it would get in the way of a restore, or of moving the original files back.
+    if let (Ok(false), StartPlan::Restart | StartPlan::RestartMoved(_)) =
+        (DurableLog::exists(options), plan)
+    {
+        return Err(BootError::Unlisted(config.name.clone()));
+    }
+    for dir in [&config.data_dir, &config.member_dir(), &config.snap_dir()] {
+        options
+            .disk
+            .create_dir(dir)
+            .map_err(|source| BootError::Directory {
+                path: dir.display().to_string(),
+                source,
+            })?;
+    }
+    if !DurableLog::exists(options)? {
+        return first_start(config, plan, peers, None, options).await;
+    }
+    let opened = options.clone();
+    let log = blocking(move || DurableLog::open_from_record(&opened)).await??;
+    let Metadata {
+        node_id,
+        cluster_id,
+    } = log.metadata();
+    check_owner(config, node_id, &initial_members(config))?;
+    v2_data::check(config.drop_v2_data, log.snapshot(), log.entries())?;
+    if log.is_empty() {
+        // Ignore a read error here. An unreadable database is reported later, when the store is opened.
+        if let Ok(Some(index)) = history::beyond_planned_log(config, plan) {
+            let reason = format!("the WAL is empty, but the database has applied index {index}");
+            return Err(history::unrelated(config, reason).into());
+        }
+        return first_start(config, plan, peers, Some(log), options).await;
+    }
+    if matches!(config.discovery, Some(Discovery::Service(_))) {
+        let wal_dir = config.wal_dir();
+        tracing::warn!(
+            wal_dir = %wal_dir.display(),
+            "discovery token is ignored since cluster already initialized; valid logs are found"
+        );
+    }
+    tracing::info!(
+        local_member_id = %node_id, %cluster_id, last_index = log.last_index(), "restarting local member"
+    );
+    Ok(Boot {
+        log,
+        restarted: true,
+        remotes: Vec::new(),
+    })
+}
+
+/// Performs a member's first start, which bootstraps or joins a cluster. `interrupted` is the empty WAL left by an
+/// earlier attempt, if any.
+async fn first_start(
+    config: &Config,
+    plan: &StartPlan,
+    peers: &PeerClient,
+    interrupted: Option<DurableLog>,
+    options: &DurableLogOptions,
+) -> Result<Boot, BootError> {
+    let (mut members, mut remotes) = (Vec::new(), Vec::new());
+    let metadata;
+    match plan {
+        StartPlan::ByFlags => match config.initial_cluster_state {
+            ClusterState::New => (metadata, members) = bootstrap_new(config, peers).await?,
+            ClusterState::Existing => (metadata, remotes) = join_existing(config, peers).await?,
+        },
+        StartPlan::Bootstrap {
+            members: initial,
+            token,
+        } => {
+            let mut flags = config.clone();
+            (flags.initial_cluster, flags.initial_cluster_token) = (initial.clone(), token.clone());
+            (metadata, members) = bootstrap_new(&flags, peers).await?;
+        }
+        StartPlan::Join(ids, members) => {
+            let (id, members) = (ids.cluster_id, members.clone());
+            let cluster = RemoteCluster { id, members };
+            match check_versions(config, peers, &cluster, ids.node_id).await {
+                // Join even if no cluster version is known. The cluster may need this initial member's vote to commit
+                // its first entries and set a version.
+                Err(JoinError::Incompatible(Incompatible::Unknown)) => {}
+                checked => checked?,
+            }
+            (metadata, remotes) = joined(config, &cluster, ids.node_id)?;
+        }
+        StartPlan::Restart | StartPlan::RestartMoved(_) => {
+            return Err(BootError::Unlisted(config.name.clone()));
+        }
+    }
+    let mut log = match interrupted {
+        Some(log) if log.metadata() == metadata => log,
+        Some(log) => {
+            return Err(BootError::LogOfOtherMember {
+                path: config.data_dir.display().to_string(),
+                found: log.metadata().node_id,
+                own: metadata.node_id,
+            });
+        }
+        None => DurableLog::create(options, metadata)?,
+    };
+    if !members.is_empty() {
+        let contexts = members
+            .iter()
+            .map(|member| (member.id, json::member(member).into()));
+        log.bootstrap(&contexts.collect::<Vec<_>>())?;
+    }
+    Ok(Boot {
+        log,
+        restarted: false,
+        remotes,
+    })
+}
+
+/// Makes this member the only member of its cluster, for `--force-new-cluster`. `known` is this member's record in the
+/// store at index `applied`.
+pub fn force_new_cluster(
+    config: &Config,
+    log: &mut DurableLog,
+    applied: u64,
+    known: Option<&Member>,
+) -> Result<(), DurableLogError> {
+    let id = log.metadata().node_id;
+    let context = if known.is_some_and(|member| member.is_learner) {
+        json::promotion(id)
+    } else {
+        json::member(&Member {
+            id,
+            name: config.name.clone(),
+            peer_urls: url::strings(&config.advertise_peer_urls),
+            ..Member::default()
+        })
+    };
+    log.force_new_cluster(applied, &context.into())?;
+    tracing::warn!(
+        local_member_id = %id, cluster_id = %log.metadata().cluster_id, commit_index = log.last_index(),
+        "forcing restart member"
+    );
+    Ok(())
+}
+
+/// Returns the members in `--initial-cluster` or in the SRV records. With a discovery service, the list only contains
+/// this member.
+async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
+    let Some(Discovery::Dns(dns)) = &config.discovery else {
+        return Ok(InitialCluster::parse(&config.initial_cluster)?);
+    };
+    let found = srv::lookup(dns, srv::PEERS).await?;
+    let (name, advertised) = (config.name.clone(), config.advertise_peer_urls.clone());
+    let find = move || srv::initial_cluster(&name, &advertised, &found, &SystemResolver::start());
+    Ok(blocking(find).await??)
+}
+
+/// Returns the cluster's initial members, from the flags, the SRV records or the discovery service.
+#[doc(hidden)]
+pub async fn founders(config: &Config) -> Result<InitialCluster, BootError> {
+    let mut initial = listed(config).await?;
+    if config.initial_cluster_state == ClusterState::New {
+        let (listed, name) = (initial.clone(), config.name.clone());
+        let advertised = config.advertise_peer_urls.clone();
+        blocking(move || listed.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
+            .await??;
+    }
+    let members = initial.members(&config.initial_cluster_token)?;
+    if let Some(Discovery::Service(service)) = &config.discovery {
+        let id = own_id(&members, &config.name)?;
+        initial = registry::join(service, id, &initial.to_string()).await?;
+    }
+    initial.verify_join(&config.name)?;
+    Ok(initial)
+}
+
+/// Bootstraps a new cluster, unless the other members report that this member has already been bootstrapped.
+async fn bootstrap_new(
+    config: &Config,
+    peers: &PeerClient,
+) -> Result<(Metadata, Vec<Member>), BootError> {
+    let initial = founders(config).await?;
+    let members = initial.members(&config.initial_cluster_token)?;
+    let node_id = own_id(&members, &config.name)?;
+    if join::is_bootstrapped(peers, &initial.remote_urls(&config.name), node_id).await {
+        return Err(BootError::Bootstrapped(node_id));
+    }
+    let cluster_id = InitialCluster::cluster_id(&members);
+    tracing::info!(local_member_id = %node_id, %cluster_id, members = members.len(), "starting local member");
+    Ok((
+        Metadata {
+            node_id,
+            cluster_id,
+        },
+        members,
+    ))
+}
+
+/// This member's member and cluster IDs, and the peer URLs of the other members.
+type Joined = (Metadata, Vec<(MemberId, Vec<String>)>);
+
+/// Joins the running cluster that the flags describe.
+async fn join_existing(config: &Config, peers: &PeerClient) -> Result<Joined, BootError> {
+    let initial = listed(config).await?;
+    initial.verify_join(&config.name)?;
+    let urls = initial.remote_urls(&config.name);
+    let cluster = join::remote_cluster(peers, &urls, MEMBERS_TIME).await?;
+    let members = cluster.peers();
+    let members = blocking(move || initial.join(&members, &SystemResolver::start())).await??;
+    let node_id = own_id(&members, &config.name)?;
+    check_versions(config, peers, &cluster, node_id).await?;
+    joined(config, &cluster, node_id)
+}
+
+async fn check_versions(
+    config: &Config,
+    peers: &PeerClient,
+    cluster: &RemoteCluster,
+    id: MemberId,
+) -> Result<(), JoinError> {
+    let supported = config.server_version..=config.highest_version();
+    join::check_version_range(peers, cluster, id, supported, config.request_timeout()).await
+}
+
+fn joined(
+    config: &Config,
+    cluster: &RemoteCluster,
+    node_id: MemberId,
+) -> Result<Joined, BootError> {
+    cluster.check_learners(config.max_learners)?;
+    let cluster_id: ClusterId = cluster.id;
+    tracing::info!(local_member_id = %node_id, %cluster_id, "joining an existing cluster");
+    let remotes = cluster
+        .peers()
+        .into_iter()
+        .filter(|(id, _)| *id != node_id)
+        .collect();
+    Ok((
+        Metadata {
+            node_id,
+            cluster_id,
+        },
+        remotes,
+    ))
+}
+
+fn own_id(members: &[Member], name: &str) -> Result<MemberId, BootError> {
+    let own = members.iter().find(|member| member.name == name);
+    own.map(|member| member.id)
+        .ok_or_else(|| BootError::Unlisted(name.into()))
+}
+
+/// The members of `--initial-cluster`; empty if the flag is invalid, because a restart does not need it.
+fn initial_members(config: &Config) -> Vec<Member> {
+    InitialCluster::parse(&config.initial_cluster)
+        .and_then(|initial| initial.members(&config.initial_cluster_token))
+        .unwrap_or_default()
+}
+
+/// Checks that the data directory was not mixed up with that of another member.
+///
+/// The member ID comes from the WAL, so `--name` may change between starts. If the new name belongs to another member,
+/// however, two processes would run as the same member. Call this with the members of `--initial-cluster`, and again
+/// with the members recorded in the store, which include those added later.
+pub fn check_owner(config: &Config, found: MemberId, members: &[Member]) -> Result<(), BootError> {
+    // The URLs in the flags may differ from the member's original ones, so it is not an error if the ID is not listed.
+    let Some(member) = members.iter().find(|member| member.id == found) else {
+        return Ok(());
+    };
+    let namesake = members.iter().find(|member| member.name == config.name);
+    match namesake {
+        Some(other) if member.name != config.name => Err(BootError::OtherMember {
+            path: config.data_dir.display().to_string(),
+            found,
+            name: member.name.clone(),
+            given_name: config.name.clone(),
+            own: other.id,
+        }),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_belongs_to_another_member_if_a_second_one_has_this_name() {
+        let config = Config::from_flags(&["--name=n2", "--data-dir=/d"]).unwrap();
+        let member = |id, name: &str| Member {
+            id: MemberId(id),
+            name: name.into(),
+            ..Member::default()
+        };
+        let ours = |found, members: &[Member]| check_owner(&config, MemberId(found), members);
+        let cluster = [member(1, "n1"), member(2, "n2"), member(4, "")];
+        assert!(ours(2, &cluster).is_ok());
+        let error = ours(1, &cluster).unwrap_err().to_string();
+        assert_eq!(
+            error,
+            "data directory /d belongs to member 1, named \"n1\", but the member named \"n2\" is 2"
+        );
+        let error = ours(4, &cluster).unwrap_err().to_string();
+        assert!(
+            error.contains("member 4, which has no name yet, but"),
+            "{error}"
+        );
+        // A new name, no name before, a shared name: all accepted, as in etcd.
+        assert!(ours(1, &cluster[..1]).is_ok());
+        assert!(ours(4, &[member(1, "n1"), member(4, "")]).is_ok());
+        assert!(ours(3, &[member(1, "n2"), member(3, "n2")]).is_ok());
+        assert!(ours(9, &cluster).is_ok());
+    }
+}

@@ -1,0 +1,414 @@
+//! HTTP requests to other members before this one bootstraps or joins a cluster (etcd: etcdserver/cluster_util.go).
+//!
+//! Requests go through [`HttpGet`], so the rules can be tested without a network. Invariant: a malformed response is
+//! treated like no response.
+
+use std::{ops::RangeInclusive, time::Duration};
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use kvstore::{
+    membership::{Member, json},
+    version::Version,
+};
+use transport_core::{ClusterId, MemberId};
+
+use super::cluster_version::{self, Incompatible};
+use crate::peers::{endpoints::CLUSTER_ID, peer_client::HttpGet, versions::Versions};
+
+/// Timeout for the request that lists the members of a running cluster.
+pub const MEMBERS_TIME: Duration = Duration::from_secs(10);
+
+/// Timeout for asking whether a running cluster already knows this member.
+pub const BOOTSTRAP_TIME: Duration = Duration::from_secs(1);
+
+/// The log message for a request to another member that gets no response.
+const UNREACHABLE: &str = "failed to reach the peer URL";
+
+/// An error from joining a cluster. The messages start with the same text as etcd's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinError {
+    /// No member responded.
+    #[error(
+        "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
+    )]
+    NoAnswer,
+    /// The first member that responded has an empty member list.
+    #[error(
+        "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the given URLs"
+    )]
+    NoMembers,
+    /// This member's version is incompatible with the cluster.
+    #[error("incompatible with current running cluster: {0}")]
+    Incompatible(#[source] Incompatible),
+    /// The cluster has more learners than `--max-learners`.
+    #[error("membership: too many learner members in cluster")]
+    TooManyLearners,
+}
+
+/// A running cluster as described by one of its members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteCluster {
+    /// The cluster ID.
+    pub id: ClusterId,
+    /// The cluster's members.
+    pub members: Vec<Member>,
+}
+
+impl RemoteCluster {
+    /// Returns each member's ID and peer URLs, in the form that `InitialCluster::join` expects.
+    pub fn peers(&self) -> Vec<(MemberId, Vec<String>)> {
+        self.members
+            .iter()
+            .map(|member| (member.id, member.peer_urls.clone()))
+            .collect()
+    }
+
+    /// Checks the number of learners against `--max-learners`.
+    pub fn check_learners(&self, max_learners: usize) -> Result<(), JoinError> {
+        let learners = self
+            .members
+            .iter()
+            .filter(|member| member.is_learner)
+            .count();
+        if learners > max_learners {
+            Err(JoinError::TooManyLearners)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Requests the member list from the URLs in order and returns the first usable response.
+pub async fn remote_cluster(
+    peers: &impl HttpGet,
+    urls: &[String],
+    within: Duration,
+) -> Result<RemoteCluster, JoinError> {
+    for url in urls {
+        let address = format!("{url}/members");
+        let response = peers.get(&address, within).await;
+        let parsed = response.and_then(|response| {
+            members_of(&response).map_err(|malformed| malformed.log(&address))
+        });
+        match parsed {
+            Ok(cluster) if cluster.members.is_empty() => return Err(JoinError::NoMembers),
+            Ok(cluster) => return Ok(cluster),
+            Err(error) => tracing::warn!(address, error, "failed to get cluster response"),
+        }
+    }
+    Err(JoinError::NoAnswer)
+}
+
+/// Fetches the cluster as described by the member at `url`, without logging failures.
+#[doc(hidden)]
+pub async fn described_by(
+    peers: &impl HttpGet,
+    url: &str,
+    within: Duration,
+) -> Option<RemoteCluster> {
+    members_of(&peers.get(&format!("{url}/members"), within).await.ok()?).ok()
+}
+
+/// What is wrong with a response to `/members`.
+#[derive(Debug)]
+enum Malformed {
+    Body(String),
+    ClusterId { header: String, error: String },
+}
+
+impl Malformed {
+    /// Logs etcd's warning for this case, and returns the error text.
+    fn log(self, address: &str) -> String {
+        match self {
+            Malformed::Body(error) => {
+                tracing::warn!(address, error, "failed to unmarshal cluster response");
+                error
+            }
+            Malformed::ClusterId { header, error } => {
+                tracing::warn!(address, header, error, "failed to parse cluster ID");
+                error
+            }
+        }
+    }
+}
+
+fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
+    let status = response.status().as_u16();
+    if status == 404 {
+        let error =
+            "status 404: this is not a peer URL; check that it does not use the client port";
+        return Err(Malformed::Body(error.into()));
+    }
+    let members = json::parse_members(response.body())
+        .map_err(|error| Malformed::Body(format!("status {status}: {error}")))?;
+    let header = response.headers().get(CLUSTER_ID);
+    let header = header.and_then(|id| id.to_str().ok()).unwrap_or_default();
+    let id = header.parse().map_err(|error| Malformed::ClusterId {
+        header: header.into(),
+        error: format!("cluster id {header:?}: {error}"),
+    })?;
+    Ok(RemoteCluster { id, members })
+}
+
+/// Whether the running cluster lists this member with client URLs, which means that it has run before. Returns false if
+/// no member responds.
+#[doc(alias = "isMemberBootstrapped")]
+pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
+    for url in urls {
+        if let Some(cluster) = described_by(peers, url, BOOTSTRAP_TIME).await {
+            return cluster
+                .members
+                .iter()
+                .any(|member| member.id == own && !member.client_urls.is_empty());
+        }
+    }
+    false
+}
+
+/// Requests the versions of one member. Its URLs are tried in order.
+pub async fn versions(
+    peers: &impl HttpGet,
+    member: MemberId,
+    peer_urls: &[String],
+    within: Duration,
+) -> Option<Versions> {
+    for url in peer_urls {
+        let address = format!("{url}/version");
+        let (message, error) = match peers.get(&address, within).await {
+            Ok(response) => match Versions::parse(response.body()) {
+                Ok(versions) => return Some(versions),
+                Err(error) => ("failed to unmarshal response", error.to_string()),
+            },
+            Err(error) => (UNREACHABLE, error),
+        };
+        for message in [message, "failed to get version"] {
+            tracing::warn!(address, remote_member_id = %member, error, "{message}");
+        }
+    }
+    None
+}
+
+/// Asks one member whether a downgrade is in progress. Its URLs are tried in order.
+async fn downgrade_enabled(
+    peers: &impl HttpGet,
+    member: &Member,
+    within: Duration,
+) -> Option<bool> {
+    let (remote_member_id, mut last_error) = (member.id, None);
+    for url in &member.peer_urls {
+        let address = format!("{url}/downgrade/enabled");
+        let (message, error) = match peers.get(&address, within).await {
+            Ok(response) if response.status() == StatusCode::OK => {
+                return Some(response.body() == "true");
+            }
+            Ok(response) => (
+                "failed to convert response",
+                format!("status {}", response.status()),
+            ),
+            Err(error) => (UNREACHABLE, error),
+        };
+        tracing::warn!(address, %remote_member_id, error, "{message}");
+        last_error = Some(error);
+    }
+    tracing::warn!(%remote_member_id, error = last_error, "failed to get downgrade enabled status");
+    None
+}
+
+/// Checks whether this member's version is compatible with the cluster that it is joining.
+pub async fn check_versions(
+    peers: &impl HttpGet,
+    cluster: &RemoteCluster,
+    own: MemberId,
+    own_version: Version,
+    within: Duration,
+) -> Result<(), JoinError> {
+    check_version_range(peers, cluster, own, own_version..=own_version, within).await
+}
+
+/// Like [`check_versions`], but for a member that supports a range of versions. It advertises the lowest version in
+/// `supported`, and switches to the highest if the cluster is newer.
+pub(super) async fn check_version_range(
+    peers: &impl HttpGet,
+    cluster: &RemoteCluster,
+    own: MemberId,
+    supported: RangeInclusive<Version>,
+    within: Duration,
+) -> Result<(), JoinError> {
+    let others = || cluster.members.iter().filter(|member| member.id != own);
+    let mut reported = Vec::new();
+    for member in others() {
+        let Some(versions) = versions(peers, member.id, &member.peer_urls, within).await else {
+            continue;
+        };
+        if let Err(error) = versions.cluster.parse::<Version>() {
+            tracing::warn!(
+                remote_member_id = %member.id,
+                remote_member_cluster_version = versions.cluster,
+                %error,
+                "failed to parse cluster version of remote member"
+            );
+        }
+        reported.push((member.id, versions));
+    }
+    let mut downgrade = false;
+    for member in others() {
+        // Every member knows whether a downgrade is in progress, so the first response is enough.
+        if let Some(enabled) = downgrade_enabled(peers, member, within).await {
+            downgrade = enabled;
+            break;
+        }
+    }
+    let check = |version| {
+        let responses = reported.iter().map(|(_, versions)| Some(versions.clone()));
+        cluster_version::may_join(version, responses, downgrade)
+    };
+    let checked = match check(*supported.start()) {
+        Err(Incompatible::TooHigh { .. }) => check(*supported.end()),
+        checked => checked,
+    };
+    checked
+        .inspect_err(|error| log_incompatible(*error, &reported))
+        .map_err(JoinError::Incompatible)
+}
+
+/// Logs which member has reported a cluster version that this one does not support.
+fn log_incompatible(error: Incompatible, reported: &[(MemberId, Versions)]) {
+    let reporter = |found| {
+        let member = reported.iter().find(|(_, it)| it.cluster() == Some(found));
+        member.map(|(id, _)| id.to_string())
+    };
+    match error {
+        Incompatible::TooLow { found, min } => tracing::warn!(
+            remote_member_id = reporter(found),
+            remote_member_cluster_version = %found,
+            minimum_cluster_version_supported = %min,
+            "cluster version of remote member is not compatible; too low"
+        ),
+        Incompatible::TooHigh { found, max } => tracing::warn!(
+            remote_member_id = reporter(found),
+            remote_member_cluster_version = %found,
+            maximum_cluster_version_supported = %max,
+            "cluster version of remote member is not compatible; too high"
+        ),
+        Incompatible::Unknown => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+
+    /// Responses by URL; all other URLs fail.
+    #[derive(Default)]
+    struct Net(HashMap<String, Response<Bytes>>);
+
+    fn response(body: &str) -> Response<Bytes> {
+        Response::builder()
+            .header(CLUSTER_ID, "e4118c23a9498efd")
+            .body(body.to_owned().into())
+            .unwrap()
+    }
+
+    impl Net {
+        fn with(mut self, url: &str, body: &str) -> Net {
+            self.0.insert(url.into(), response(body));
+            self
+        }
+    }
+
+    impl HttpGet for Net {
+        async fn get(&self, url: &str, _: Duration) -> Result<Response<Bytes>, String> {
+            self.0
+                .get(url)
+                .cloned()
+                .ok_or_else(|| "connection refused".into())
+        }
+    }
+
+    const MEMBERS: &str = "[{\"id\":7,\"peerURLs\":[\"http://b\"],\"name\":\"b\",\"clientURLs\":[\"http://c\"]},\
+                           {\"id\":8,\"peerURLs\":[\"http://a\"],\"isLearner\":true}]\n";
+
+    fn urls(list: &[&str]) -> Vec<String> {
+        list.iter().map(|url| url.to_string()).collect()
+    }
+
+    #[tokio::test]
+    async fn the_first_valid_response_describes_the_cluster() {
+        let net = Net::default()
+            .with("http://a/members", "404 page not found")
+            .with("http://b/members", MEMBERS);
+        let cluster = remote_cluster(
+            &net,
+            &urls(&["http://x", "http://a", "http://b"]),
+            MEMBERS_TIME,
+        )
+        .await
+        .unwrap();
+        assert_eq!(cluster.id.to_string(), "e4118c23a9498efd");
+        assert_eq!(
+            cluster.peers(),
+            [
+                (MemberId(7), urls(&["http://b"])),
+                (MemberId(8), urls(&["http://a"]))
+            ]
+        );
+        assert_eq!(cluster.check_learners(1), Ok(()));
+        assert_eq!(cluster.check_learners(0), Err(JoinError::TooManyLearners));
+
+        assert_eq!(
+            remote_cluster(&net, &urls(&["http://x"]), MEMBERS_TIME).await,
+            Err(JoinError::NoAnswer)
+        );
+        let empty = Net::default().with("http://a/members", "[]");
+        assert_eq!(
+            remote_cluster(&empty, &urls(&["http://a"]), MEMBERS_TIME).await,
+            Err(JoinError::NoMembers)
+        );
+    }
+
+    #[tokio::test]
+    async fn a_member_with_client_urls_was_started_before() {
+        let net = Net::default().with("http://b/members", MEMBERS);
+        let list = urls(&["http://x", "http://b"]);
+        assert!(is_bootstrapped(&net, &list, MemberId(7)).await);
+        assert!(!is_bootstrapped(&net, &list, MemberId(8)).await);
+        assert!(!is_bootstrapped(&Net::default(), &list, MemberId(7)).await);
+    }
+
+    #[tokio::test]
+    async fn incompatible_versions_cannot_join() {
+        let cluster = members_of(&response(MEMBERS)).unwrap();
+        let check = async |net: Net| {
+            check_versions(
+                &net,
+                &cluster,
+                MemberId(8),
+                Version::new(3, 6, 16),
+                MEMBERS_TIME,
+            )
+            .await
+        };
+        let version =
+            |cluster: &str| format!("{{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"{cluster}\"}}");
+        assert_eq!(
+            check(Net::default().with("http://b/version", &version("3.6.0"))).await,
+            Ok(())
+        );
+        let up = Net::default().with("http://b/version", &version("3.7.0"));
+        assert!(matches!(
+            check(up).await,
+            Err(JoinError::Incompatible(Incompatible::TooHigh { .. }))
+        ));
+        let down = Net::default()
+            .with("http://b/version", &version("3.7.0"))
+            .with("http://b/downgrade/enabled", "true");
+        assert_eq!(check(down).await, Ok(()));
+        assert_eq!(
+            check(Net::default()).await.unwrap_err().to_string(),
+            "incompatible with current running cluster: no member reported the cluster version"
+        );
+    }
+}

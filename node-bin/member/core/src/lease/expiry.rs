@@ -1,0 +1,60 @@
+//! The leader's task that revokes expired leases and checkpoints remaining TTLs (etcd: etcdserver/server.go,
+//! `revokeExpiredLeases`; lease/lessor.go, `runLoop`).
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use kvstore::lease::SCAN_INTERVAL;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use crate::server::RunningMember;
+
+/// Maximum number of concurrent revocations (etcd: `maxPendingRevokes`).
+const REVOKES_MAX: usize = 16;
+
+/// Revokes expired leases while this member is the leader.
+pub async fn end_leases(member: Arc<RunningMember>) {
+    let mut scan = interval(SCAN_INTERVAL);
+    scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        member.leases.running().await;
+        scan.tick().await;
+        if member.leases.is_due() {
+            end_due(&member).await;
+        }
+    }
+}
+
+/// Periodically confirms this member's leadership with a quorum. The clock for lease expiry pauses without such
+/// confirmations.
+#[doc(hidden)]
+pub async fn keep_lease_clock(member: Arc<RunningMember>) {
+    let age = member.config.election_timeout() / 5;
+    loop {
+        member.leases.running().await;
+        // If this fails, the lease clock stays paused until a later attempt succeeds.
+        let _ = member.confirm_leadership_within(age).await;
+        sleep(SCAN_INTERVAL).await;
+    }
+}
+
+async fn end_due(member: &RunningMember) {
+    // A member that was suspended may not know that another leader was elected.
+    let Ok(term) = member.confirm_leadership().await else {
+        return;
+    };
+    let expired = stream::iter(member.leases.take_expired());
+    let revoked = expired.for_each_concurrent(REVOKES_MAX, |id| async move {
+        if let Err(error) = member.revoke_ended(id, term).await {
+            let lease_id = format!("{id:016x}");
+            tracing::warn!(lease_id, %error, "failed to revoke lease");
+        }
+    });
+    revoked.await;
+    let checkpoints = member.leases.take_checkpoints();
+    if !checkpoints.is_empty()
+        && let Err(error) = member.checkpoint(checkpoints, term).await
+    {
+        tracing::warn!(%error, "failed to checkpoint leases");
+    }
+}

@@ -1,0 +1,222 @@
+//! Validates, proposes and awaits membership changes (etcd: server/etcdserver/server.go, `configureMember`).
+//!
+//! The `rules` module decides whether a change would endanger the quorum.
+
+pub mod rules;
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kvstore::membership::{Member, json};
+use node_config::Url;
+use raft_node::ProposeError;
+use tokio::time::timeout;
+use transport_core::{
+    MemberId,
+    raftpb::{ConfChange, ConfChangeType},
+};
+
+use self::rules::Voter;
+use super::{
+    backend::MembershipBackend,
+    error::{CallError, MemberError, Result},
+    server::RunningMember,
+};
+
+/// Delay before retrying a configuration change that was rejected because another one was pending.
+const CONF_CHANGE_RETRY: Duration = Duration::from_millis(100);
+
+impl RunningMember {
+    /// Proposes a configuration change and waits until it is applied locally. Returns all members.
+    async fn configure(
+        &self,
+        kind: ConfChangeType,
+        node: MemberId,
+        context: Vec<u8>,
+    ) -> Result<Vec<Member>, CallError> {
+        let attempts = async {
+            loop {
+                let change = ConfChange {
+                    id: self.request_ids.next(),
+                    change_type: kind as i32,
+                    node_id: node.0,
+                    context: context.clone().into(),
+                };
+                match self.node.propose_conf_change(change).await {
+                    Err(ProposeError::ConfChangePending) => {
+                        tokio::time::sleep(CONF_CHANGE_RETRY).await
+                    }
+                    other => return other,
+                }
+            }
+        };
+        self.result_of(|| attempts).await?;
+        Ok(self.reader.members())
+    }
+
+    /// Returns the voters, and how long this member has been connected to each.
+    pub fn voters(&self) -> Vec<Voter> {
+        let voters = self
+            .reader
+            .members()
+            .into_iter()
+            .filter(|member| !member.is_learner);
+        voters
+            .map(|member| Voter {
+                id: member.id,
+                started: !member.name.is_empty(),
+                connected: if member.id == self.id() {
+                    Some(Duration::MAX)
+                } else {
+                    self.transport
+                        .active_since(member.id)
+                        .map(|since| since.elapsed())
+                },
+            })
+            .collect()
+    }
+
+    fn check_reconfig(&self, check: impl FnOnce(&[Voter]) -> Result<()>) -> Result<()> {
+        if !self.config.strict_reconfig_check {
+            return Ok(());
+        }
+        check(&self.voters()).inspect_err(|error| {
+            tracing::warn!(local_member_id = %self.id(), %error, "rejecting membership change");
+        })
+    }
+
+    /// Promotes a learner to a voter. Returns `NotLeader` unless this member is the established leader.
+    pub(crate) async fn try_promote_here(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+        let outcome = self.promote_as_leader(id).await;
+        match &outcome {
+            Ok(_) => self.metrics.learner_promote_successes.increment(1),
+            // Do not count this as a failure here, because the leader records the request in its own metrics.
+            Err(CallError::Member(MemberError::NotLeader)) => {}
+            // Using arbitrary messages as label values would create an unbounded number of time series.
+            Err(CallError::Member(MemberError::Other(_)) | CallError::Unwell(_)) => {
+                self.metrics.learner_promote_failed("other")
+            }
+            Err(error) => self.metrics.learner_promote_failed(&error.to_string()),
+        }
+        outcome
+    }
+
+    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+        if !self.is_leader() {
+            return Err(MemberError::NotLeader.into());
+        }
+        let member = self
+            .reader
+            .member(id)
+            .ok_or(kvstore::ApplyError::MemberNotFound)?;
+        if !member.is_learner {
+            return Err(kvstore::ApplyError::MemberNotLearner.into());
+        }
+        rules::is_learner_ready(&self.node.current_progress().await, self.id(), id)?;
+        self.check_reconfig(rules::may_promote)?;
+        self.configure(ConfChangeType::AddNode, id, json::promotion(id))
+            .await
+    }
+}
+
+impl MembershipBackend for RunningMember {
+    async fn member_add(&self, urls: Vec<Url>, is_learner: bool) -> Result<(Member, Vec<Member>)> {
+        Ok(self.try_member_add(urls, is_learner).await?)
+    }
+
+    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>> {
+        Ok(self.try_member_remove(id).await?)
+    }
+
+    async fn member_update(&self, id: MemberId, peer_urls: Vec<Url>) -> Result<Vec<Member>> {
+        Ok(self.try_member_update(id, peer_urls).await?)
+    }
+
+    async fn member_promote(&self, id: MemberId, token: Option<&[u8]>) -> Result<Vec<Member>> {
+        Ok(self.try_member_promote(id, token).await?)
+    }
+
+    async fn try_member_add(
+        &self,
+        peer_urls: Vec<Url>,
+        is_learner: bool,
+    ) -> Result<(Member, Vec<Member>), CallError> {
+        self.check_reconfig(|voters| rules::may_add(voters, is_learner))?;
+        let peer_urls: Vec<String> = peer_urls.iter().map(ToString::to_string).collect();
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs();
+        let id = MemberId::derive(&peer_urls, "", Some(now));
+        let member = Member {
+            id,
+            peer_urls,
+            is_learner,
+            ..Default::default()
+        };
+        let kind = if is_learner {
+            ConfChangeType::AddLearnerNode
+        } else {
+            ConfChangeType::AddNode
+        };
+        let members = self.configure(kind, id, json::member(&member)).await?;
+        Ok((member, members))
+    }
+
+    async fn try_member_remove(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+        let is_learner = self
+            .reader
+            .member(id)
+            .is_some_and(|member| member.is_learner);
+        rules::leaves_a_voter(&self.voters(), id)?;
+        self.check_reconfig(|voters| rules::may_remove(voters, self.id(), id, is_learner))?;
+        self.configure(ConfChangeType::RemoveNode, id, Vec::new())
+            .await
+    }
+
+    async fn try_member_update(
+        &self,
+        id: MemberId,
+        peer_urls: Vec<Url>,
+    ) -> Result<Vec<Member>, CallError> {
+        let peer_urls = peer_urls.iter().map(ToString::to_string).collect();
+        let member = Member {
+            id,
+            peer_urls,
+            ..Default::default()
+        };
+        self.configure(ConfChangeType::UpdateNode, id, json::member(&member))
+            .await
+    }
+
+    async fn try_member_promote(
+        &self,
+        id: MemberId,
+        token: Option<&[u8]>,
+    ) -> Result<Vec<Member>, CallError> {
+        let begun = Instant::now();
+        let forwarding = async {
+            loop {
+                match self.try_promote_here(id).await {
+                    Err(CallError::Member(MemberError::NotLeader)) => {}
+                    outcome => return outcome,
+                }
+                let leader = self.node.status().leader.filter(|id| *id != self.id());
+                let leader = leader.and_then(|leader| self.reader.member(leader));
+                for url in leader.iter().flat_map(|leader| &leader.peer_urls) {
+                    if let Some(outcome) = self
+                        .peers
+                        .promote(url, id, token, self.config.request_timeout())
+                        .await
+                    {
+                        return Ok(outcome?);
+                    }
+                }
+                tokio::time::sleep(CONF_CHANGE_RETRY).await;
+            }
+        };
+        match timeout(self.config.request_timeout(), forwarding).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(self.timed_out(begun)),
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Checks that a membership change does not endanger the quorum (etcd: etcdserver/server.go, `mayAddMember`,
+//! `mayRemoveMember`, `mayPromoteMember`; api/membership/cluster.go, `IsReadyTo…`).
+//!
+//! Invariant: with `--strict-reconfig-check`, an accepted change leaves a quorum of members that were started.
+
+use std::time::Duration;
+
+use transport_core::MemberId;
+
+use crate::error::{MemberError, Result};
+
+/// How long a connection must have been up to count as healthy (etcd: etcdserver/server.go, `HealthInterval`).
+pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(5);
+
+/// The fraction of the leader's log that a learner must have before it can be promoted.
+const READY_SHARE: f64 = 0.9;
+
+/// A voter as this member sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Voter {
+    /// The voter's id.
+    pub id: MemberId,
+    /// Whether it has ever started, as shown by its published name.
+    pub started: bool,
+    /// How long this member has been connected to it; `Duration::MAX` for this member itself.
+    pub connected: Option<Duration>,
+}
+
+impl Voter {
+    fn is_healthy(&self) -> bool {
+        self.connected
+            .is_some_and(|connected| connected > HEALTHY_AFTER)
+    }
+}
+
+fn quorum(members: usize) -> usize {
+    members / 2 + 1
+}
+
+/// Checks whether a member may be added. The new member counts as down.
+pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
+    let (members, started) = (
+        voters.len(),
+        voters.iter().filter(|voter| voter.started).count(),
+    );
+    // A single-member cluster may always grow, which is needed to rebuild a cluster from one member.
+    let alone = members == 1 && started == 1;
+    if !learner && !alone && started < quorum(members + 1) {
+        return Err(MemberError::NotEnoughStartedMembers);
+    }
+    let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
+    if members != 1 && healthy < quorum(members + 1) {
+        return Err(MemberError::Unhealthy);
+    }
+    Ok(())
+}
+
+/// Checks that at least one voter remains after removing the member.
+///
+/// This check runs even without `--strict-reconfig-check`. Raft also refuses to remove the last voter, but a follower
+/// that proposed the removal would not learn why it failed.
+pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
+    match voters {
+        [last] if last.id == id => Err(MemberError::NotEnoughStartedMembers),
+        _ => Ok(()),
+    }
+}
+
+/// Checks whether a member may be removed. Learners can always be removed, and so can an unreachable voter if enough
+/// started voters remain.
+pub(crate) fn may_remove(
+    voters: &[Voter],
+    own: MemberId,
+    id: MemberId,
+    is_learner: bool,
+) -> Result<()> {
+    if is_learner {
+        return Ok(());
+    }
+    let rest = || voters.iter().filter(|voter| voter.id != id);
+    if rest().filter(|voter| voter.started).count() < quorum(rest().count()) {
+        return Err(MemberError::NotEnoughStartedMembers);
+    }
+    let target = voters.iter().find(|voter| voter.id == id);
+    if id != own && target.is_none_or(|voter| voter.connected.is_none()) {
+        return Ok(());
+    }
+    let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
+    if healthy.saturating_sub(1) < quorum(voters.len().saturating_sub(1)) {
+        return Err(MemberError::Unhealthy);
+    }
+    Ok(())
+}
+
+/// Checks whether a learner may be promoted, considering only the voters.
+pub(crate) fn may_promote(voters: &[Voter]) -> Result<()> {
+    // The learner counts as a started member.
+    let started = 1 + voters.iter().filter(|voter| voter.started).count();
+    if started < quorum(voters.len() + 1) {
+        Err(MemberError::NotEnoughStartedMembers)
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks whether a learner has enough of the leader's log. `progress` holds each member's match index, which only the
+/// leader tracks.
+pub fn is_learner_ready(
+    progress: &[(MemberId, u64)],
+    own: MemberId,
+    learner: MemberId,
+) -> Result<()> {
+    let matched = |of: MemberId| {
+        let found = progress.iter().find(|(id, _)| *id == of);
+        found.map(|(_, matched)| *matched)
+    };
+    // If `progress` has no match index for this member, it is not the leader or has only just been elected.
+    let leader = matched(own).ok_or(MemberError::NotLeader)?;
+    match matched(learner) {
+        Some(learner) if learner as f64 >= READY_SHARE * leader as f64 => Ok(()),
+        _ => Err(MemberError::LearnerNotReady),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Option<Duration> = Some(Duration::MAX);
+    const SHORT: Option<Duration> = Some(Duration::from_secs(5));
+
+    fn voters(members: &[(bool, Option<Duration>)]) -> Vec<Voter> {
+        let voter = |(at, (started, connected)): (usize, &(bool, Option<Duration>))| Voter {
+            id: MemberId(at as u64 + 1),
+            started: *started,
+            connected: *connected,
+        };
+        members.iter().enumerate().map(voter).collect()
+    }
+
+    #[test]
+    fn adding_counts_the_new_member_as_down() {
+        let (few, unhealthy) = (
+            Err(MemberError::NotEnoughStartedMembers),
+            Err(MemberError::Unhealthy),
+        );
+        let cases = [
+            (voters(&[(true, LONG)]), false, Ok(())),
+            (voters(&[(false, LONG)]), false, few.clone()),
+            (voters(&[(true, LONG), (true, LONG)]), false, Ok(())),
+            (voters(&[(true, LONG), (false, LONG)]), false, few.clone()),
+            (
+                voters(&[(true, LONG), (false, None)]),
+                true,
+                unhealthy.clone(),
+            ),
+            (
+                voters(&[(true, LONG), (true, SHORT)]),
+                false,
+                unhealthy.clone(),
+            ),
+            (
+                voters(&[(true, LONG), (true, LONG), (true, LONG)]),
+                false,
+                Ok(()),
+            ),
+            (
+                voters(&[(true, LONG), (true, LONG), (true, None)]),
+                false,
+                unhealthy,
+            ),
+            (
+                voters(&[(true, LONG), (true, LONG), (true, LONG), (true, None)]),
+                false,
+                Ok(()),
+            ),
+            (
+                voters(&[(true, LONG), (true, LONG), (false, LONG)]),
+                false,
+                few,
+            ),
+        ];
+        for (voters, learner, expected) in cases {
+            assert_eq!(may_add(&voters, learner), expected, "{voters:?}");
+        }
+    }
+
+    #[test]
+    fn removing_keeps_a_quorum_of_running_members() {
+        let (own, few, unhealthy) = (
+            MemberId(1),
+            Err(MemberError::NotEnoughStartedMembers),
+            Err(MemberError::Unhealthy),
+        );
+        let three = voters(&[(true, LONG), (true, LONG), (true, LONG)]);
+        assert_eq!(may_remove(&three, own, MemberId(3), false), Ok(()));
+        assert_eq!(may_remove(&three, own, own, false), Ok(()));
+        let one_down = voters(&[(true, LONG), (true, LONG), (true, None)]);
+        assert_eq!(may_remove(&one_down, own, MemberId(3), false), Ok(()));
+        assert_eq!(may_remove(&one_down, own, MemberId(2), false), unhealthy);
+        let unstarted = voters(&[(true, LONG), (true, LONG), (false, None)]);
+        assert_eq!(may_remove(&unstarted, own, MemberId(2), false), few);
+        assert_eq!(may_remove(&unstarted, own, MemberId(9), true), Ok(()));
+        assert_eq!(may_remove(&voters(&[(true, LONG)]), own, own, false), few);
+    }
+
+    #[test]
+    fn the_last_voter_is_not_removed() {
+        let refused = Err(MemberError::NotEnoughStartedMembers);
+        assert_eq!(
+            leaves_a_voter(&voters(&[(true, LONG)]), MemberId(1)),
+            refused
+        );
+        // A learner, or an unknown member.
+        assert_eq!(
+            leaves_a_voter(&voters(&[(true, LONG)]), MemberId(2)),
+            Ok(())
+        );
+        let two = voters(&[(true, LONG), (false, None)]);
+        assert_eq!(leaves_a_voter(&two, MemberId(1)), Ok(()));
+    }
+
+    #[test]
+    fn promoting_counts_the_learner_as_running() {
+        assert_eq!(may_promote(&voters(&[(true, LONG)])), Ok(()));
+        assert_eq!(
+            may_promote(&voters(&[(true, LONG), (false, None), (false, None)])),
+            Err(MemberError::NotEnoughStartedMembers)
+        );
+    }
+
+    #[test]
+    fn a_learner_is_ready_with_nine_tenths_of_the_leader_s_log() {
+        let (own, learner) = (MemberId(1), MemberId(4));
+        let ready = |progress: &[(u64, u64)]| {
+            let progress: Vec<_> = progress
+                .iter()
+                .map(|(id, matched)| (MemberId(*id), *matched))
+                .collect();
+            is_learner_ready(&progress, own, learner)
+        };
+        assert_eq!(ready(&[(1, 100), (4, 90)]), Ok(()));
+        assert_eq!(ready(&[(1, 0), (4, 0)]), Ok(()));
+        let lags = Err(MemberError::LearnerNotReady);
+        assert_eq!(ready(&[(1, 100), (4, 89)]), lags);
+        assert_eq!(ready(&[(1, 100), (2, 100)]), lags);
+        assert_eq!(ready(&[]), Err(MemberError::NotLeader));
+        assert_eq!(ready(&[(4, 100)]), Err(MemberError::NotLeader));
+    }
+}

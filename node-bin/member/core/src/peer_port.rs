@@ -1,0 +1,163 @@
+//! The peer port and its TLS certificates.
+//!
+//! Invariant: a URL is served with TLS if and only if its scheme ends in `s`, and such a URL is never dialled in
+//! plaintext.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Method, Request, Response, StatusCode};
+use kvstore::membership::Member;
+use node_admission::offload::joined;
+use node_config::{Audience, Config};
+use node_go::http::error;
+use node_host::{listen::PeerListener, tls};
+use node_telemetry::metrics::SharedRecorder;
+use tokio::runtime::Handle;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_core::{ClusterId, MemberId};
+use transport_http::{
+    PeerBody,
+    net::Connector,
+    serve_peers,
+    tls::{Tls, TlsAcceptor, TlsConnector, TlsError},
+};
+
+use super::{
+    backend::{bare_token, try_identify},
+    error::{MemberError, Result},
+    peers::{
+        endpoints::{self, PeerState},
+        hash::{HashHeader, HashKv},
+        versions::Versions,
+    },
+    server::RunningMember,
+};
+
+/// A handler for additional peer endpoints, provided by a higher-level crate. It is called with a method and a path,
+/// and returns the response if it handles that path.
+pub type MoreEndpoints =
+    Arc<dyn Fn(&Method, &str) -> Option<BoxFuture<'static, Response<Bytes>>> + Send + Sync>;
+
+/// The TLS configuration and network for peer connections. Used for accepting and dialling, including the requests made
+/// before the transport starts.
+#[derive(Clone)]
+pub struct PeerSecurity {
+    /// `None` if peer TLS is not configured.
+    tls: Option<Tls>,
+    network: Arc<dyn Connector>,
+}
+
+impl PeerSecurity {
+    /// Reads the certificate files.
+    pub fn load(
+        config: &Config,
+        recorder: &SharedRecorder,
+        network: Arc<dyn Connector>,
+    ) -> Result<Self, TlsError> {
+        let tls = tls::load(config, Audience::Peers, recorder)?;
+        Ok(PeerSecurity { tls, network })
+    }
+
+    /// The TLS configuration, if peer TLS is enabled.
+    #[doc(hidden)]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    /// The connector that dials other members.
+    pub fn connector(&self) -> Arc<dyn Connector> {
+        match &self.tls {
+            Some(tls) => Arc::new(TlsConnector::over(self.network.clone(), tls.clone())),
+            None => self.network.clone(),
+        }
+    }
+
+    /// Serves peer requests on each listener, in plaintext or TLS according to its URL. Connections run on `runtime`,
+    /// while potentially slow requests run on the current runtime.
+    pub(crate) fn serve_on(
+        &self,
+        runtime: &Handle,
+        (member, more): (&Arc<RunningMember>, Option<MoreEndpoints>),
+        listeners: Vec<PeerListener>,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) {
+        let urls = &member.config.listen_peer_urls;
+        for (listener, url) in listeners.into_iter().zip(urls) {
+            let (answering, callers, calls) = (member.clone(), Handle::current(), tasks.clone());
+            let more = more.clone();
+            let fallback = move |request: Request<_>| {
+                let is_brief = endpoints::is_brief(request.uri().path());
+                let (member, callers, calls) = (answering.clone(), callers.clone(), calls.clone());
+                let added = more
+                    .as_ref()
+                    .and_then(|more| more(request.method(), request.uri().path()));
+                let answer = async move {
+                    match added {
+                        Some(answer) => answer.await,
+                        None => endpoints::handle(&*member, request).await,
+                    }
+                };
+                async move {
+                    let response = match is_brief {
+                        true => Ok(answer.await),
+                        false => joined(calls.spawn_on(answer, &callers)).await,
+                    };
+                    let failed =
+                        |why: MemberError| error(StatusCode::SERVICE_UNAVAILABLE, &why.to_string());
+                    response.unwrap_or_else(failed).map(PeerBody::from)
+                }
+            };
+            let (transport, stop) = (member.transport.clone(), stop.clone());
+            match &self.tls {
+                Some(tls) if url.is_secure() => {
+                    let acceptor = TlsAcceptor::new(listener, tls.clone());
+                    tasks.spawn_on(serve_peers(acceptor, transport, fallback, stop), runtime);
+                }
+                _ => {
+                    tasks.spawn_on(serve_peers(listener, transport, fallback, stop), runtime);
+                }
+            }
+        }
+    }
+}
+
+impl PeerState for RunningMember {
+    fn cluster_id(&self) -> ClusterId {
+        self.ids.cluster_id
+    }
+
+    fn members(&self) -> Vec<Member> {
+        self.reader.members()
+    }
+
+    fn versions(&self) -> Versions {
+        self.versions()
+    }
+
+    fn is_downgrading(&self) -> bool {
+        self.reader.membership().downgrade().is_some()
+    }
+
+    async fn promote(&self, id: MemberId, authorization: Option<&[u8]>) -> Result<Vec<Member>> {
+        let user = try_identify(self, authorization.map(bare_token), None).await?;
+        self.reader.auth().check_admin(&user)?;
+        Ok(self.try_promote_here(id).await?)
+    }
+
+    async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {
+        let hashed = self.offload.read(&self.reader, move |reader| {
+            let (hash, current) = reader.hash_kv(revision)?;
+            let hash_revision = if revision == 0 { current } else { revision };
+            Ok(HashKv {
+                header: HashHeader { revision: current },
+                hash: hash.hash,
+                compact_revision: hash.compact_revision,
+                hash_revision,
+            })
+        });
+        hashed.await.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,112 @@
+//! The readiness gate, which keeps a running member from serving clients until its mode has admitted it.
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use tokio::sync::watch;
+
+use crate::server::RunningMember;
+
+/// How far a starting member has come.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub enum Admission {
+    /// It must not serve any client, for this reason.
+    Blocked(String),
+    /// No peer objects so far, but the member has not caught up with a leader.
+    AwaitingLeader,
+    /// It may become ready. This state is final.
+    #[default]
+    Admitted,
+}
+
+/// The conditions that one run of a member must meet before it is ready. By default, there are none.
+#[derive(Default)]
+pub struct ReadinessGate {
+    admission: watch::Sender<Admission>,
+    has_opened_early: AtomicBool,
+    may_be_outdated: AtomicBool,
+    /// Whether the member is ready only once it is a voter.
+    pub requires_promotion: bool,
+}
+
+impl ReadinessGate {
+    /// Creates a gate that has already admitted the member.
+    pub fn open(requires_promotion: bool) -> ReadinessGate {
+        ReadinessGate {
+            requires_promotion,
+            ..ReadinessGate::default()
+        }
+    }
+
+    /// Creates the gate for a members file, whose list has no permanent learners.
+    pub fn closed() -> ReadinessGate {
+        let gate = ReadinessGate::open(true);
+        gate.set(Admission::Blocked("checking the listed members".into()));
+        gate.set_may_campaign_alone(false);
+        gate
+    }
+
+    /// Records how far the member has come, and wakes the tasks that wait for it.
+    pub fn set(&self, admission: Admission) {
+        self.admission.send_replace(admission);
+    }
+
+    /// Returns why the member has not been admitted, or `None` if it has.
+    pub fn obstacle(&self) -> Option<String> {
+        match &*self.admission.borrow() {
+            Admission::Blocked(reason) => Some(reason.clone()),
+            Admission::AwaitingLeader => Some("waiting to catch up with a leader".into()),
+            Admission::Admitted => None,
+        }
+    }
+
+    /// Waits until the member has been admitted.
+    pub async fn admitted(&self) {
+        // Cannot fail: `self` holds the sender.
+        let _ = self
+            .admission
+            .subscribe()
+            .wait_for(|it| *it == Admission::Admitted)
+            .await;
+    }
+
+    /// Waits until no peer objects to the member, which may be before it has a leader.
+    pub async fn unblocked(&self) {
+        self.when_unblocked(|| ()).await;
+    }
+
+    /// Waits until a member without a quorum may open its client ports, and records that it does.
+    pub async fn open_early(&self) {
+        self.when_unblocked(|| self.has_opened_early.store(true, SeqCst))
+            .await;
+    }
+
+    /// Runs `action` while the state is locked, so that whoever blocks the gate next sees its effect.
+    async fn when_unblocked(&self, action: impl FnOnce()) {
+        let mut admission = self.admission.subscribe();
+        let _locked = admission
+            .wait_for(|it| !matches!(it, Admission::Blocked(_)))
+            .await;
+        action();
+    }
+
+    /// Whether the client ports are open although the member has not been admitted.
+    pub fn is_local_only(&self) -> bool {
+        self.has_opened_early.load(SeqCst) && *self.admission.borrow() != Admission::Admitted
+    }
+
+    /// Whether the member may elect itself if its data says that it is the only voter.
+    pub(crate) fn may_campaign_alone(&self) -> bool {
+        !self.may_be_outdated.load(SeqCst)
+    }
+
+    /// Allows or forbids a sole voter to elect itself.
+    pub fn set_may_campaign_alone(&self, may: bool) {
+        self.may_be_outdated.store(!may, SeqCst);
+    }
+
+    /// Whether the member is a learner that has yet to be promoted. Until it is, no other member should be taken down.
+    pub fn awaits_promotion(&self, member: &RunningMember) -> bool {
+        self.requires_promotion
+            && (member.reader.member(member.id())).is_none_or(|own| own.is_learner)
+    }
+}

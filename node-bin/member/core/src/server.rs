@@ -1,0 +1,346 @@
+//! The running member: proposals, linearizable reads (ReadIndex), leadership transfer.
+//!
+//! Invariant: every wait is bounded by the request timeout, and its error indicates whether the request may still be
+//! applied.
+
+use std::{
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Instant,
+};
+
+use bytes::Bytes;
+use kvstore::{
+    Reader, Request, Response, auth::Identity, pb::etcdserverpb::ResponseHeader,
+    version::reported_storage_version, watch::WatchHub,
+};
+use node_admission::offload::Offload;
+use node_auth::Authentication;
+use node_config::{Config, version::Version};
+use node_go::duration;
+use node_telemetry::{
+    log::{Sampler, TRACED_AFTER, trace},
+    metrics::ServerMetrics,
+};
+use parking_lot::Mutex;
+use raft_node::{Node, ProposeError, ReadError, Status, TransferError, Trouble, wal::Metadata};
+use tokio::{sync::Notify, time::timeout};
+use transport_core::MemberId;
+
+use super::{
+    backend::ServerBackend,
+    deadlines::Deadlines,
+    error::{CallError, MemberError, ProposalResult, Result},
+    lease_timers::LeaseTimers,
+    peers::{inbound::PeerTransport, peer_client::PeerClient, versions::Versions},
+    request::{id::RequestIds, limits, timeout as timeouts},
+};
+
+/// A running member.
+pub struct RunningMember {
+    /// The member ID and cluster ID.
+    pub ids: Metadata,
+    /// The member's configuration.
+    pub config: Arc<Config>,
+    /// The raft node.
+    pub node: Arc<Node<ProposalResult>>,
+    /// Read access to the store.
+    pub reader: Reader,
+    /// Threads for long computations.
+    pub offload: Offload,
+    /// The tracker for request deadlines.
+    pub deadlines: Deadlines,
+    /// Distributes events to watchers.
+    pub watch_hub: WatchHub,
+    /// Connections to the other members.
+    pub transport: PeerTransport,
+    /// HTTP client for the other members.
+    pub peers: PeerClient,
+    /// Timers of all leases.
+    pub leases: Arc<LeaseTimers>,
+    /// Identifies clients by token, password or certificate.
+    pub authentication: Authentication,
+    /// Generates request ids.
+    pub request_ids: RequestIds,
+    /// The server metrics.
+    pub metrics: Arc<ServerMetrics>,
+    /// When the current leader became known.
+    pub leader_elected: Mutex<Option<Instant>>,
+    /// Notified when an entry sets the cluster version.
+    pub cluster_version_changed: Notify,
+    /// The server version that can start on this member's data. It is updated after the cluster version changes, so it
+    /// can lag behind.
+    pub data_version: Mutex<Option<Version>>,
+}
+
+impl RunningMember {
+    /// This member's id.
+    pub fn id(&self) -> MemberId {
+        self.ids.node_id
+    }
+
+    /// Proposes an entry with request ID `id` and waits until it is applied. On a full disk, the proposal is accepted
+    /// as long as the WAL has space; it is up to the services to reject requests that grow the store.
+    pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
+        Ok(self.submit_as(id, data, false).await?)
+    }
+
+    /// Like [`submit`](RunningMember::submit), but an urgent proposal is accepted even when others are rejected.
+    async fn submit_as(
+        &self,
+        id: u64,
+        data: Bytes,
+        is_urgent: bool,
+    ) -> Result<Response, CallError> {
+        self.may_propose(data.len(), is_urgent)?;
+        self.result_of(|| self.node.propose_on_full_disk(id, data))
+            .await
+    }
+
+    /// Like [`submit`](RunningMember::submit), for decisions that only the leader of `term` may make: in a later term
+    /// the entry is not applied.
+    pub async fn submit_in_term(&self, id: u64, data: Bytes, term: u64) -> ProposalResult {
+        self.may_propose(data.len(), true)?;
+        let propose = || self.node.propose_in_term(id, data, term);
+        Ok(self.result_of(propose).await?)
+    }
+
+    /// Checks that a proposal of `bytes` may be made now.
+    fn may_propose(&self, bytes: usize, is_urgent: bool) -> Result<()> {
+        let status = self.node.status();
+        let bytes_max = self.config.max_request_bytes;
+        let check = if is_urgent {
+            limits::may_propose_urgent
+        } else {
+            limits::may_propose
+        };
+        check(bytes, bytes_max, self.node.applicable(), status.applied)
+    }
+
+    /// Waits for the result of a proposal, up to the request timeout.
+    #[doc(hidden)]
+    pub async fn result_of<F>(&self, propose: impl FnOnce() -> F) -> Result<Response, CallError>
+    where
+        F: Future<Output = Result<ProposalResult, ProposeError>>,
+    {
+        let begun = Instant::now();
+        match self.in_time(begun, pin!(propose())).await {
+            Some(Ok(result)) => Ok(result?),
+            Some(Err(error)) => Err(self.propose_error(&error, begun)),
+            None => Err(self.timed_out(begun)),
+        }
+    }
+
+    /// Awaits a request that has just started, up to the request timeout.
+    fn in_time<F: Future>(
+        &self,
+        begun: Instant,
+        request: Pin<&mut F>,
+    ) -> impl Future<Output = Option<F::Output>> {
+        let deadline = begun + self.config.request_timeout();
+        self.deadlines.wait(begun.into(), deadline.into(), request)
+    }
+
+    fn propose_error(&self, error: &ProposeError, begun: Instant) -> CallError {
+        CallError::Member(match error {
+            // etcd also waits for a leader until the timeout and returns the same error.
+            ProposeError::NoLeader => return self.timed_out(begun),
+            ProposeError::TooManyRequests => MemberError::TooManyRequests,
+            ProposeError::DiskFull => MemberError::DiskFull,
+            ProposeError::Behind(trouble) => return CallError::Unwell(*trouble),
+            ProposeError::LastVoter => MemberError::NotEnoughStartedMembers,
+            ProposeError::Superseded | ProposeError::TermOver => MemberError::LeaderChanged,
+            ProposeError::LeaderLost => MemberError::TimeoutDueToLeaderFail,
+            ProposeError::Stopped | ProposeError::Removed => MemberError::Stopped,
+            other => MemberError::Other(format!("etcdserver: {other}")),
+        })
+    }
+
+    /// The error for a request that started at `begun` and timed out.
+    pub(super) fn timed_out(&self, begun: Instant) -> CallError {
+        if let Some(trouble) = self
+            .trouble()
+            .filter(|trouble| *trouble != Trouble::Damaged)
+        {
+            return CallError::Unwell(trouble);
+        }
+        let since = begun.elapsed();
+        let connected = |id: MemberId| {
+            id == self.id()
+                || self
+                    .transport
+                    .active_since(id)
+                    .is_some_and(|active| active.elapsed() >= since)
+        };
+        let status = self.node.status();
+        let connected_since_begun = match status.leader {
+            None => true,
+            Some(leader) if leader != self.id() => connected(leader),
+            Some(_) => {
+                let members = self.reader.members();
+                let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
+                voters.iter().filter(|voter| connected(voter.id)).count() > voters.len() / 2
+            }
+        };
+        CallError::Member(timeouts::error(
+            begun,
+            *self.leader_elected.lock(),
+            self.config.election_timeout(),
+            connected_since_begun,
+        ))
+    }
+
+    /// The response for `/version`.
+    pub fn versions(&self) -> Versions {
+        let cluster = self.reader.cluster_version();
+        Versions::new(self.config.server_version, cluster, self.storage_version())
+    }
+
+    /// Whether this member is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.node.status().leader == Some(self.id())
+    }
+}
+
+impl ServerBackend for RunningMember {
+    fn header(&self) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.ids.cluster_id.0,
+            member_id: self.ids.node_id.0,
+            revision: 0,
+            raft_term: self.node.status().term,
+        }
+    }
+
+    fn status(&self) -> Status {
+        self.node.status()
+    }
+
+    fn has_or_expects_leader(&self) -> bool {
+        self.node.status().leader.is_some() || self.node.expects_leader()
+    }
+
+    fn trouble(&self) -> Option<Trouble> {
+        self.node.health().borrow().trouble()
+    }
+
+    fn holds_proposals(&self) -> bool {
+        self.node.holds_proposals()
+    }
+
+    fn disk_is_full(&self) -> bool {
+        self.node.disk_is_full()
+    }
+
+    fn is_learner(&self) -> bool {
+        let membership = self.reader.membership();
+        membership
+            .member(self.id())
+            .is_some_and(|member| member.is_learner)
+    }
+
+    fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    fn storage_version(&self) -> Option<Version> {
+        // An upgrade takes effect in the database immediately; only a downgrade has to wait for a snapshot.
+        reported_storage_version((*self.data_version.lock()).max(self.reader.cluster_version()))
+    }
+
+    fn offload(&self) -> &Offload {
+        &self.offload
+    }
+
+    fn deadlines(&self) -> &Deadlines {
+        &self.deadlines
+    }
+
+    fn watch_hub(&self) -> &WatchHub {
+        &self.watch_hub
+    }
+
+    fn authentication(&self) -> &Authentication {
+        &self.authentication
+    }
+
+    async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response> {
+        Ok(self.try_propose_as(user, proposal).await?)
+    }
+
+    // Not an `async fn`, which would keep the proposal in memory for as long as its result is awaited.
+    fn try_propose_as(
+        &self,
+        user: Identity,
+        proposal: Request,
+    ) -> impl Future<Output = Result<Response, CallError>> + Send {
+        let id = self.request_ids.next();
+        let is_urgent = limits::is_urgent(&proposal);
+        self.submit_as(id, proposal.encode(&user.header(id)), is_urgent)
+    }
+
+    async fn linearizable(&self) -> Result<()> {
+        Ok(self.try_linearizable().await?)
+    }
+
+    async fn try_linearizable(&self) -> Result<(), CallError> {
+        let begun = Instant::now();
+        match self.in_time(begun, pin!(self.node.read_index())).await {
+            Some(Ok(index)) => {
+                let spent = begun.elapsed();
+                static TRACES: Sampler = Sampler::new();
+                if spent > TRACED_AFTER && TRACES.takes(begun + spent) {
+                    let applied = self.node.status().applied;
+                    let detail = format!("readStateIndex:{index}; appliedIndex:{applied}; ");
+                    trace("linearizableReadLoop", &detail, spent);
+                }
+                Ok(())
+            }
+            Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests.into()),
+            Some(Err(ReadError::Behind(trouble))) => Err(CallError::Unwell(trouble)),
+            Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped.into()),
+            Some(Err(_)) | None => Err(self.timed_out(begun)),
+        }
+    }
+
+    async fn move_leader(&self, to: MemberId) -> Result<()> {
+        let is_voter = self
+            .reader
+            .member(to)
+            .is_some_and(|member| !member.is_learner);
+        if !is_voter {
+            return Err(MemberError::BadLeaderTransferee);
+        }
+        let begun = Instant::now();
+        let leader = self.node.status().leader.unwrap_or_default();
+        tracing::info!(
+            local_member_id = %self.id(), current_leader_member_id = %leader, transferee_member_id = %to,
+            "leadership transfer starting"
+        );
+        let mut leadership = self.node.leadership();
+        let moved = async {
+            match self.node.transfer_leadership(to).await {
+                Ok(()) => {}
+                Err(TransferError::NotLeader) => return Err(MemberError::NotLeader),
+                Err(TransferError::NotVoter(_)) => return Err(MemberError::BadLeaderTransferee),
+                Err(_) => return Err(MemberError::Stopped),
+            }
+            if leadership
+                .wait_for(|now| now.leader == Some(to))
+                .await
+                .is_err()
+            {
+                return Err(MemberError::Stopped);
+            }
+            tracing::info!(
+                local_member_id = %self.id(), old_leader_member_id = %leader, new_leader_member_id = %to,
+                took = duration::format(begun.elapsed()), "leadership transfer finished"
+            );
+            Ok(())
+        };
+        match timeout(self.config.request_timeout(), moved).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(MemberError::TimeoutLeaderTransfer),
+        }
+    }
+}

@@ -1,0 +1,400 @@
+//! The Raft state machine: applies committed entries to the store and triggers their side effects.
+//!
+//! Membership changes reach the transport in log order, so the transport knows a new member before any message is sent
+//! to it. Invariant: only the apply thread calls this code. An entry that cannot be applied terminates the process and
+//! is never skipped.
+
+use std::{
+    fmt::Display,
+    panic::resume_unwind,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
+
+use kvstore::{
+    Duty, Image, Response, Store,
+    membership::{MembershipError, MembershipEvent},
+    salvage::EntryOutcome,
+    version::{Version, detect_downgrade},
+};
+use node_auth::Tokens;
+use raft_node::{ConfChangeVerdict, Damage, SnapshotError, StateMachine};
+use tokio::sync::mpsc;
+use transport_core::{
+    MemberId, failpoint,
+    raftpb::{ConfChange, ConfState, Entry, Snapshot},
+};
+
+use super::{
+    bootstrap::v2_data,
+    damage,
+    error::{MemberError, ProposalResult},
+    lease_timers::LeaseTimers,
+    peers::{inbound::PeerTransport, received_databases::ReceivedDatabases},
+    request::log::ApplyLog,
+};
+
+/// Capacity of the [`Followup`] queue. If it is full, new follow-ups are dropped, and a later entry triggers them
+/// again. One slot is reserved for this member's removal.
+pub const FOLLOWUPS_MAX: usize = 1024;
+
+/// What a member must do after an entry was applied, besides responding to the proposer.
+#[derive(Debug)]
+pub enum Followup {
+    /// A follow-up action requested by the store.
+    Duty(Duty),
+    /// This member was removed from the cluster.
+    SelfRemoved,
+}
+
+/// Settings of a [`KvStateMachine`].
+#[derive(Clone, Copy, Debug)]
+pub struct StateMachineOptions {
+    /// This member's id.
+    pub local: MemberId,
+    /// This member's version.
+    pub version: Version,
+    /// Entries that take longer to apply are logged; `--warning-apply-duration`.
+    pub warn_after: Duration,
+    /// Whether to install snapshots that contain v2 API data, discarding that data; `--v2-deprecation`.
+    pub drop_v2_data: bool,
+}
+
+/// Receives each new entry in log order, for continuous backup. It is called on the apply thread, so it must not block.
+#[doc(hidden)]
+pub trait EntryObserver: Send + Sync {
+    /// Called after the store has applied `entry`.
+    fn applied(&self, entry: &Entry, outcome: &EntryOutcome);
+
+    /// Called after a snapshot has replaced the state. The next entry follows `index`.
+    fn installed(&self, index: u64);
+}
+
+/// The store as raft's state machine.
+pub struct KvStateMachine {
+    store: Store,
+    options: StateMachineOptions,
+    transport: PeerTransport,
+    databases: Arc<ReceivedDatabases>,
+    tokens: Arc<Tokens>,
+    followups: mpsc::Sender<Followup>,
+    leases: Arc<LeaseTimers>,
+    /// A removed member that stays connected until Raft has processed the removal.
+    leaving: Option<MemberId>,
+    /// The slot in the follow-up queue that is reserved for this member's removal. That follow-up must not be dropped,
+    /// because no later entry would trigger it again.
+    removal: Option<mpsc::OwnedPermit<Followup>>,
+    log: ApplyLog,
+    /// The damage that caused a snapshot installation to fail, if any.
+    install_damage: Option<Damage>,
+    observer: Option<Box<dyn EntryObserver>>,
+}
+
+impl KvStateMachine {
+    /// Wraps an open store. The receiver of `followups` must be drained; its capacity should be [`FOLLOWUPS_MAX`].
+    pub fn new(
+        store: Store,
+        options: StateMachineOptions,
+        transport: PeerTransport,
+        databases: Arc<ReceivedDatabases>,
+        followups: mpsc::Sender<Followup>,
+        leases: Arc<LeaseTimers>,
+    ) -> KvStateMachine {
+        let state_machine = KvStateMachine {
+            store,
+            options,
+            transport,
+            databases,
+            tokens: Arc::new(Tokens::None),
+            leaving: None,
+            removal: followups.clone().try_reserve_owned().ok(),
+            followups,
+            leases,
+            log: ApplyLog::new(options.warn_after),
+            install_damage: None,
+            observer: None,
+        };
+        state_machine.connect_members();
+        state_machine
+    }
+
+    /// Keeps `tokens` up to date as entries are applied.
+    pub fn with_tokens(self, tokens: Arc<Tokens>) -> KvStateMachine {
+        KvStateMachine { tokens, ..self }
+    }
+
+    /// Passes every applied entry to `observer`.
+    #[doc(hidden)]
+    pub fn with_observer(self, observer: Option<Box<dyn EntryObserver>>) -> KvStateMachine {
+        KvStateMachine { observer, ..self }
+    }
+
+    fn observe(&self, entry: &Entry, is_repeated: bool) {
+        if !is_repeated && let Some(observer) = &self.observer {
+            observer.applied(entry, self.store.outcome());
+        }
+    }
+
+    /// Syncs the transport's peers with the store's member list. Existing streams stay open, because after a snapshot
+    /// they already carry the leader's next entries.
+    fn connect_members(&self) {
+        let (members, peers) = (self.store.reader().members(), self.transport.peers());
+        for gone in peers
+            .iter()
+            .filter(|id| members.iter().all(|member| member.id != **id))
+        {
+            self.transport.remove_peer(*gone);
+        }
+        for member in members
+            .iter()
+            .filter(|member| member.id != self.options.local)
+        {
+            match peers.contains(&member.id) {
+                true => self.update(member.id, &member.peer_urls),
+                false => self.connect(member.id, &member.peer_urls),
+            }
+        }
+    }
+
+    fn update(&self, id: MemberId, urls: &[String]) {
+        if let Err(error) = self.transport.update_peer(id, urls) {
+            tracing::error!(remote_peer_id = %id, %error, "a member has invalid peer URLs");
+        }
+    }
+
+    fn connect(&self, id: MemberId, urls: &[String]) {
+        if let Err(error) = self.transport.add_peer(id, urls) {
+            tracing::error!(remote_peer_id = %id, %error, "a member has invalid peer URLs");
+        }
+    }
+
+    fn follow_up(&self, followup: Followup) {
+        if self.followups.try_send(followup).is_err() {
+            tracing::warn!(
+                "dropped a background task triggered by an applied entry, because the task queue is full"
+            );
+        }
+    }
+
+    fn removed(&mut self) {
+        // This follow-up is only sent once, because it makes the member stop.
+        if let Some(permit) = self.removal.take() {
+            permit.send(Followup::SelfRemoved);
+        }
+    }
+
+    /// Disconnects a removed member once Raft has completed the removal. Until then, the removed member still needs its
+    /// connections, either to learn about the removal or to tell the other members about it.
+    fn complete_removal(&mut self) {
+        match self.leaving.take() {
+            Some(id) if id == self.options.local => self.removed(),
+            Some(id) => self.transport.remove_peer(id),
+            None => {}
+        }
+    }
+
+    fn membership_changed(&mut self, event: &MembershipEvent) {
+        match event {
+            MembershipEvent::Added { id, urls, learner } => {
+                tracing::info!(
+                    local_member_id = %self.options.local, added_peer_id = %id, added_peer_peer_urls = ?urls,
+                    added_peer_is_learner = learner, "added member"
+                );
+                if *id != self.options.local {
+                    self.connect(*id, urls);
+                }
+            }
+            MembershipEvent::Promoted { id } => {
+                tracing::info!(local_member_id = %self.options.local, promoted_member_id = %id, "promote member");
+            }
+            MembershipEvent::Updated { id, urls } => {
+                if *id != self.options.local {
+                    self.update(*id, urls);
+                }
+            }
+            MembershipEvent::Removed { id } => {
+                tracing::info!(local_member_id = %self.options.local, removed_remote_peer_id = %id, "removed member");
+                self.leaving = Some(*id);
+            }
+        }
+    }
+}
+
+/// Terminates the apply thread, and with it the process, because a committed entry cannot be applied.
+fn stop_applying(error: impl Display) -> ! {
+    // The Raft node catches the unwind and reports the message as its reason for stopping. Avoid `panic!`, which would
+    // log the message an extra time before that report.
+    resume_unwind(Box::new(error.to_string()))
+}
+
+impl StateMachine for KvStateMachine {
+    type Response = ProposalResult;
+    type Image = Image;
+
+    fn applied(&self) -> (u64, u64) {
+        self.store.applied()
+    }
+
+    fn stored_conf_state(&self) -> Option<ConfState> {
+        (self.store.applied().0 > 0).then(|| ConfState::clone(&self.store.reader().conf_state()))
+    }
+
+    fn durable(&self) -> Arc<AtomicU64> {
+        self.store.durable()
+    }
+
+    fn apply(&mut self, entry: Entry) -> Option<(u64, ProposalResult)> {
+        failpoint!("beforeApplyOneEntryNormal");
+        let is_repeated = entry.index <= self.store.applied().0;
+        let applied = match self.store.apply(entry.index, entry.term, &entry.data) {
+            Ok(applied) => applied,
+            Err(error) => stop_applying(error),
+        };
+        self.observe(&entry, is_repeated);
+        if let Some(change) = &applied.leases {
+            self.leases.applied(change);
+        }
+        match applied.duty {
+            None => {}
+            // Do this before the entry is reported as applied, which is when the client receives its token.
+            Some(duty @ (Duty::RememberToken { .. } | Duty::ForgetTokens(_))) => {
+                self.tokens.apply(&duty);
+            }
+            Some(duty) => {
+                if let Duty::ClusterVersion { current, .. } = duty
+                    && let Err(error) = detect_downgrade(self.options.version, Some(current))
+                {
+                    stop_applying(error);
+                }
+                self.follow_up(Followup::Duty(duty));
+            }
+        }
+        self.log
+            .applied(&entry.data, &applied.outcome, self.store.took());
+        Some((
+            applied.request_id?,
+            applied.outcome.map_err(MemberError::Apply),
+        ))
+    }
+
+    fn conf_change(
+        &mut self,
+        entry: &Entry,
+        change: &ConfChange,
+    ) -> ConfChangeVerdict<ProposalResult> {
+        failpoint!("beforeApplyOneConfChange");
+        let is_repeated = entry.index <= self.store.applied().0;
+        let verdict = self.store.conf_change(entry.index, change);
+        match &verdict {
+            Ok(event) => self.membership_changed(event),
+            // Other members may have handled this entry differently. etcd also stops here.
+            Err(error @ MembershipError::Malformed(_)) => stop_applying(error),
+            Err(error) => {
+                tracing::warn!(%error, index = entry.index, "rejected a membership change")
+            }
+        }
+        self.observe(entry, is_repeated);
+        if is_repeated {
+            self.complete_removal();
+        }
+        ConfChangeVerdict {
+            accepted: verdict.is_ok(),
+            response: match verdict {
+                Ok(_) => Ok(Response::Empty),
+                Err(error) => Err(match error.refusal() {
+                    Some(refusal) => MemberError::Apply(refusal),
+                    None => MemberError::Other(error.to_string()),
+                }),
+            },
+        }
+    }
+
+    fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
+        if let Err(error) = self.store.set_conf_state(index, term, &conf_state) {
+            stop_applying(error);
+        }
+        self.complete_removal();
+    }
+
+    fn publish(&mut self) {
+        if let Err(error) = self.store.publish() {
+            stop_applying(error);
+        }
+        self.leases.sent.applied(self.store.applied().0);
+    }
+
+    fn image(&mut self) -> Result<(Snapshot, Image), SnapshotError> {
+        let image = self
+            .store
+            .image()
+            .map_err(|error| SnapshotError::new("taking a snapshot of the database", error))?;
+        Ok((image.snapshot().clone(), image))
+    }
+
+    fn persists_on_snapshot(&self) -> bool {
+        true
+    }
+
+    fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
+        // The snapshot can only be saved once the database contains its entries.
+        self.store.reader().begin_flush();
+        Ok(self.store.snapshot())
+    }
+
+    fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        v2_data::check(self.options.drop_v2_data, Some(snapshot), &[])
+            .map_err(|error| SnapshotError::new("installing a snapshot", error))?;
+        let metadata = snapshot.metadata.clone().unwrap_or_default();
+        let database = self
+            .databases
+            .recorded(snapshot)
+            .map_err(|(error, cause)| {
+                self.install_damage = cause;
+                error
+            })?;
+        let action = format!("installing {}", database.display());
+        let failed = |error: &dyn Display| SnapshotError::new(action.clone(), error);
+        tracing::info!(
+            current_applied_index = self.store.applied().0,
+            incoming_leader_snapshot_index = metadata.index,
+            incoming_leader_snapshot_term = metadata.term,
+            "applying snapshot"
+        );
+        failpoint!("applyBeforeOpenSnapshot");
+        if let Err(error) = self.store.install(&database, &metadata) {
+            self.install_damage = damage::of_store(&error);
+            return Err(failed(&error));
+        }
+        if let Some(observer) = &self.observer {
+            observer.installed(metadata.index);
+        }
+        self.databases.release(metadata.index);
+        self.tokens.forget_all();
+        detect_downgrade(self.options.version, self.store.reader().cluster_version())
+            .map_err(|error| failed(&error))?;
+        self.connect_members();
+        if self.store.reader().is_removed(self.options.local) {
+            self.removed();
+        }
+        tracing::info!(
+            snapshot_index = metadata.index,
+            snapshot_term = metadata.term,
+            "applied snapshot"
+        );
+        Ok(())
+    }
+
+    fn install_damage(&self) -> Option<Damage> {
+        self.install_damage
+    }
+
+    fn leadership(&mut self, is_leader: bool, term: u64) {
+        if is_leader {
+            let table = self.store.reader().leases();
+            let table = table.read();
+            self.leases.promote(term, table.iter());
+        } else {
+            self.leases.demote();
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Corruption checks, which compare the members' HashKV results at startup, periodically, and after compactions (etcd:
+//! etcdserver/corrupt.go).
+//!
+//! This module fetches the hashes, and `rules` compares them. Apart from the initial check, only the leader runs
+//! checks.
+//! Invariant: a member that does not respond, or has compacted at a different revision, is never reported as corrupt.
+
+mod rules;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kvstore::{Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::AlarmType};
+use node_member_core::{
+    backend::ServerBackend,
+    bootstrap::boot::blocking,
+    error::Result,
+    peers::{
+        hash::{HashError, HashKv},
+        peer_client::PeerClient,
+    },
+    server::RunningMember,
+};
+use tokio::time::MissedTickBehavior;
+use transport_core::MemberId;
+
+#[doc(hidden)]
+pub use self::rules::Verification;
+use self::rules::{
+    HashComparison, PeerHash, compare_compaction, contradicting, differing_at_start,
+};
+
+/// Requests the hash at `revision` from all members but `local`, in parallel.
+async fn peer_hashes(
+    client: &PeerClient,
+    members: Vec<Member>,
+    local: MemberId,
+    revision: i64,
+    within: Duration,
+) -> Vec<PeerHash> {
+    let others = members.into_iter().filter(|member| member.id != local);
+    let requests = others.map(|member| async move {
+        let response = peer_hash(client, local, &member.peer_urls, revision, within).await;
+        PeerHash {
+            id: member.id,
+            urls: member.peer_urls,
+            response,
+        }
+    });
+    join_all(requests).await
+}
+
+/// The hash from the first URL that responds, or else the last error.
+async fn peer_hash(
+    client: &PeerClient,
+    local: MemberId,
+    urls: &[String],
+    revision: i64,
+    within: Duration,
+) -> Result<HashKv, HashError> {
+    let mut last = HashError::Other("the member has no peer URL".into());
+    for url in urls {
+        match client.hash_kv(url, revision, within).await {
+            Ok(hash) => return Ok(hash),
+            Err(error) => {
+                tracing::warn!(
+                    local_member_id = %local, requested_revision = revision, remote_peer_endpoint = url, %error,
+                    "failed hash kv request"
+                );
+                last = error;
+            }
+        }
+    }
+    Err(last)
+}
+
+/// The initial corruption check failed, so this member must not serve clients.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Inconsistent {
+    /// A member with the same compaction revision has different data.
+    #[error("{0} found data inconsistency with peers")]
+    Differs(MemberId),
+    /// This member could not hash its own data.
+    #[error("{0} failed to fetch hash ({1})")]
+    NoHash(MemberId, String),
+}
+
+/// Compares this member's data with the other members' before it serves clients. Members that do not respond are
+/// skipped.
+pub async fn check_at_start(
+    client: &PeerClient,
+    reader: &Reader,
+    local: MemberId,
+    within: Duration,
+) -> Result<(), Inconsistent> {
+    tracing::info!(local_member_id = %local, timeout = ?within, "starting initial corruption check");
+    if differing(client, reader, local, within).await? > 0 {
+        return Err(Inconsistent::Differs(local));
+    }
+    tracing::info!(local_member_id = %local, "initial corruption checking passed; no corruption");
+    Ok(())
+}
+
+/// Counts the members that have a different hash at this member's current revision.
+#[doc(hidden)]
+pub async fn differing(
+    client: &PeerClient,
+    reader: &Reader,
+    local: MemberId,
+    within: Duration,
+) -> Result<usize, Inconsistent> {
+    let hashing = reader.clone();
+    let hashed = blocking(move || hashing.hash_kv(0)).await;
+    let (own, _) = hashed
+        .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?
+        .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?;
+    let peers = peer_hashes(client, reader.members(), local, own.revision, within).await;
+    Ok(differing_at_start(local, &own, &peers))
+}
+
+/// Compares a learner's data with the other members'. All of them hash at the same time, so that a compaction is
+/// unlikely to come between them.
+#[doc(hidden)]
+pub async fn verify(member: &RunningMember, within: Duration) -> Verification {
+    let (reader, members) = (member.reader.clone(), member.reader.members());
+    // At the compaction revision, a member would return the hash that it cached before compacting, or an error. In an
+    // idle cluster that would never change, so ask for the current revision instead.
+    let revision = Some(reader.revision())
+        .filter(|it| *it > reader.compact_revision())
+        .unwrap_or(0);
+    let (own, peers) = tokio::join!(
+        blocking(move || reader.hash_kv(revision)),
+        peer_hashes(
+            &member.peers,
+            members.clone(),
+            member.id(),
+            revision,
+            within
+        ),
+    );
+    let Ok(Ok((own, _))) = own else {
+        return Verification::Inconclusive;
+    };
+    let is_voter = |id| members.iter().any(|it| it.id == id && !it.is_learner);
+    rules::verify(member.id(), &own, revision, peers, is_voter)
+}
+
+/// While this member is the leader, compares the current data of all members every `--corrupt-check-time`.
+pub async fn compare_periodically(member: Arc<RunningMember>) {
+    let Some(interval) = member.config.corrupt_check_time else {
+        return;
+    };
+    tracing::info!(local_member_id = %member.id(), ?interval, "enabled corruption checking");
+    let mut ticks = ticks(interval);
+    loop {
+        ticks.tick().await;
+        if !member.is_leader() {
+            continue;
+        }
+        if let Err(error) = compare_now(&member).await {
+            tracing::warn!(%error, "failed to check hash KV");
+        }
+    }
+}
+
+async fn compare_now(member: &RunningMember) -> Result<()> {
+    let (before, _) = hash_now(member).await?;
+    let peers = hashes_of_others(member, before.revision).await;
+    // After this read, the store is at least as recent as the other members' hashes.
+    member.try_linearizable().await?;
+    let (after, current) = hash_now(member).await?;
+    if let Some(corrupt) = contradicting(member.id(), &before, (&after, current), &peers) {
+        raise_corrupt(member, corrupt).await;
+    }
+    Ok(())
+}
+
+async fn hash_now(member: &RunningMember) -> Result<(KeyValueHash, i64)> {
+    let hash = member
+        .offload
+        .read(&member.reader, |reader| reader.hash_kv(0));
+    hash.await
+}
+
+async fn hashes_of_others(member: &RunningMember, revision: i64) -> Vec<PeerHash> {
+    let members = member.reader.members();
+    let within = member.config.request_timeout();
+    peer_hashes(&member.peers, members, member.id(), revision, within).await
+}
+
+/// While this member is the leader, compares the hashes of past compactions every `--compact-hash-check-time`.
+pub async fn compare_compactions(member: Arc<RunningMember>) {
+    if !member.config.features.enabled("CompactHashCheck") {
+        return;
+    }
+    let mut ticks = ticks(member.config.compact_hash_check_time);
+    let mut checked = 0;
+    loop {
+        ticks.tick().await;
+        if member.is_leader() {
+            checked = check_compactions(&member, checked).await;
+        }
+    }
+}
+
+/// Compares the hashes of compactions above revision `checked`, newest first, until all members agree on one. Returns
+/// the revision up to which everything is checked.
+async fn check_compactions(member: &RunningMember, checked: i64) -> i64 {
+    tracing::info!(
+        local_member_id = %member.id(), timeout = ?member.config.request_timeout(), "starting compact hash check"
+    );
+    let mut hashes = member.reader.compaction_hashes();
+    hashes.retain(|hash| hash.revision > checked);
+    let (mut compared, mut checked) = (0, checked);
+    for hash in &hashes {
+        compared += 1;
+        let peers = hashes_of_others(member, hash.revision).await;
+        match compare_compaction(member.id(), hash, &peers) {
+            HashComparison::Equal => {
+                checked = hash.revision;
+                break;
+            }
+            HashComparison::Incomplete => {}
+            HashComparison::Corrupt(members) => {
+                for corrupt in members {
+                    raise_corrupt(member, corrupt).await;
+                }
+                break;
+            }
+        }
+    }
+    tracing::info!(
+        number_of_hashes_checked = compared,
+        "finished compaction hash check"
+    );
+    checked
+}
+
+async fn raise_corrupt(member: &RunningMember, corrupt: MemberId) {
+    let raised = member.raise(AlarmType::Corrupt, corrupt);
+    if let Err(error) = raised.await {
+        tracing::warn!(corrupt_member_id = %corrupt, %error, "failed to raise the corruption alarm");
+    }
+}
+
+/// Ticks at `interval`; the first tick comes after one interval.
+fn ticks(interval: Duration) -> tokio::time::Interval {
+    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + interval, interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}

@@ -1,0 +1,137 @@
+//! Monitors the data directory's disk, and reports faults to the Raft node.
+//!
+//! The database is copy-on-write, so even a compaction needs free space. The member therefore starts rejecting client
+//! writes before the disk is completely full, and keeps the remaining space as a reserve. It does not raise an alarm,
+//! because an alarm would stop writes on the whole cluster until an operator cleared it.
+
+use std::{sync::Arc, time::Duration};
+
+use node_host::disk::{Space, Volume};
+use node_member_core::server::RunningMember;
+use raft_node::Trouble;
+use tokio::{
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, sleep, timeout},
+};
+
+/// Interval between checks under load. Clients can write a few tens of megabytes in this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between checks while no entries are applied, and between attempts to reclaim space.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The reserve is one eighth of the file system, capped at what etcd needs for its next WAL segment.
+const RESERVE_SHARE: u64 = 8;
+const RESERVE_BYTES_MAX: u64 = 64 << 20;
+/// A database commit that takes longer than this indicates a hung disk. A large commit takes seconds on a slow disk.
+const COMMIT_MAX: Duration = Duration::from_secs(10);
+
+/// How much space is left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum FreeSpace {
+    /// Less than the reserve.
+    Full,
+    /// Less than twice the reserve. The WAL releases its spare space.
+    Tight,
+    Ample,
+}
+
+impl FreeSpace {
+    fn of(space: Space) -> FreeSpace {
+        let reserve = (space.total / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
+        match space.free {
+            free if free < reserve => FreeSpace::Full,
+            free if free < 2 * reserve => FreeSpace::Tight,
+            _ => FreeSpace::Ample,
+        }
+    }
+}
+
+/// Monitors the disk until the future is dropped.
+pub(super) async fn watch(member: Arc<RunningMember>) {
+    let (mut room, mut measured, mut checked) = (FreeSpace::Ample, None, None);
+    let mut reclaimed: Option<Instant> = None;
+    let mut gauge = Gauge::default();
+    loop {
+        let applied = member.node.status().applied;
+        let is_due =
+            |(index, at): (u64, Instant)| index != applied || at.elapsed() >= IDLE_INTERVAL;
+        if room == FreeSpace::Full || measured.is_none_or(is_due) {
+            room = gauge.measure(&member).await.map_or(room, FreeSpace::of);
+            measured = Some((applied, Instant::now()));
+        }
+        let is_full = room == FreeSpace::Full || member.reader.disk_is_full();
+        let is_stalled = member.reader.commit_duration() > COMMIT_MAX;
+        let trouble = is_full.then_some(Trouble::DiskFull);
+        let trouble = trouble.or(is_stalled.then_some(Trouble::DiskStalled));
+        let is_damaged = member.reader.has_found_corruption();
+        let trouble = trouble.or(is_damaged.then_some(Trouble::Damaged));
+        member.node.report_trouble(trouble);
+        if (is_full || room == FreeSpace::Tight)
+            && reclaimed.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
+        {
+            reclaimed = Some(Instant::now());
+            member.node.give_back_space();
+        }
+        if checked.replace(applied) == Some(applied) && trouble.is_none() {
+            // Sleep longer while idle, because wakeups account for most of an idle member's CPU time.
+            let next = member.node.wait_applied_in_background(applied + 1);
+            if timeout(IDLE_INTERVAL, next).await.is_err() {
+                continue;
+            }
+        }
+        sleep(BUSY_INTERVAL).await;
+    }
+}
+
+/// Measures the free space on a blocking thread, because the file system may hang. One measurement runs at a time.
+#[derive(Default)]
+struct Gauge {
+    volume: Option<Volume>,
+    running: Option<JoinHandle<(Volume, Space)>>,
+}
+
+impl Gauge {
+    /// Returns `None` if the measurement is slow, so that the caller can still report a stalled disk. If the file
+    /// system reports no sizes, a full disk is detected only when a write fails.
+    async fn measure(&mut self, member: &RunningMember) -> Option<Space> {
+        let running = self.running.get_or_insert_with(|| {
+            let (volume, dir) = (self.volume.take(), member.config.snap_dir());
+            spawn_blocking(move || {
+                let mut volume = volume.unwrap_or_else(|| Volume::of(dir));
+                let space = volume.space(2 * RESERVE_BYTES_MAX).unwrap_or_default();
+                (volume, space)
+            })
+        });
+        let finished = timeout(IDLE_INTERVAL, running).await.ok()?;
+        self.running = None;
+        let (volume, mut space) = finished.ok()?;
+        self.volume = Some(volume);
+        // Subtract the data that the store has not committed yet, because its next commit would otherwise eat into the
+        // reserve.
+        space.free = (space.free).saturating_sub(member.reader.uncommitted_bytes() as u64);
+        Some(space)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_is_an_eighth_of_a_small_volume_and_64_mib_of_a_large_one() {
+        for (total, free, room) in [
+            (400, 49, FreeSpace::Full),
+            (400, 50, FreeSpace::Tight),
+            (400, 100, FreeSpace::Ample),
+            (100_000, 63, FreeSpace::Full),
+            (100_000, 128, FreeSpace::Ample),
+            (0, 0, FreeSpace::Ample),
+        ] {
+            let [total, free] = [total, free].map(|mib: u64| mib << 20);
+            assert_eq!(
+                FreeSpace::of(Space { total, free }),
+                room,
+                "{free} of {total}"
+            );
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Stops the member if its database file is deleted, moved or replaced, and rescues the data from the open file
+//! descriptor. The WAL is monitored separately by the Raft node.
+//!
+//! The open file may be the last copy of the data, for example in a single-member cluster or if all data directories
+//! were deleted. The operating system frees a deleted file as soon as the process exits.
+//!
+//! Invariants: a rescued copy contains every entry that this member has applied. While the copy is in the data
+//! directory, the member does not bootstrap a cluster.
+
+use std::{
+    error::Error,
+    fs,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use kvstore::{Reader, offline::SnapshotFile};
+use node_config::Config;
+use node_member_core::server::RunningMember;
+use raft_node::{
+    Damage,
+    disk::{Disk, RealDisk},
+    wal::WAY_OUT,
+};
+use ring::digest::{Context, SHA256};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+/// Interval between two checks.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Number of consecutive checks that must find the database missing before the member stops. New writes are safe in the
+/// WAL, so no harm is done if the file is quickly moved back.
+const MISSES_MAX: u32 = 5;
+/// Timeout for writing the rescued copy.
+const RESCUE_MAX: Duration = Duration::from_secs(600);
+/// Buffer size for copying.
+const COPY_BYTES: usize = 256 << 10;
+/// File name prefix of a rescued copy, which is named `rescued-SECONDS.db`.
+const RESCUED: &str = "rescued-";
+
+/// Stops the Raft node if the database file disappears.
+pub(super) async fn watch(member: Arc<RunningMember>) {
+    let mut misses = 0;
+    while misses < MISSES_MAX {
+        sleep(INTERVAL).await;
+        let reader = member.reader.clone();
+        let is_gone = spawn_blocking(move || reader.file_is_gone()).await;
+        misses = if is_gone.unwrap_or(false) {
+            misses + 1
+        } else {
+            0
+        };
+    }
+    let reason = format!(
+        "{} was deleted, moved or replaced while the member ran; if it was moved, move it back before the next start; \
+         {WAY_OUT}",
+        member.config.database_path().display()
+    );
+    member.node.fail(Damage::Missing, reason);
+}
+
+/// Rescues the database of a failed member if its file is gone. Returns `reason` with the outcome appended.
+pub async fn rescue(member: &RunningMember, reason: String) -> String {
+    if member.node.damage() != Some(Damage::Missing) {
+        return reason;
+    }
+    let (config, reader) = (member.config.clone(), member.reader.clone());
+    let saving = async {
+        // Stopping makes the store commit what it has applied, and prevents further changes.
+        member.node.stop().await;
+        spawn_blocking(move || reader.file_is_gone().then(|| save(&config, &reader))).await
+    };
+    let failure = match timeout(RESCUE_MAX, saving).await {
+        Ok(Ok(None)) => return reason,
+        Ok(Ok(Some(Ok(path)))) => {
+            return format!(
+                "{reason}. The member saved its data to the snapshot file {}",
+                path.display()
+            );
+        }
+        Ok(Ok(Some(Err(error)))) => error.to_string(),
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    format!("{reason}. The member could not save its data: {failure}")
+}
+
+/// Writes the database as a snapshot file, including its checksum.
+fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Send + Sync>> {
+    let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+    let path = config.data_dir.join(format!("{RESCUED}{seconds}.db"));
+    tracing::warn!(path = %path.display(), "the database file was deleted; saving a snapshot from the open file descriptor");
+    RealDisk.create_dir(&config.data_dir)?;
+    // If the copy fails, this marker still prevents the member from bootstrapping a cluster.
+    let marker = path.with_extension("failed");
+    RealDisk.create(&marker)?;
+    RealDisk.sync_dir(&config.data_dir)?;
+    let image = reader.image()?;
+    let (mut file, mut sum) = (SnapshotFile::create(&path)?, Context::new(&SHA256));
+    let mut buffer = vec![0; COPY_BYTES];
+    for at in (0..image.bytes()).step_by(COPY_BYTES) {
+        let read = image.read(at, &mut buffer)?;
+        sum.update(&buffer[..read]);
+        file.write(&buffer[..read])?;
+    }
+    file.write(sum.finish().as_ref())?;
+    file.finish()?;
+    RealDisk.remove(&marker)?;
+    Ok(path)
+}
+
+/// Returns the path of a rescued copy in the data directory, or of the marker left by a failed attempt.
+pub fn rescued(config: &Config) -> Option<PathBuf> {
+    let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
+    let copy = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED));
+    copy.map(|entry| entry.path())
+}

@@ -1,0 +1,422 @@
+//! Automatic space management: keeps the database below its quota by defragmenting and compacting it, and disarms this
+//! member's `NOSPACE` alarm.
+//!
+//! The decisions are made in `rules`, and each member only considers its own database size. Invariant: only compactions
+//! and alarm requests are proposed, both of which etcd members can apply.
+
+mod ages;
+mod largest;
+mod peer_kinds;
+mod rules;
+
+use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
+
+use kvstore::{
+    ApplyError, FatalError, KeyInterval, Request,
+    auth::Identity,
+    bolt::files::{remove_if_there, sync_parent},
+    pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction},
+    quota::Quota,
+};
+use node_config::{AutoCompaction, Config, space::CompactionAtQuota};
+use node_go::duration;
+use node_member_core::{
+    backend::ServerBackend,
+    error::{CallError, MemberError, Result},
+    server::RunningMember,
+};
+use node_telemetry::metrics::{
+    SharedRecorder,
+    chores::{self, SpaceMetrics},
+};
+use tokio::{
+    sync::oneshot::{self, error::TryRecvError},
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use transport_core::MemberId;
+
+use self::{
+    ages::AgesFile,
+    largest::{largest, size},
+    peer_kinds::PeerKinds,
+    rules::{Limits, Rules, SpaceUsage, Step, TIDY_WAIT_MAX},
+};
+
+/// Interval between checks of the database size.
+const LOOK: Duration = Duration::from_secs(1);
+/// The Kubernetes API server writes this key before each compaction. Its compactions retain the history of the last
+/// `KUBERNETES_KEPT`.
+const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
+const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
+/// Delay before logging an alarm that this member will not clear, and the interval at which that message is repeated.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
+const OTHERS_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// A defragmentation in progress, with the file size and free bytes from before it started.
+struct RunningDefrag {
+    end: oneshot::Receiver<Result<(), FatalError>>,
+    size: u64,
+    free: u64,
+}
+
+struct SpaceTask {
+    member: Arc<RunningMember>,
+    metrics: SpaceMetrics,
+    limits: Limits,
+    rules: Rules,
+    note: AgesFile,
+    shrinking: Option<RunningDefrag>,
+    peer_kinds: PeerKinds,
+    /// Whether the database file was full when this member's NOSPACE alarm was raised. If not, the alarm was raised
+    /// manually. The [`mark`] file persists this flag, so that it survives a restart with a larger quota.
+    was_full: bool,
+    /// When the database file was last seen full. This is reset once an alarm caused by that state can no longer be
+    /// pending.
+    full_at: Option<Instant>,
+    /// When to next log the alarms that this member will not clear.
+    others_due: Option<Duration>,
+    begun: Instant,
+}
+
+/// Runs space management until the future is dropped.
+pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
+    let config = &member.config;
+    let speed = config.upkeep_speed;
+    let (kept, kept_revisions) = kept_history(config);
+    let limits = Limits {
+        quota: Quota::new(config.quota_backend_bytes).limit(),
+        auto_defrag: config.space.auto_defrag,
+        kept,
+        kept_revisions,
+        // Member IDs are hashes, so this spreads the members' delays evenly.
+        tidy_wait: Duration::from_secs(member.id().0 % TIDY_WAIT_MAX.as_secs()),
+    };
+    chores::show_auto_defrag(&recorder, limits.auto_defrag);
+    let owner = [member.ids.cluster_id.0, member.id().0];
+    let note = AgesFile::new(config.member_dir().join("space.ages"), owner, speed);
+    let mut rules = Rules::new(limits);
+    rules.ages = note.read(member.reader.revision()).await;
+    let mut task = SpaceTask {
+        metrics: SpaceMetrics::register(&recorder),
+        limits,
+        rules,
+        note,
+        shrinking: None,
+        peer_kinds: PeerKinds::default(),
+        was_full: mark(&member).exists(),
+        full_at: None,
+        others_due: None,
+        begun: Instant::now(),
+        member,
+    };
+    loop {
+        if let Err(error) = task.look().await {
+            tracing::warn!(%error, "failed to free space; trying again");
+        }
+        sleep(LOOK / speed).await;
+    }
+}
+
+/// Returns how much history to retain, as a duration (scaled by `upkeep_speed`) and as a number of revisions. In `auto`
+/// mode, all history within the auto-compaction retention is retained.
+fn kept_history(config: &Config) -> (Duration, i64) {
+    // Configured durations are in real time, whereas the space rules use a clock that is scaled by `upkeep_speed`.
+    let real = |time: Duration| time.saturating_mul(config.upkeep_speed);
+    match (config.space.compaction, config.auto_compaction) {
+        (CompactionAtQuota::After(kept), _) => (real(kept), 0),
+        (_, AutoCompaction::Periodic(period)) => (real(period).max(KUBERNETES_KEPT), 0),
+        (_, AutoCompaction::Revisions(count)) => {
+            (KUBERNETES_KEPT, count.try_into().unwrap_or(i64::MAX))
+        }
+        (_, AutoCompaction::Off) => (KUBERNETES_KEPT, 0),
+    }
+}
+
+fn mark(member: &RunningMember) -> PathBuf {
+    member.config.member_dir().join("space.full")
+}
+
+impl SpaceTask {
+    /// Returns the current time for the space rules: the time since this task started, scaled by `upkeep_speed`.
+    fn now(&self) -> Duration {
+        self.begun
+            .elapsed()
+            .saturating_mul(self.member.config.upkeep_speed)
+    }
+
+    async fn look(&mut self) -> Result<()> {
+        let member = self.member.clone();
+        let reader = &member.reader;
+        // A single large request can trigger the alarm, and the file may have shrunk since the last check.
+        let request_bytes = member.config.max_request_bytes;
+        let may_have_been_full = self
+            .rules
+            .is_full(reader.size().saturating_add(request_bytes))
+            || (self.shrinking.as_ref()).is_some_and(|running| self.rules.is_near(running.size));
+        self.end_shrinking(self.now());
+        self.remember_fullness(may_have_been_full).await;
+        self.follow_alarm().await;
+        let may_compact = self.may_compact() && !self.is_corrupt();
+        if may_compact && self.rules.may_fill_etcd_peer(reader.size_in_use()) {
+            self.peer_kinds.ask(&member, self.now()).await;
+        }
+        let usage = SpaceUsage {
+            size: reader.size(),
+            in_use: reader.size_in_use(),
+            revision: reader.revision(),
+            compacted: reader.compact_revision(),
+            is_compacting: reader.finished_compaction() < reader.compact_revision(),
+            is_defragmenting: self.shrinking.is_some(),
+            has_alarm: self.was_full && self.alarmed().contains(&member.id()),
+            may_compact,
+            has_etcd_peers: self.peer_kinds.has_go(&member),
+        };
+        // Read the clock after the revision, so that the revision's age is never overestimated.
+        let now = self.now();
+        let step = self.rules.next(now, usage);
+        // Revision ages are only persisted when usage is high enough that a compaction may become necessary.
+        let is_needed = may_compact && self.rules.may_fill_etcd_peer(usage.in_use);
+        let ages = is_needed.then_some(&self.rules.ages);
+        self.note.keep(now, ages, self.limits.kept).await;
+        match step {
+            // Skip routine defragmentation of a corrupt database, because it could hit the corruption and terminate the
+            // member. That risk is only worth taking when space is running out.
+            Some(Step::Shrink(rules::TIDY)) if reader.has_found_corruption() => {}
+            Some(Step::Shrink(reason)) => self.shrink(reason, usage),
+            Some(Step::Compact(revision)) => self.compact(revision).await?,
+            Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
+                let lasted = Duration::from_secs((lasted / member.config.upkeep_speed).as_secs());
+                let (size, refused_for) = (size(usage.size), duration::format(lasted));
+                tracing::info!(size, refused_for, "cleared the space alarm");
+            }
+            Some(Step::Explain) => self.explain(usage).await?,
+            Some(Step::Disarm(_)) | None => {}
+        }
+        self.look_at_others(now).await
+    }
+
+    /// Returns the members with an active NOSPACE alarm.
+    fn alarmed(&self) -> Vec<MemberId> {
+        let alarms = self.member.reader.alarms().into_iter();
+        let alarms = alarms.filter(|alarm| alarm.alarm() == AlarmType::Nospace);
+        alarms.map(|alarm| MemberId(alarm.member_id)).collect()
+    }
+
+    /// Whether a CORRUPT alarm is active. Space management proposes nothing while it is, because etcd 3.5 stops
+    /// enforcing the CORRUPT alarm when the last NOSPACE alarm is cleared. An etcd 3.5 member would then apply puts
+    /// that other members reject.
+    fn is_corrupt(&self) -> bool {
+        let alarms = self.member.reader.alarms();
+        alarms
+            .iter()
+            .any(|alarm| alarm.alarm() == AlarmType::Corrupt)
+    }
+
+    fn may_compact(&self) -> bool {
+        let mut is_kubernetes = false;
+        let key = KeyInterval::One(KUBERNETES_KEY);
+        match self.member.config.space.compaction {
+            CompactionAtQuota::Off => false,
+            CompactionAtQuota::After(_) => true,
+            // Auto compaction would discard the expired history anyway. It cannot be relied on to do so in time,
+            // because its timer resets on every restart.
+            CompactionAtQuota::Auto
+                if self.member.config.auto_compaction != AutoCompaction::Off =>
+            {
+                true
+            }
+            CompactionAtQuota::Auto => {
+                let found = (self.member.reader).each_size(key, &mut |_, _| is_kubernetes = true);
+                found.is_ok() && is_kubernetes
+            }
+        }
+    }
+
+    /// Remembers that the database file was full. The entry that raises the alarm may only be applied after the file
+    /// has shrunk again, especially after a restart.
+    async fn remember_fullness(&mut self, is_full: bool) {
+        let is_old = |at: Instant| at.elapsed() > 2 * self.member.config.request_timeout();
+        if is_full {
+            self.full_at = Some(Instant::now());
+        } else if self.full_at.is_some_and(is_old)
+            && self.member.try_linearizable().await.is_ok()
+            && !self.alarmed().contains(&self.member.id())
+        {
+            self.full_at = None;
+        }
+    }
+
+    /// Creates or removes the marker file that records that this member's NOSPACE alarm was caused by a full database.
+    async fn follow_alarm(&mut self) {
+        let is_on = || self.alarmed().contains(&self.member.id());
+        let was_full = match self.was_full {
+            false => is_on() && self.full_at.is_some(),
+            // After a restart, the alarm entry may not have been applied yet.
+            true => is_on() || self.member.try_linearizable().await.is_err() || is_on(),
+        };
+        if std::mem::replace(&mut self.was_full, was_full) == was_full {
+            return;
+        }
+        let mark = mark(&self.member);
+        let written = spawn_blocking(move || {
+            match was_full {
+                true => drop(fs::File::create(&mark)?),
+                false => remove_if_there(&mark)?,
+            }
+            sync_parent(&mark)
+        });
+        if let Err(error) = written.await.map_err(io::Error::other).flatten() {
+            tracing::warn!(%error, "failed to record the cause of the NOSPACE alarm");
+        }
+    }
+
+    fn shrink(&mut self, reason: &str, usage: SpaceUsage) {
+        let quota = self.limits.quota.map(size);
+        let (in_use, free) = (size(usage.in_use), usage.size.saturating_sub(usage.in_use));
+        tracing::info!(
+            reason,
+            size = size(usage.size),
+            in_use,
+            quota,
+            "shrinking the database"
+        );
+        let (ended, end) = oneshot::channel();
+        // Sending only fails during shutdown.
+        self.member
+            .reader
+            .defragment(|outcome| drop(ended.send(outcome)));
+        let size = usage.size;
+        self.shrinking = Some(RunningDefrag { end, size, free });
+    }
+
+    fn end_shrinking(&mut self, now: Duration) {
+        let Some(running) = &mut self.shrinking else {
+            return;
+        };
+        match running.end.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            Ok(Ok(())) => self.metrics.shrinks.increment(1),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to shrink the database"),
+            // A snapshot has replaced the database.
+            Err(TryRecvError::Closed) => {}
+        }
+        let (size, in_use) = (self.member.reader.size(), self.member.reader.size_in_use());
+        self.metrics
+            .freed
+            .increment(running.size.saturating_sub(size));
+        // Compare free space rather than file size, so that concurrent writes do not make the defragmentation look
+        // ineffective.
+        let gone = running.free.saturating_sub(size.saturating_sub(in_use));
+        self.rules.shrunk(now, running.free, gone);
+        self.shrinking = None;
+    }
+
+    async fn compact(&self, revision: i64) -> Result<()> {
+        let kept = duration::format(self.limits.kept / self.member.config.upkeep_speed);
+        tracing::warn!(revision, kept, "compacting to stay below the quota");
+        let physical = false;
+        let request = Request::Compaction(CompactionRequest { revision, physical });
+        match self
+            .member
+            .try_propose_as(Identity::default(), request)
+            .await
+        {
+            Ok(_) => self.metrics.compactions.increment(1),
+            // Another member compacted first.
+            Err(CallError::Member(MemberError::Apply(ApplyError::Compacted))) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Clears a member's NOSPACE alarm. Returns false if the alarm turns out to be gone already, or must stay active.
+    async fn disarm(&self, member: MemberId) -> Result<bool> {
+        self.member.try_linearizable().await?;
+        if !self.alarmed().contains(&member) || self.is_corrupt() {
+            return Ok(false);
+        }
+        let request = Request::Alarm(AlarmRequest {
+            action: AlarmAction::Deactivate as i32,
+            member_id: member.0,
+            alarm: AlarmType::Nospace as i32,
+        });
+        self.member
+            .try_propose_as(Identity::default(), request)
+            .await?;
+        self.metrics.disarms.increment(1);
+        Ok(true)
+    }
+
+    async fn explain(&self, usage: SpaceUsage) -> Result<()> {
+        let (offload, reader) = (&self.member.offload, &self.member.reader);
+        let ranked_by = |rank| offload.read(reader, move |reader| largest(reader, rank));
+        let (bytes, mut largest) = ranked_by(|sizes| sizes.live_bytes).await?;
+        let is_mostly_live = bytes >= usage.in_use / 2;
+        if !is_mostly_live {
+            (_, largest) = ranked_by(|sizes| sizes.history_bytes).await?;
+        }
+        let (live, history) = (size(bytes), size(usage.in_use.saturating_sub(bytes)));
+        let hint = "run `etcdctl du` for details";
+        if is_mostly_live {
+            tracing::error!(live, largest, hint, "live data fills the quota");
+        } else if usage.may_compact {
+            tracing::warn!(
+                history,
+                live,
+                largest,
+                hint,
+                "key history fills the quota, but is too recent to be compacted automatically"
+            );
+        } else {
+            tracing::warn!(
+                history,
+                live,
+                largest,
+                hint,
+                "key history fills the quota and is not being compacted; set --auto-compaction-retention"
+            );
+        }
+        Ok(())
+    }
+
+    /// Clears the alarms of removed members, and logs the alarms that this member will not clear.
+    async fn look_at_others(&mut self, now: Duration) -> Result<()> {
+        let (member, mut staying) = (&self.member, Vec::new());
+        for id in self.alarmed() {
+            if self.limits.auto_defrag && member.reader.is_removed(id) && self.disarm(id).await? {
+                tracing::info!(removed_member_id = %id, "cleared the space alarm of a removed member");
+            } else if id != member.id() || !self.was_full || self.is_corrupt() {
+                staying.push(id);
+            }
+        }
+        if staying.is_empty() {
+            self.others_due = None;
+        } else if now >= *self.others_due.get_or_insert(now + OTHERS_TIMEOUT) {
+            self.others_due = Some(now + OTHERS_INTERVAL);
+            staying
+                .into_iter()
+                .for_each(|id| self.tell_why_it_stays(id));
+        }
+        Ok(())
+    }
+
+    fn tell_why_it_stays(&self, id: MemberId) {
+        match self.member.reader.member(id) {
+            _ if self.is_corrupt() => {
+                tracing::warn!(member_id = %id, "not clearing the NOSPACE alarm while a CORRUPT alarm is active");
+            }
+            Some(other) if id != self.member.id() => tracing::warn!(
+                name = other.name,
+                endpoints = other.client_urls.join(","),
+                "another member's NOSPACE alarm is still active; if that member runs upstream etcd, run `etcdctl \
+                 defrag` on it, then `etcdctl alarm disarm`"
+            ),
+            _ => tracing::warn!(
+                member_id = %id,
+                "not clearing a NOSPACE alarm that was raised manually, restored from a backup or left by an earlier \
+                 version; clear it with `etcdctl alarm disarm`"
+            ),
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Maintains the cluster version and storage version, and completes downgrades (etcd: etcdserver/version/monitor.go).
+//!
+//! Invariant: a member only reports a lower storage version once servers of that version can start on its data.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kvstore::{
+    Request,
+    auth::Identity,
+    membership::Membership,
+    pb::membershippb::DowngradeInfoSetRequest,
+    version::{
+        InvalidDowngrade, Version, decide_cluster_version, downgrade_is_done,
+        reported_storage_version,
+    },
+};
+use node_config::version::short;
+use node_member_core::{
+    backend::ServerBackend,
+    bootstrap::{
+        cluster_version, join,
+        publish::{self, Form},
+    },
+    server::RunningMember,
+};
+use node_telemetry::log::starting;
+use tokio::time::{sleep, timeout};
+use transport_core::MemberId;
+
+/// Interval between two checks of all members' versions (etcd: etcdserver/server.go, `monitorVersionInterval`).
+const VERSION_INTERVAL: Duration = Duration::from_secs(4);
+/// Polling interval while waiting for a requested snapshot.
+const SNAPSHOT_POLL: Duration = Duration::from_millis(20);
+
+/// The versions of the other members, `None` for those that do not respond.
+pub(super) async fn others(member: &RunningMember) -> Vec<Option<Version>> {
+    let versions = versions_of_others(member).await;
+    versions.into_iter().map(|(_, version)| version).collect()
+}
+
+/// Like [`others`], but includes the member IDs. Requests run in parallel, so several unreachable members take no
+/// longer than one.
+async fn versions_of_others(member: &RunningMember) -> Vec<(MemberId, Option<Version>)> {
+    let members = member.reader.members();
+    let others = members.iter().filter(|other| other.id != member.id());
+    let requests = others.map(async |other| {
+        let within = member.config.request_timeout();
+        let versions = join::versions(&member.peers, other.id, &other.peer_urls, within).await;
+        (other.id, versions.and_then(|versions| versions.server()))
+    });
+    join_all(requests).await
+}
+
+/// The target of a downgrade in progress.
+fn downgrade_target(membership: &Membership) -> Option<Version> {
+    membership.downgrade()?.parse().ok()
+}
+
+/// While this member is the leader, keeps the cluster version at the lowest version of all members, or lowers it for a
+/// downgrade.
+pub(super) async fn keep_cluster_version(member: Arc<RunningMember>) {
+    let mut leadership = member.node.leadership();
+    loop {
+        // A new leader checks immediately, so that a new cluster gets its version without delay.
+        let _ = timeout(VERSION_INTERVAL, leadership.changed()).await;
+        if member.is_leader() {
+            update_cluster_version(&member).await;
+        }
+    }
+}
+
+async fn update_cluster_version(member: &RunningMember) {
+    let others = others(member).await;
+    let membership = member.reader.membership();
+    let current = membership.cluster_version();
+    let all = others
+        .iter()
+        .copied()
+        .chain([Some(member.config.server_version)]);
+    let decided = match decide_cluster_version(current, all, downgrade_target(&membership)) {
+        Ok(Some(decided)) => decided,
+        Ok(None) => return,
+        Err(error) => return log_impossible(error, current),
+    };
+    let form = publish::form(Some(decided), &others, true).unwrap_or(Form::V3);
+    let api = match form {
+        Form::V2 => "v2",
+        Form::V3 => "v3",
+    };
+    let to = short(decided);
+    match current.map(short) {
+        Some(from) => tracing::info!(from, to, "updating cluster version using {api} API"),
+        None => {
+            tracing::info!(
+                cluster_version = to,
+                "setting up initial cluster version using {api} API"
+            )
+        }
+    }
+    let id = member.request_ids.next();
+    let entry = cluster_version::entry(form, id, decided);
+    match member.submit(id, entry).await {
+        Ok(_) => tracing::info!(cluster_version = to, "cluster version is updated"),
+        Err(error) => {
+            tracing::warn!(%error, cluster_version = to, "failed to update cluster version")
+        }
+    }
+}
+
+/// Logs why a downgrade does not proceed.
+fn log_impossible(InvalidDowngrade { from, target }: InvalidDowngrade, current: Option<Version>) {
+    if Some(from) == current {
+        tracing::error!(
+            downgrade_target = %target, cluster_version = %from,
+            "Cannot downgrade from cluster-version to downgrade-target"
+        );
+    } else {
+        // An operator has replaced a member too early.
+        let needed = format!("{}.{}", target.major, target.minor + 1);
+        tracing::error!(
+            downgrade_target = %target, minimal_server_version = %from,
+            advice = format!("cancel the downgrade, and enable it again when all members run {needed}"),
+            "Cannot downgrade from minimal-server-version to downgrade-target"
+        );
+    }
+}
+
+/// While this member is the leader, completes a downgrade once all members run the target version. Until then, no other
+/// version can join or become the cluster version.
+pub(super) async fn end_downgrades(member: Arc<RunningMember>) {
+    let Some(interval) = member.config.downgrade_check_time else {
+        return;
+    };
+    loop {
+        sleep(interval).await;
+        let membership = member.reader.membership();
+        if let Some(target) = downgrade_target(&membership).filter(|_| member.is_leader()) {
+            end_downgrade(&member, target).await;
+        }
+    }
+}
+
+async fn end_downgrade(member: &RunningMember, target: Version) {
+    let mut all = versions_of_others(member).await;
+    all.push((member.id(), Some(member.config.server_version)));
+    if downgrade_is_done(target, all.iter().map(|(_, version)| *version)) {
+        tracing::info!(cluster_version = %target, "the cluster has been downgraded");
+        let end = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+        if let Err(error) = member.try_propose_as(Identity::default(), end).await {
+            tracing::warn!(%error, "failed to cancel downgrade");
+        }
+        return;
+    }
+    let mut known = all
+        .iter()
+        .filter_map(|(id, version)| Some((id, version.as_ref()?.to_minor())));
+    if let Some((id, version)) = known.find(|(_, version)| *version != target) {
+        tracing::warn!(
+            remote_member_id = %id, current_server_version = %version, target_version = %target,
+            "remotes server has mismatching etcd version"
+        );
+    }
+}
+
+/// Handles an applied entry that set the cluster version.
+pub(super) fn cluster_version_changed(
+    member: &RunningMember,
+    previous: Option<Version>,
+    current: Version,
+) {
+    let (cluster_id, local_member_id) = (member.ids.cluster_id, member.id());
+    match previous {
+        Some(previous) => {
+            tracing::info!(
+                %cluster_id, %local_member_id, from = short(previous), to = short(current),
+                "updated cluster version"
+            );
+            if current < previous {
+                tracing::info!(
+                    prev_cluster_version = %previous, new_cluster_version = %current,
+                    "Cluster version downgrade detected, forcing snapshot"
+                );
+            }
+        }
+        None => tracing::info!(
+            %cluster_id, %local_member_id, cluster_version = short(current),
+            "set initial cluster version"
+        ),
+    }
+    starting::enabled_capabilities(current);
+    // If the storage version has not been set yet, start it at the previous cluster version, so that a downgrade still
+    // triggers a snapshot.
+    if let Some(previous) = previous {
+        member.data_version.lock().get_or_insert(previous);
+    }
+    member.cluster_version_changed.notify_one();
+}
+
+/// Determines, at startup, which server version can start on this member's data. `own` is this server's version.
+pub fn data_version_at_start(own: Version, membership: &Membership) -> Option<Version> {
+    let current = membership.cluster_version()?;
+    // The member may have stopped between a downgrade of the cluster version and the snapshot after it.
+    let is_uncertain = membership.downgrade().is_some() && current < own.to_minor();
+    Some(if is_uncertain {
+        Version::new(current.major, current.minor + 1, 0)
+    } else {
+        current
+    })
+}
+
+/// Keeps the storage version in sync with the cluster version.
+pub(super) async fn keep_storage_version(member: Arc<RunningMember>) {
+    loop {
+        update_storage_version(&member).await;
+        let changed = member.cluster_version_changed.notified();
+        let _ = timeout(VERSION_INTERVAL, changed).await;
+    }
+}
+
+/// Updates the storage version to match the cluster version. Lowering it requires a snapshot. The database was already
+/// updated when the version change was applied, but older servers also reject a WAL that contains the higher cluster
+/// version.
+async fn update_storage_version(member: &RunningMember) {
+    let (previous, current) = (*member.data_version.lock(), member.reader.cluster_version());
+    let Some(cluster) = current.filter(|_| current != previous) else {
+        return;
+    };
+    let (stored, due) = (
+        reported_storage_version(previous),
+        reported_storage_version(current),
+    );
+    if let (Some(stored), true) = (stored, stored != due) {
+        tracing::info!(
+            cluster_version = %cluster, storage_version = %stored,
+            "cluster version differs from storage version."
+        );
+    }
+    let is_lower = previous.is_some_and(|previous| cluster < previous);
+    if is_lower && !snapshot(member).await {
+        let error = "the snapshot is not on the disk yet";
+        tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
+        return;
+    }
+    *member.data_version.lock() = current;
+    if let (Some(due), true) = (due, stored != due) {
+        tracing::info!(new_storage_version = %due, "updated storage version");
+    }
+    if let (Some(target_version), true) = (member.reader.membership().downgrade(), is_lower) {
+        tracing::info!(
+            target_version, server_version = %member.config.server_version,
+            "The server is ready to downgrade"
+        );
+    }
+}
+
+/// Takes a snapshot of everything applied so far. Returns whether it was persisted before the timeout.
+async fn snapshot(member: &RunningMember) -> bool {
+    let applied = member.node.status().applied;
+    member.node.force_snapshot(applied);
+    let saved = async {
+        while member.node.status().snapshot_index < applied {
+            sleep(SNAPSHOT_POLL).await;
+        }
+    };
+    timeout(member.config.request_timeout(), saved)
+        .await
+        .is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::backend::Batch;
+
+    use super::*;
+
+    #[test]
+    fn a_downgrade_is_prepared_again_after_a_restart() {
+        let v = |text: &str| text.parse::<Version>().unwrap();
+        for (own, cluster, target, expected) in [
+            ("3.6.16", "3.6.0", None, "3.6.0"),
+            ("3.6.16", "3.5.0", None, "3.5.0"),
+            ("3.6.16", "3.6.0", Some("3.5.0"), "3.6.0"),
+            ("3.6.16", "3.5.0", Some("3.5.0"), "3.6.0"),
+            ("3.5.35", "3.5.0", Some("3.5.0"), "3.5.0"),
+        ] {
+            let (mut membership, mut batch) = (Membership::default(), Batch::default());
+            membership.set_cluster_version(v(cluster), &mut batch);
+            membership.set_downgrade(target.map(str::to_owned), &mut batch);
+            let found = data_version_at_start(v(own), &membership);
+            assert_eq!(found, Some(v(expected)), "{own} in {cluster}, {target:?}");
+        }
+        assert_eq!(
+            data_version_at_start(v("3.6.16"), &Membership::default()),
+            None
+        );
+    }
+}
