@@ -170,6 +170,12 @@ const NEVER: &[(&str, &str)] = &[
     // Objects go through our connector, and are signed with ring.
     ("node-backup", "node-member reqwest aws-lc-rs openssl"),
     ("node-checks", "tokio transport-core"),
+    // The tools reach a member only through its API or its files.
+    ("node-tools", "node-member node-grpc"),
+    ("node-etcdutl", "node-doctor node-undelete"),
+    ("node-doctor", "node-backup node-undelete"),
+    ("node-undelete", "node-backup node-checks"),
+    ("node-cli", "node-backup node-checks"),
     ("kvstore-pb", "kvstore-bolt transport-core"),
     ("kvstore-bolt", "prost transport-core"),
     ("kvstore", "raft hyper tonic axum transport-http raft-node"),

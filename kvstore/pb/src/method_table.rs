@@ -9,7 +9,7 @@
 /// `Reserve`. Next comes `impl` if the request type implements `Method`, and finally the request and response types.
 ///
 /// The row's second line tells the server how to serve the method. The braces hold the RPC type and the handler (see
-/// `grpc/methods.rs` in `node-api`), and the brackets hold the method's paths under `/v3/` in the JSON gateway.
+/// `methods.rs` in `node-grpc`), and the brackets hold the method's paths under `/v3/` in the JSON gateway.
 ///
 /// The most frequently used methods come first.
 #[doc(hidden)]

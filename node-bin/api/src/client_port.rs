@@ -36,7 +36,16 @@ use h2::{
 use http::{Request, Response, Version, header::CONTENT_TYPE};
 use kvstore::pb::method_table::Traffic;
 use node_config::Config;
+use node_grpc::{
+    caller::ClientInfo,
+    error::ServerError,
+    intake::Received,
+    methods::GrpcRequest,
+    response::{self, ResponseBody},
+    services::Services,
+};
 use node_host::listen::{ListeningSocket, PeerListener};
+use node_http::gateway;
 use node_member::{
     backend::ServerBackend,
     in_flight::{Account, InFlight},
@@ -57,17 +66,6 @@ use self::{
     slot::{ConnectionSlot, EVICTED, EarlyEnd, NO_REQUEST},
     socket::StallGuard,
     windows::Windows,
-};
-use crate::{
-    grpc::{
-        caller::ClientInfo,
-        error::ServerError,
-        intake::Received,
-        methods::GrpcRequest,
-        response::{self, ResponseBody},
-        services::Services,
-    },
-    http::gateway,
 };
 
 pub use self::security::Security;

@@ -8,9 +8,17 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{Router, extract::Request, middleware::map_request};
 use futures_util::{FutureExt, future::BoxFuture};
+use node_grpc::{
+    caller::{Caller, ClientInfo},
+    services::Services,
+};
 use node_host::{
     listen::{ClientListener, PeerListener},
     open_files::ConnectionShares,
+};
+use node_http::{
+    endpoints::{Access, Endpoints, GatedMember},
+    gateway,
 };
 use node_member::{
     backend::SecureClient,
@@ -30,18 +38,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::{ConnectionLimit, HandshakeFailures, net::Accepted, tls::Tls};
 
-use crate::{
-    client_port::{self, Endpoint, Security, ServerOptions},
-    grpc::{
-        caller::{Caller, ClientInfo},
-        services::Services,
-    },
-    http::{
-        access::Access,
-        endpoints::{Endpoints, GatedMember},
-        gateway,
-    },
-};
+use crate::client_port::{self, Endpoint, Security, ServerOptions};
 
 pub use crate::compat::serve_router;
 

@@ -2,47 +2,13 @@
 
 use std::io;
 
-use bytes::Bytes;
-use node_schema::Message;
+pub use node_http::fuzzing::{documents, from_json, to_json};
 use tokio::io::AsyncRead;
 
-use crate::{
-    client_port::opening,
-    http::gateway::{documents::Documents, from_json, to_json},
-};
+use crate::client_port::opening;
 
 /// Applies the `:authority` rewriting to a client's bytes, returning what `h2` would read.
 pub async fn with_valid_authorities(client: impl AsyncRead + Unpin) -> io::Result<impl AsyncRead> {
     let (_, opened) = opening::open(client).await?;
     Ok(opened.with_valid_authorities())
-}
-
-/// Splits a streaming request body into documents. Also returns whether the entire body was valid.
-pub fn documents<'a>(
-    pieces: impl Iterator<Item = &'a [u8]>,
-    bytes_max: usize,
-) -> (Vec<Bytes>, bool) {
-    let (mut documents, mut found) = (Documents::new(bytes_max), Vec::new());
-    for piece in pieces {
-        documents.push(piece);
-        while let Some(next) = documents.next().transpose() {
-            let Ok(document) = next else {
-                return (found, false);
-            };
-            found.push(document);
-        }
-    }
-    (found, documents.finish().is_ok())
-}
-
-/// Converts a message from JSON to protobuf.
-pub fn from_json(message: &'static Message, json: &[u8]) -> Option<Bytes> {
-    from_json::read(message, json).ok()
-}
-
-/// Converts a message from protobuf to JSON.
-pub fn to_json(message: &Message, bytes: &[u8]) -> Option<Vec<u8>> {
-    let mut json = Vec::new();
-    to_json::write(message, bytes, &mut json).ok()?;
-    Some(json)
 }

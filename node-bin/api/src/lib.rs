@@ -10,10 +10,20 @@
 pub mod client_port;
 pub mod client_urls;
 mod compat;
-pub mod grpc;
 pub mod healing_probes;
-pub mod http;
 #[doc(hidden)]
 pub mod internal;
-mod load;
 pub mod local_client;
+
+/// The gRPC API of the client port.
+pub mod grpc {
+    pub use node_grpc::{
+        auth, call, caller, check, cluster, error, frames, health, kv, lease, long_work,
+        maintenance, methods, metrics, record, request, response, services, stream, watch,
+    };
+}
+
+/// HTTP endpoints for clients and probes.
+pub mod http {
+    pub use node_http::{endpoints, gateway};
+}

@@ -23,13 +23,7 @@ use kvstore::pb::etcdserverpb::{
     TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
 };
-use node_member::{offload, server::RunningMember};
-use prost::Message;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
-
-use crate::grpc::{
+use node_grpc::{
     call::Reply,
     caller::Caller,
     error::ServerError,
@@ -37,6 +31,11 @@ use crate::grpc::{
     services::Services,
     stream::Next,
 };
+use node_member::{offload, server::RunningMember};
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Maximum number of unread responses per stream. When it is reached, the member waits for the reader.
 const UNREAD_MAX: usize = 16;

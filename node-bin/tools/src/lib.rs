@@ -4,125 +4,34 @@
 //! The program acts as `etcdctl` or `etcdutl` when it is invoked under that name, or with that name as its first
 //! argument.
 //!
-//! Options and output match upstream `etcdutl`, `etcdctl` and `etcd`, so existing scripts keep working. File operations
-//! are implemented in [`kvstore::offline`].
+//! Options and output match upstream `etcdutl`, `etcdctl` and `etcd`, so existing scripts keep working. This crate only
+//! selects the tool. The commands are implemented in `node-etcdctl`, `node-etcdutl` and `node-doctor`.
 //!
 //! Invariant: no tool modifies the files of a running member.
 
 #![forbid(unsafe_code)]
 
-mod backup;
-mod cleanup;
-mod client;
-mod columns;
-mod defragment;
-mod doctor;
-mod du;
-mod etcdctl;
-mod etcdutl;
-mod message;
-mod migrate;
-mod names;
-mod output;
-mod password;
-mod progress;
-mod quotes;
 mod reference;
-mod repair;
-mod restore;
-mod save;
-mod snapshot_file;
-mod tunnel;
-mod unused;
-mod warn;
-mod words;
-mod wrap;
+#[cfg(test)]
+mod tests;
 
 use std::{
-    env,
+    error::Error,
     ffi::{OsStr, OsString},
-    io,
-    path::{Path, PathBuf},
+    path::Path,
     process::ExitCode,
 };
 
-use clap::{
-    Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand,
-    builder::{BoolishValueParser, Resettable},
-};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use futures_util::future::select_all;
-use kvstore::offline::OfflineError;
-use node_config::{LogConfig, LogFormat};
+use node_cli::{keep_log, lenient, start_log, unused, words, wrap};
+use node_config::LogConfig;
+use node_doctor::Doctor;
+use node_etcdctl::{Defragment, Save};
 use node_telemetry::log;
-use tokio::{
-    runtime::Runtime,
-    signal::unix::{SignalKind, signal},
-};
 
-use self::{
-    client::ClientError, defragment::Defragment, doctor::Doctor, migrate::MigrateError,
-    restore::RestoreError, save::Save,
-};
-pub use self::{restore::restore_for_server, wrap::fit_terminal};
-
-/// Why a tool failed.
-#[derive(Debug, thiserror::Error)]
-enum ToolError {
-    /// A database file is invalid or in use.
-    #[error(transparent)]
-    File(#[from] OfflineError),
-    /// Like `File`, with advice on what to do instead.
-    #[error("{0}")]
-    UnsuitableFile(String),
-    /// A data directory cannot be restored.
-    #[error(transparent)]
-    Restore(#[from] RestoreError),
-    /// A data directory cannot be migrated.
-    #[error(transparent)]
-    Migrate(#[from] MigrateError),
-    /// A data directory cannot be repaired.
-    #[error(transparent)]
-    Repair(#[from] repair::RepairError),
-    /// A backup cannot be read.
-    #[error(transparent)]
-    Backup(#[from] node_backup::BackupError),
-    /// An export must select exactly one state.
-    #[error("specify exactly one of --before INDEX, --revision REVISION, --at TIME or --end")]
-    NoState,
-    /// This many histories in a backup had errors. The errors have already been printed.
-    #[error("{0} of the backup histories failed")]
-    Histories(usize),
-    /// No history of a backup can be exported.
-    #[error(
-        "the backup has no base snapshot, so nothing can be restored; check the member's log for the cause"
-    )]
-    NoBase,
-    /// Standard output is closed or full.
-    #[error("cannot write the output: {0}")]
-    Print(io::Error),
-    /// A request to a member failed.
-    #[error(transparent)]
-    Client(#[from] ClientError),
-    /// `doctor` could not produce a diagnosis.
-    #[error("{0}")]
-    Doctor(String),
-    /// A proxy cannot start.
-    #[error("{0}")]
-    Proxy(String),
-    /// Some members could not be defragmented; their errors are printed.
-    #[error("{0} of the members could not be defragmented")]
-    Members(usize),
-    /// The async runtime or logging could not be initialized.
-    #[error("cannot start: {0}")]
-    Start(String),
-}
-
-impl From<node_client::Error> for ToolError {
-    fn from(error: node_client::Error) -> ToolError {
-        ClientError::from(error).into()
-    }
-}
+#[doc(hidden)]
+pub use {node_cli::wrap::fit_terminal, node_etcdutl::restore_for_server};
 
 /// Proxies, and tools for snapshot files and the data directories of stopped members
 #[derive(Parser)]
@@ -139,10 +48,10 @@ enum Tool<P: Subcommand> {
     Snapshot(Snapshot),
     /// Inspects, exports, verifies and prunes a continuous backup
     #[command(subcommand, arg_required_else_help = false)]
-    Backup(backup::Backup),
+    Backup(node_etcdutl::Backup),
     Doctor(Doctor),
     Defrag(Defragment),
-    Hashkv(etcdutl::Hash),
+    Hashkv(node_etcdutl::Hash),
     #[command(flatten)]
     Proxy(P),
     /// Prints a shell completion script
@@ -158,7 +67,7 @@ enum Tool<P: Subcommand> {
 enum Snapshot {
     Save(Save),
     #[command(flatten)]
-    File(etcdutl::Snapshot),
+    File(node_etcdutl::Snapshot),
 }
 
 /// Whether an argument is the name or path of this program. A flag such as `--data-dir=/var/lib/etcd` never is.
@@ -190,8 +99,8 @@ pub fn run<P: Subcommand, E: ToString>(
     serve: fn(P) -> Result<(), E>,
 ) -> Option<ExitCode> {
     match tool(args) {
-        Some(("etcdctl", args)) => return Some(etcdctl::run(args)),
-        Some(("etcdutl", args)) => return Some(etcdutl::run(args)),
+        Some(("etcdctl", args)) => return Some(node_etcdctl::run(args)),
+        Some(("etcdutl", args)) => return Some(node_etcdutl::run(args)),
         _ => {}
     }
     let command = lenient(Tools::<P>::command());
@@ -214,48 +123,13 @@ pub fn run<P: Subcommand, E: ToString>(
     })
 }
 
-/// Relaxes the parser to accept what scripts pass to etcd's tools: a value after a boolean flag (`--cluster=true`),
-/// repeated options, and connection options on commands that do not need them. An empty environment variable is treated
-/// as unset.
-fn lenient(command: Command) -> Command {
-    relaxed(command, &unused::OPTIONS)
-}
-
-fn relaxed(command: Command, options: &[Arg]) -> Command {
-    if command.has_subcommands() {
-        return command.mut_subcommands(|inner| relaxed(inner, options));
-    }
-    let own: Vec<_> = command.get_arguments().map(Arg::get_long).collect();
-    let more = options.iter().filter(|arg| !own.contains(&arg.get_long()));
-    let more: Vec<Arg> = more.cloned().collect();
-    let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
-    let without_empty = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
-        true => arg.env(Resettable::Reset),
-        false => arg,
-    };
-    let command = command.args_override_self(true);
-    let command = command.args(more).mut_args(without_empty);
-    command.mut_args(|arg| match arg.get_action() {
-        ArgAction::SetTrue => {
-            let is_on = !arg.get_default_values().is_empty();
-            arg.action(ArgAction::Set)
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_value(if is_on { "true" } else { "false" })
-                .default_missing_value("true")
-                .value_parser(BoolishValueParser::new())
-        }
-        _ => arg,
-    })
-}
-
 impl<P: Subcommand> Tools<P> {
     /// Runs the tool and returns its exit status.
     fn run<E: ToString>(
         self,
         matches: &ArgMatches,
         serve: fn(P) -> Result<(), E>,
-    ) -> Result<u8, ToolError> {
+    ) -> Result<u8, Box<dyn Error>> {
         match self.tool {
             Tool::Proxy(_) => keep_log(log::start_queued(&LogConfig::default()))?,
             // `doctor` needs no log, because its findings already cover anything that would be logged.
@@ -271,14 +145,14 @@ impl<P: Subcommand> Tools<P> {
             Tool::Snapshot(Snapshot::Save(save)) => save.run()?,
             Tool::Snapshot(Snapshot::File(command)) => command.run()?,
             Tool::Backup(backup) => backup.run()?,
-            Tool::Doctor(doctor) => return doctor.run(),
+            Tool::Doctor(doctor) => return Ok(doctor.run()?),
             Tool::Defrag(defragment) => defragment.run()?,
             Tool::Hashkv(hash) => hash.run()?,
             Tool::Proxy(proxy) => {
                 let served = unused::check_proxy(matches)
                     .and_then(|()| serve(proxy).map_err(|error| error.to_string()));
                 log::flush();
-                served.map_err(ToolError::Proxy)?
+                served?
             }
             Tool::Completion { shell } => {
                 print!("{}", reference::completions(shell, Self::command()))
@@ -287,50 +161,4 @@ impl<P: Subcommand> Tools<P> {
         }
         Ok(0)
     }
-}
-
-/// Initializes logging to standard error.
-fn start_log() -> Result<(), ToolError> {
-    let log = LogConfig {
-        format: LogFormat::Console,
-        ..LogConfig::default()
-    };
-    keep_log(log::init(&log).map_err(Into::into))
-}
-
-/// Checks the result of initializing logging. If this tool initialized it, also sends panics to the log.
-fn keep_log(started: Result<(), log::QueuedError>) -> Result<(), ToolError> {
-    match started {
-        Ok(()) => log::log_panics(),
-        // The program that embeds this tool has already initialized logging.
-        Err(log::QueuedError::Init(log::InitError::Twice)) => {}
-        Err(error) => return Err(ToolError::Start(error.to_string())),
-    }
-    Ok(())
-}
-
-/// A runtime for the tools that talk to members.
-fn runtime() -> Result<Runtime, ToolError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    runtime.map_err(|error| ToolError::Start(error.to_string()))
-}
-
-/// Returns a future that resolves on a termination signal or on any of `others`.
-fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + use<>, ToolError> {
-    let usual = [SignalKind::interrupt(), SignalKind::terminate()];
-    let kinds = usual.iter().chain(others).copied();
-    let signals: io::Result<Vec<_>> = kinds.map(signal).collect();
-    let mut signals = signals.map_err(|error| ToolError::Start(error.to_string()))?;
-    Ok(async move {
-        let received = signals.iter_mut().map(|signal| Box::pin(signal.recv()));
-        select_all(received).await;
-    })
-}
-
-/// Converts an option to a path. Returns `None` if it is empty, as happens when a script uses an unset variable.
-fn path(given: &Option<String>) -> Option<PathBuf> {
-    let given = given.as_ref().filter(|path| !path.is_empty());
-    given.map(PathBuf::from)
 }

@@ -14,15 +14,15 @@ use h2::{Reason, SendStream, server::SendResponse};
 use http::{Request, Response, header::CONTENT_LENGTH};
 use http_body::Body;
 use kvstore::pb::method_table::Traffic;
+use node_grpc::{
+    intake::{Intake, Received},
+    response::{ResponseBody, success},
+};
 use node_member::in_flight::{Account, Kind, Share};
 use tokio_util::task::TaskTracker;
 use transport_http::OpenRequest;
 
 use super::outgoing::{Outgoing, Piece};
-use crate::grpc::{
-    intake::{Intake, Received},
-    response::{ResponseBody, success},
-};
 
 /// Fixed memory overhead per request, in addition to its headers and body: its future and its h2 stream.
 const CALL_BYTES: usize = 4 << 10;

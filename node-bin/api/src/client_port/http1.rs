@@ -9,6 +9,8 @@ use axum::body::Body;
 use http::{Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use node_grpc::caller::ClientInfo;
+use node_http::gateway;
 use node_member::{backend::ServerBackend, in_flight::Account};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,7 +22,6 @@ use super::{
     socket::StallGuard,
     websocket,
 };
-use crate::{grpc::caller::ClientInfo, http::gateway};
 
 /// Timeout for reading a request's headers, which is also the idle timeout.
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);

@@ -247,10 +247,8 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        client_port::answer::{Arrival, Respond, answer},
-        grpc::{intake::Received, response::ResponseBody},
-    };
+    use crate::client_port::answer::{Arrival, Respond, answer};
+    use node_grpc::{intake::Received, response::ResponseBody};
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -21,10 +21,9 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};
+use node_grpc::response::ResponseBody;
 use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
 use transport_http::OpenRequest;
-
-use crate::grpc::response::ResponseBody;
 
 /// Memory that h2 needs to queue a frame.
 const FRAME_BYTES: usize = 256;

@@ -5,11 +5,11 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use node_grpc::caller::ClientInfo;
 use tokio::time::timeout;
 use transport_http::{HandshakeCause, HandshakeError, net::BoxIo, tls::Tls};
 
 use super::opening::{Opened, Protocol, open};
-use crate::grpc::caller::ClientInfo;
 
 /// Timeout for the TLS handshake (etcd: client/pkg/transport/listener_tls.go, `handshakeTimeout`).
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);

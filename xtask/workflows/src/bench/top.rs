@@ -18,7 +18,8 @@ const VALUE_BYTES: usize = 256;
 const RANGES: u32 = 4000;
 /// The functions whose instructions are counted, including their callees. The overhead is measured in the dispatch, which
 /// does all the counting, because the cost of the whole connection varies by more than the limit from run to run.
-const DISPATCH: &str = "node_api::grpc::methods::*::serve::{{closure}}";
+/// The first wildcard also matches older builds, where the module is `node_api::grpc`.
+const DISPATCH: &str = "node_*grpc::methods::*::serve::{{closure}}";
 const CONNECTION: &str = "<node_api::client_port::http2::Http2<*Future>::poll";
 const OVERHEAD_MAX: f64 = 0.01;
 

@@ -1,5 +1,0 @@
-//! HTTP endpoints for clients and probes.
-
-pub(crate) mod access;
-pub mod endpoints;
-pub mod gateway;

@@ -1,0 +1,134 @@
+//! Lays out the tables of `du` and `top`.
+//!
+//! Invariant: no line is wider than the terminal. Nothing is shortened if the output is not a terminal.
+
+use console::Term;
+
+const GAP: usize = 2;
+/// Indentation of the continuation lines of a row.
+const INDENT: usize = 8;
+/// Narrower terminals are treated as having this width.
+const WIDTH_MIN: usize = 20;
+
+/// Returns the terminal's width, or `usize::MAX` if standard output is not a terminal.
+pub fn output_width() -> usize {
+    let size = Term::stdout().size_checked();
+    size.map_or(usize::MAX, |(_, columns)| {
+        usize::from(columns).max(WIDTH_MIN)
+    })
+}
+
+/// Formats rows whose first `numeric` columns are right-aligned. A cell that does not fit moves to a continuation line,
+/// and is shortened only if it does not fit there either.
+pub fn table(rows: &[Vec<String>], numeric: usize, width: usize) -> String {
+    let column_width = |at: usize| rows.iter().map(|row| width_of(&row[at])).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len))
+        .map(column_width)
+        .collect();
+    let mut text = String::new();
+    for row in rows {
+        // The end of the text on this line, and the start of the next column.
+        let (mut end, mut start) = (0, 0);
+        for (at, cell) in row.iter().enumerate() {
+            let cell = shortened(cell, width - INDENT);
+            let own = width_of(&cell);
+            let column = if at + 1 == row.len() {
+                own
+            } else {
+                widths[at].min(width - INDENT)
+            };
+            if start + column > width && own > 0 {
+                // A placeholder is not worth a line of its own.
+                if row[at..] == ["-"] {
+                    break;
+                }
+                text.push('\n');
+                (end, start) = (0, INDENT);
+            }
+            if own > 0 {
+                let position = start + if at < numeric { column - own } else { 0 };
+                text += &" ".repeat(position - end);
+                text += &cell;
+                end = position + own;
+            }
+            start += column + GAP;
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Wraps a paragraph between words.
+pub fn paragraph(text: &str, width: usize) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if width_of(line) + width_of(word) < width => *line += &format!(" {word}"),
+            _ => lines.push(shortened(word, width)),
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+/// Omits the middle of a text that is too wide, because keys differ at both ends.
+pub fn shortened(text: &str, width: usize) -> String {
+    if width_of(text) <= width {
+        return text.into();
+    }
+    let fitting_bytes = |chars: &mut dyn Iterator<Item = char>, room: usize| -> usize {
+        let lengths = chars.scan(room, |room, char| {
+            *room = room.checked_sub(char_width(char))?;
+            Some(char.len_utf8())
+        });
+        lengths.sum()
+    };
+    let head = fitting_bytes(&mut text.chars(), width / 2);
+    let tail = fitting_bytes(&mut text.chars().rev(), (width - 1) / 2);
+    format!("{}…{}", &text[..head], &text[text.len() - tail..])
+}
+
+pub(crate) fn width_of(text: &str) -> usize {
+    text.chars().map(char_width).sum()
+}
+
+/// An upper bound. All double-width characters are at U+1100 or above.
+fn char_width(char: char) -> usize {
+    1 + usize::from(char >= '\u{1100}' && !matches!(char, '…' | '█'))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+    use crate::names::escaped;
+
+    #[test]
+    fn a_long_name_moves_to_its_own_line_before_it_is_shortened() {
+        let rows = [
+            ["1", "/a/"],
+            ["1234567890", "/bbbbbbbb/"],
+            ["22", "/cccccc/ddddd/eeeeee/"],
+        ];
+        let rows = rows.map(|row| row.map(String::from).to_vec());
+        let expected =
+            "         1  /a/\n1234567890\n        /bbbbbbbb/\n        22\n        /ccccc…eeee/\n";
+        assert_eq!(table(&rows, 1, 20), expected);
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_names_fit_the_terminal_and_cannot_control_it(
+            rows in vec(vec(vec(any::<u8>(), 0..40), 4), 1..4),
+            width in WIDTH_MIN..150,
+        ) {
+            let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(escaped).collect()).collect();
+            for line in (table(&rows, 2, width) + &paragraph(&rows[0].join(" "), width)).lines() {
+                prop_assert!(width_of(line) <= width && !line.contains(char::is_control), "{}", line);
+            }
+            let piped = table(&rows, 2, usize::MAX);
+            prop_assert_eq!(piped.lines().count(), rows.len());
+            prop_assert!(rows.iter().flatten().all(|cell| piped.contains(cell)));
+        }
+    }
+}

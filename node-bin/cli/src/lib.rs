@@ -1,0 +1,150 @@
+//! The conventions that all command-line tools of `node-bin` follow: argument parsing, connection options, terminal
+//! output and signal handling.
+//!
+//! This crate is internal to `node-bin`. Its API may change in any version.
+
+#![forbid(unsafe_code)]
+
+pub mod cleanup;
+pub mod client;
+pub mod columns;
+pub mod failure;
+pub mod names;
+pub mod output;
+pub mod password;
+pub mod progress;
+pub mod quotes;
+pub mod reference;
+pub mod snapshot_file;
+mod tunnel;
+pub mod unused;
+pub mod warn;
+pub mod words;
+pub mod wrap;
+
+use std::{env, ffi::OsStr, io, path::PathBuf};
+
+use clap::{
+    Arg, ArgAction, Command,
+    builder::{BoolishValueParser, Resettable},
+};
+use futures_util::future::select_all;
+use kvstore::offline::OfflineError;
+use node_config::{LogConfig, LogFormat};
+use node_telemetry::log;
+use tokio::{
+    runtime::Runtime,
+    signal::unix::{SignalKind, signal},
+};
+
+use self::client::ClientError;
+
+/// Why a tool failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ToolError {
+    /// A database file is invalid or in use.
+    #[error(transparent)]
+    File(#[from] OfflineError),
+    /// Standard output is closed or full.
+    #[error("cannot write the output: {0}")]
+    Print(io::Error),
+    /// A request to a member failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The async runtime or logging could not be initialized.
+    #[error("cannot start: {0}")]
+    Start(String),
+    /// The arguments were parsed, but the command rejects their values.
+    #[error("{0}")]
+    Arguments(String),
+    /// A failure that is specific to one command.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<node_client::Error> for ToolError {
+    fn from(error: node_client::Error) -> ToolError {
+        ClientError::from(error).into()
+    }
+}
+
+/// Relaxes the parser to accept what scripts pass to etcd's tools: a value after a boolean flag (`--cluster=true`),
+/// repeated options, and connection options on commands that do not need them. An empty environment variable is treated
+/// as unset.
+pub fn lenient(command: Command) -> Command {
+    relaxed(command, &unused::OPTIONS)
+}
+
+fn relaxed(command: Command, options: &[Arg]) -> Command {
+    if command.has_subcommands() {
+        return command.mut_subcommands(|inner| relaxed(inner, options));
+    }
+    let own: Vec<_> = command.get_arguments().map(Arg::get_long).collect();
+    let more = options.iter().filter(|arg| !own.contains(&arg.get_long()));
+    let more: Vec<Arg> = more.cloned().collect();
+    let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
+    let without_empty = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
+        true => arg.env(Resettable::Reset),
+        false => arg,
+    };
+    let command = command.args_override_self(true);
+    let command = command.args(more).mut_args(without_empty);
+    command.mut_args(|arg| match arg.get_action() {
+        ArgAction::SetTrue => {
+            let is_on = !arg.get_default_values().is_empty();
+            arg.action(ArgAction::Set)
+                .num_args(0..=1)
+                .require_equals(true)
+                .default_value(if is_on { "true" } else { "false" })
+                .default_missing_value("true")
+                .value_parser(BoolishValueParser::new())
+        }
+        _ => arg,
+    })
+}
+
+/// Initializes logging to standard error.
+pub fn start_log() -> Result<(), ToolError> {
+    let log = LogConfig {
+        format: LogFormat::Console,
+        ..LogConfig::default()
+    };
+    keep_log(log::init(&log).map_err(Into::into))
+}
+
+/// Checks the result of initializing logging. If this tool initialized it, also sends panics to the log.
+pub fn keep_log(started: Result<(), log::QueuedError>) -> Result<(), ToolError> {
+    match started {
+        Ok(()) => log::log_panics(),
+        // The program that embeds this tool has already initialized logging.
+        Err(log::QueuedError::Init(log::InitError::Twice)) => {}
+        Err(error) => return Err(ToolError::Start(error.to_string())),
+    }
+    Ok(())
+}
+
+/// A runtime for the tools that talk to members.
+pub fn runtime() -> Result<Runtime, ToolError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.map_err(|error| ToolError::Start(error.to_string()))
+}
+
+/// Returns a future that resolves on a termination signal or on any of `others`.
+pub fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + use<>, ToolError> {
+    let usual = [SignalKind::interrupt(), SignalKind::terminate()];
+    let kinds = usual.iter().chain(others).copied();
+    let signals: io::Result<Vec<_>> = kinds.map(signal).collect();
+    let mut signals = signals.map_err(|error| ToolError::Start(error.to_string()))?;
+    Ok(async move {
+        let received = signals.iter_mut().map(|signal| Box::pin(signal.recv()));
+        select_all(received).await;
+    })
+}
+
+/// Converts an option to a path. Returns `None` if it is empty, as happens when a script uses an unset variable.
+pub fn path(given: &Option<String>) -> Option<PathBuf> {
+    let given = given.as_ref().filter(|path| !path.is_empty());
+    given.map(PathBuf::from)
+}

@@ -1,0 +1,182 @@
+//! Quotes and unquotes strings using Go's escape sequences.
+
+use std::{fmt::Write, iter};
+
+/// Quotes bytes like Go's `%q`.
+pub fn quoted(mut bytes: &[u8]) -> String {
+    let mut text = String::from("\"");
+    while !bytes.is_empty() {
+        let chunk = bytes.utf8_chunks().next();
+        let (valid, invalid) = chunk.map_or(("", bytes), |chunk| (chunk.valid(), chunk.invalid()));
+        for letter in valid.chars() {
+            match letter {
+                '"' | '\\' => text.extend(['\\', letter]),
+                '\x07' => text += "\\a",
+                '\x08' => text += "\\b",
+                '\x0b' => text += "\\v",
+                '\x0c' => text += "\\f",
+                '\n' => text += "\\n",
+                '\r' => text += "\\r",
+                '\t' => text += "\\t",
+                _ if is_printable(letter) => text.push(letter),
+                _ => {
+                    let code = u32::from(letter);
+                    // Writing to a string cannot fail.
+                    let _ = match code {
+                        0..0x80 => write!(text, "\\x{code:02x}"),
+                        0x80..0x1_0000 => write!(text, "\\u{code:04x}"),
+                        _ => write!(text, "\\U{code:08x}"),
+                    };
+                }
+            }
+        }
+        text.extend(invalid.iter().map(|byte| format!("\\x{byte:02x}")));
+        bytes = &bytes[valid.len() + invalid.len()..];
+    }
+    text.push('"');
+    text
+}
+
+/// Quotes a text as one shell word, replacing control characters with `?`.
+pub fn for_shell(word: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=,@".contains(letter);
+    match word.chars().all(is_plain) {
+        true => word.into(),
+        false => format!(
+            "'{}'",
+            word.replace(char::is_control, "?").replace('\'', r"'\''")
+        ),
+    }
+}
+
+/// Quotes arbitrary bytes as one shell word. Anything but printable ASCII needs the `$'…'` syntax of bash and zsh.
+pub fn bytes_for_shell(bytes: &[u8]) -> String {
+    let is_printable = |byte: &u8| (b' '..=b'~').contains(byte);
+    match bytes {
+        [] => "''".into(),
+        _ if bytes.iter().all(is_printable) => for_shell(&String::from_utf8_lossy(bytes)),
+        _ => format!("$'{}'", bytes.escape_ascii()),
+    }
+}
+
+/// Whether Go prints a character unescaped. Combining accents are not escaped.
+fn is_printable(letter: char) -> bool {
+    letter == '\''
+        || ['a', letter]
+            .iter()
+            .collect::<String>()
+            .escape_debug()
+            .count()
+            == 2
+}
+
+/// Parses a quoted string with Go escapes at the start of `text`. Returns its value and the remaining input.
+pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
+    let mut rest = text.strip_prefix('"')?;
+    let mut bytes = Vec::new();
+    loop {
+        let letter = rest.chars().next()?;
+        rest = &rest[letter.len_utf8()..];
+        if letter == '"' {
+            return Some((bytes, rest));
+        }
+        if letter != '\\' {
+            bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes());
+            continue;
+        }
+        let escape = rest.chars().next()?;
+        rest = &rest[escape.len_utf8()..];
+        let (digits, radix) = match escape {
+            'x' => (2, 16),
+            'u' => (4, 16),
+            'U' => (8, 16),
+            '0'..='7' => {
+                rest = &text[text.len() - rest.len() - 1..];
+                (3, 8)
+            }
+            _ => {
+                let known = "abfnrtv\\\"".find(escape)?;
+                bytes.push(b"\x07\x08\x0c\n\r\t\x0b\\\""[known]);
+                continue;
+            }
+        };
+        let code = u32::from_str_radix(rest.get(..digits)?, radix).ok()?;
+        rest = &rest[digits..];
+        match escape {
+            'u' | 'U' => bytes.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes()),
+            _ => bytes.push(u8::try_from(code).ok()?),
+        }
+    }
+}
+
+/// Splits a line into words. Single-quoted words are literal, and double-quoted words may contain escapes.
+pub fn words(line: &str) -> Option<Vec<Vec<u8>>> {
+    let mut rest = line.trim_start();
+    let words = iter::from_fn(|| {
+        if rest.is_empty() {
+            return None;
+        }
+        let (word, after) = match rest
+            .strip_prefix('\'')
+            .and_then(|text| text.split_once('\''))
+        {
+            Some((word, after)) => (Some(word.into()), after),
+            None if rest.starts_with('"') => match unquoted(rest) {
+                Some((word, after)) => (Some(word), after),
+                None => (None, ""),
+            },
+            None => {
+                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+                (Some(rest[..end].into()), &rest[end..])
+            }
+        };
+        rest = after.trim_start();
+        Some(word)
+    });
+    words.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_are_quoted_as_go_does() {
+        for (bytes, text) in [
+            (&b"a\tb\xff"[..], r#""a\tb\xff""#),
+            (b"k\"q'\\", r#""k\"q'\\""#),
+            (
+                "\u{1}\u{7f}\u{a0}\u{e9}e\u{301}\u{1f34e}".as_bytes(),
+                "\"\\x01\\x7f\\u00a0\u{e9}e\u{301}\u{1f34e}\"",
+            ),
+        ] {
+            assert_eq!(quoted(bytes), text);
+            assert_eq!(unquoted(text), Some((bytes.to_vec(), "")));
+        }
+        assert_eq!(unquoted(r#""\101\u0042" c"#), Some((b"AB".to_vec(), " c")));
+        assert_eq!(unquoted(r#""open"#), None);
+    }
+
+    #[test]
+    fn a_line_is_split_at_spaces_outside_of_quotes() {
+        let split = words(r#"put  k "a \"b\" c" 'd "e' --lease=1f"#).unwrap();
+        let split: Vec<_> = split
+            .iter()
+            .map(|word| str::from_utf8(word).unwrap())
+            .collect();
+        assert_eq!(split, ["put", "k", "a \"b\" c", "d \"e", "--lease=1f"]);
+        assert_eq!(words("put \"open"), None);
+    }
+
+    #[test]
+    fn a_word_keeps_its_bytes_and_has_no_control_character() {
+        for (bytes, expected) in [
+            (&b"/config/"[..], "/config/"),
+            (b"", "''"),
+            (b"a b$'", r"'a b$'\'''"),
+            (b"\x1b[2J\xff'\n", r"$'\x1b[2J\xff\'\n'"),
+        ] {
+            assert_eq!(bytes_for_shell(bytes), expected);
+        }
+    }
+}

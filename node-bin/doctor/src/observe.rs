@@ -1,0 +1,349 @@
+//! Samples the status and metrics of each cluster member twice, a few seconds apart.
+//!
+//! Invariant: members are queried concurrently and every request has a deadline, so an unresponsive member does not
+//! affect the results for the others.
+
+mod find;
+mod metrics;
+mod roster;
+mod security;
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::{StreamExt, future::join_all, stream::FuturesOrdered};
+use kvstore::pb::etcdserverpb::{
+    self as pb, HashKvRequest, MemberListRequest, StatusRequest, StatusResponse,
+};
+use node_checks::{
+    Alarm, Cluster, Context, Details, Hash, Member, Reading,
+    text::{NAME_CHARS_MAX, list, printable},
+};
+use node_cli::client::Connection;
+use node_client::Error;
+use tokio::time::sleep;
+use transport_http::{net::PeerUrl, tls::TlsConnector};
+
+pub use self::roster::{Roster, RosterMember};
+use self::{
+    find::{Route, Target},
+    metrics::Scrape,
+};
+
+/// How long a member takes to report corruption after detecting it.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Timeout for a member's response, unless `--command-timeout` is set. It equals etcdctl's dial timeout.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum length of an error message from a member, in characters. Longer messages are truncated.
+const REASON_CHARS_MAX: usize = 300;
+const LIST: MemberListRequest = MemberListRequest {
+    linearizable: false,
+};
+
+/// The members of a cluster, and the URLs and clients through which `doctor` reaches them.
+pub(super) struct Observer<'a> {
+    connection: &'a Connection,
+    connector: TlsConnector,
+    targets: Vec<Target>,
+    strangers: Vec<String>,
+    /// If set, explains why only the specified endpoints are examined, rather than all members.
+    pub unlisted: Option<String>,
+    /// Explains why some of the specified URLs did not reach a member.
+    pub unused: Vec<String>,
+}
+
+/// One sample of a member's status and metrics.
+struct Observation<'a> {
+    /// The route over which the member returned its status, and the revision in that status. If only metrics are
+    /// available, this holds the reason.
+    status: Result<(&'a Route, i64), String>,
+    scrape: Scrape,
+    unread: Option<String>,
+}
+
+/// Describes a failed request in a form that is safe to print to a terminal.
+pub fn reason(error: &Error) -> String {
+    match error {
+        Error::Timeout(None) => "the request timed out".into(),
+        _ => printable(error.cause().to_string(), REASON_CHARS_MAX),
+    }
+}
+
+fn unix_time() -> f64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed();
+    now.unwrap_or_default().as_secs_f64()
+}
+
+impl Observer<'_> {
+    /// Returns the ID of the one member with this name or ID. The error lists the available members.
+    pub(super) fn id_of(&self, wanted: &str) -> Result<String, String> {
+        let all = self.targets.iter().map(|target| &target.listed);
+        let id = |member: &pb::Member| format!("{:x}", member.id);
+        let named: Vec<_> = all
+            .clone()
+            .filter(|member| member.name == wanted || id(member) == wanted)
+            .collect();
+        if let [only] = named[..] {
+            return Ok(id(only));
+        }
+        let all = all.map(|member| {
+            format!(
+                "{} ({})",
+                printable(&member.name, NAME_CHARS_MAX),
+                id(member)
+            )
+        });
+        Err(format!(
+            "--restart={wanted} must name exactly one of {}",
+            list(all)
+        ))
+    }
+
+    /// Samples all members twice, `sample` apart. If `hashes` is set, also requests the hashes of their data.
+    pub(super) async fn watch(&self, sample: Duration, hashes: bool) -> (Cluster, Context) {
+        let look = || join_all(self.targets.iter().map(|target| self.look(target)));
+        let before = look().await;
+        sleep(sample).await;
+        let mut now = look().await;
+        let statuses = now.iter().flatten().flat_map(|look| &look.status);
+        let hashes = match statuses.map(|(_, revision)| *revision).min() {
+            Some(common) if hashes => self.hashes(common).await,
+            _ => Vec::new(),
+        };
+        if hashes.iter().any(Result::is_err) {
+            // If hashing uncovered corruption, the member reports it shortly afterwards.
+            sleep(REPORT_DELAY).await;
+            now = look().await;
+        }
+        let mut hashes = hashes.into_iter();
+        let looks = self.targets.iter().zip(before).zip(now);
+        let members = looks
+            .map(|((target, before), now)| self.member(target, before.ok(), now, hashes.next()));
+        let (members, details): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
+        let ids = members.iter().map(|member| member.id.clone());
+        let context = Context {
+            members: ids.zip(details).collect(),
+            certificates: self.own_certificates().await,
+            at: unix_time(),
+        };
+        let mut cluster = Cluster::new(members);
+        cluster.strangers = self.strangers.clone();
+        cluster.unlisted = self.unlisted.clone();
+        context.weigh_silence(&mut cluster);
+        (cluster, context)
+    }
+
+    /// Requests each member's hash at a revision.
+    pub(super) async fn hashes(&self, revision: i64) -> Vec<Result<Hash, String>> {
+        let hash = async |target| {
+            let (route, _) = self.look(target).await?.status?;
+            self.hash_at(route, revision).await
+        };
+        join_all(self.targets.iter().map(hash)).await
+    }
+
+    async fn hash_at(&self, route: &Route, revision: i64) -> Result<Hash, String> {
+        let client = self.connection.unhurried(&route.client);
+        let answer = client.call(HashKvRequest { revision }).await;
+        answer.map_err(|error| reason(&error)).map(|answer| Hash {
+            value: answer.hash,
+            compact_revision: answer.compact_revision,
+        })
+    }
+
+    async fn member(
+        &self,
+        target: &Target,
+        before: Option<Observation<'_>>,
+        now: Result<Observation<'_>, String>,
+        hash: Option<Result<Hash, String>>,
+    ) -> (Member, Details) {
+        let (listed, look) = (&target.listed, now.as_ref().ok());
+        let route = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
+        let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
+        let (list, (shown, is_all), is_open) = tokio::join!(
+            async { route?.client.call(LIST).await.ok() },
+            self.shown_certificates(target, route.map(|route| &route.url), tells),
+            async { self.probe_anonymous_read(target, &route?.url).await },
+        );
+        let ids = |members: Vec<pb::Member>| {
+            let ids = members.iter().map(|member| format!("{:x}", member.id));
+            ids.collect()
+        };
+        let mut member = Member {
+            id: format!("{:x}", listed.id),
+            name: listed.name.clone(),
+            is_learner: listed.is_learner,
+            is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
+            listed: list.map(|list| ids(list.members)),
+            // This value only indicates that the certificates were collected. Their validity periods are stored
+            // separately, in the member's `Details`.
+            certificate_left: (is_all || tells).then_some(f64::INFINITY),
+            is_open,
+            hash,
+            ..Member::default()
+        };
+        let mut details = Details {
+            shown,
+            ..Details::default()
+        };
+        match now {
+            Err(why) => member.silent = Some(why),
+            Ok(now) => {
+                (member.unread, member.no_status) = (now.unread, now.status.err());
+                member.clock_ahead = now.scrape.clock_ahead;
+                (member.now, details.now) = (Some(now.scrape.reading), now.scrape.extras);
+                if let Some(Observation { scrape, .. }) = before {
+                    (member.before, details.before) = (Some(scrape.reading), scrape.extras);
+                }
+            }
+        }
+        (member, details)
+    }
+
+    /// Samples a member over the first route that works. If none does, falls back to its metrics URL.
+    async fn look<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
+        let (id, metrics, mut first_error) =
+            (Some(target.listed.id), target.metrics.as_ref(), None);
+        let advertised = target.own.iter().map(|route| &route.url);
+        for routes in [&target.given, &target.own] {
+            let looks = routes.iter().map(async |route| {
+                // Also try the advertised URLs for metrics. If `route` leads to a gateway, a second connection to it
+                // may reach a different member.
+                let others = advertised.clone().filter(|url| **url != route.url);
+                let urls = metrics.into_iter().chain([&route.url]).chain(others);
+                self.look_at(route, id, &urls.collect::<Vec<_>>()).await
+            });
+            let mut looks: FuturesOrdered<_> = looks.collect();
+            while let Some(look) = looks.next().await {
+                match look {
+                    Ok(look) => return Ok(look),
+                    Err(why) => first_error = first_error.or(Some(why)),
+                }
+            }
+        }
+        let why = first_error.unwrap_or_else(|| "the member has no valid client URL".into());
+        match async { self.scrape_at(metrics?, id).await.ok() }.await {
+            Some(scrape) => Ok(Observation::without_status(why, scrape)),
+            None => Err(why),
+        }
+    }
+
+    /// Requests the status and metrics of the member with this ID, or of any member if `id` is `None`. Metrics come
+    /// from the first of `urls` that serves them, or from the route's URL if `urls` is empty.
+    async fn look_at<'t>(
+        &self,
+        route: &'t Route,
+        id: Option<u64>,
+        urls: &[&PeerUrl],
+    ) -> Result<Observation<'t>, String> {
+        let url = urls.first().copied().unwrap_or(&route.url);
+        let status = match route.client.call(StatusRequest {}).await {
+            Ok(status) => status,
+            Err(error) => {
+                let look = self.only_metrics(route, url, id, &error).await;
+                return look.ok_or_else(|| reason(&error));
+            }
+        };
+        let header = status.header.unwrap_or_default();
+        if id.is_some_and(|id| id != header.member_id) {
+            return Err(format!("a different member responds at {}", route.url));
+        }
+        let mut scrape = self.scrape_at(url, Some(header.member_id)).await;
+        for other in urls.iter().skip(1) {
+            if let Err(first) = scrape {
+                scrape = self
+                    .scrape_at(other, Some(header.member_id))
+                    .await
+                    .or(Err(first));
+            }
+        }
+        let unread = scrape.as_ref().err().cloned();
+        let mut scrape = scrape.unwrap_or_default();
+        if unread.is_some() {
+            scrape.reading.at = unix_time();
+        }
+        add_status(&mut scrape.reading, &status);
+        Ok(Observation {
+            status: Ok((route, header.revision)),
+            scrape,
+            unread,
+        })
+    }
+
+    /// Samples only the metrics, which need no authentication. Used when a member rejects the status request, or cannot
+    /// authenticate the user because it has no leader.
+    async fn only_metrics<'t>(
+        &self,
+        route: &Route,
+        url: &PeerUrl,
+        id: Option<u64>,
+        error: &Error,
+    ) -> Option<Observation<'t>> {
+        let is_refused = matches!(error, Error::Status { .. });
+        let logs_in = route.is_trusted && self.connection.has_user();
+        if !is_refused && !logs_in {
+            return None;
+        }
+        let scrape = self.scrape_at(url, id).await.ok()?;
+        let why = match is_refused {
+            true if route.is_trusted => reason(error),
+            true => format!(
+                "the password is not sent to {} unless it is listed in `--endpoints`",
+                route.url
+            ),
+            false if scrape.reading.has_leader == Some(false) => {
+                "password authentication needs a leader".into()
+            }
+            false => return None,
+        };
+        Some(Observation::without_status(why, scrape))
+    }
+}
+
+impl Observation<'_> {
+    fn without_status(why: String, scrape: Scrape) -> Self {
+        Observation {
+            status: Err(why),
+            scrape,
+            unread: None,
+        }
+    }
+}
+
+/// Adds the data from the status response, which is available even if the metrics are not.
+fn add_status(reading: &mut Reading, status: &StatusResponse) {
+    reading.id = status
+        .header
+        .map(|header| format!("{:x}", header.member_id));
+    reading.has_leader = Some(status.leader != 0);
+    reading.is_leader = Some(status.leader == status.header.unwrap_or_default().member_id);
+    reading.applied = Some(status.raft_applied_index as f64);
+    reading.version = Some(printable(&status.version, NAME_CHARS_MAX));
+    reading.size = Some(status.db_size as f64);
+    reading.size_in_use = Some(status.db_size_in_use as f64);
+    // etcd 3.5 reports the quota only in its metrics.
+    if status.db_size_quota != 0 {
+        reading.quota = Some(status.db_size_quota as f64);
+    }
+    reading.is_downgrading = status
+        .downgrade_info
+        .as_ref()
+        .is_some_and(|info| info.enabled);
+    // Take the alarms from the status response, because the Alarm RPC appends to the Raft log even when it only lists
+    // them.
+    reading.alarms = status
+        .errors
+        .iter()
+        .filter_map(|error| alarm(error))
+        .collect();
+}
+
+/// Parses an error such as `memberID:10 alarm:NOSPACE`.
+fn alarm(error: &str) -> Option<Alarm> {
+    let value = |name| error.split_once(name)?.1.split_whitespace().next();
+    let member: u64 = value("memberID:").map_or(Ok(0), str::parse).ok()?;
+    Some(Alarm {
+        member: format!("{member:x}"),
+        kind: value("alarm:")?.into(),
+    })
+}

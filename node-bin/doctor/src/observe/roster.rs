@@ -1,0 +1,52 @@
+//! Lets other commands find all members as `doctor` does, with the same care about where credentials are sent.
+
+use node_checks::text::{NAME_CHARS_MAX, printable};
+use node_cli::{ToolError, client::Connection};
+use node_client::Client;
+
+use super::Observer;
+
+/// The members that can be found through the endpoints.
+pub struct Roster {
+    /// The cluster's members.
+    pub members: Vec<RosterMember>,
+    /// The endpoints that belong to another cluster.
+    pub strangers: Vec<String>,
+    /// Whether the credentials are a user name and a password.
+    pub logs_in: bool,
+}
+
+/// A member and the ways to reach it.
+pub struct RosterMember {
+    /// The member's ID, or 0 if it is unknown.
+    pub id: u64,
+    /// A name that is safe to print.
+    pub name: String,
+    /// A client for each of its URLs, in order of preference, and whether that client sends the user's credentials.
+    pub clients: Vec<(Client, bool)>,
+}
+
+impl Roster {
+    /// Asks the endpoints for the member list.
+    pub async fn find(connection: &Connection) -> Result<Roster, ToolError> {
+        let observer = Observer::find_members(connection, Vec::new()).await?;
+        let members = observer.targets.into_iter().map(|target| {
+            let routes = target.given.into_iter().chain(target.own);
+            RosterMember {
+                id: target.listed.id,
+                name: match &*target.listed.name {
+                    "" => format!("{:x}", target.listed.id),
+                    name => printable(name, NAME_CHARS_MAX),
+                },
+                clients: routes
+                    .map(|route| (route.client, route.is_trusted))
+                    .collect(),
+            }
+        });
+        Ok(Roster {
+            members: members.collect(),
+            strangers: observer.strangers,
+            logs_in: connection.has_user(),
+        })
+    }
+}

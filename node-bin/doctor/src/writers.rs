@@ -1,0 +1,148 @@
+//! `doctor --writers`: lists the keys modified in the most recent revisions. It uses a watch to read the history that
+//! the store already retains.
+
+use std::{cmp::Reverse, collections::HashMap, fmt::Write};
+
+use kvstore::{
+    grouping::group,
+    pb::{
+        etcdserverpb::{StatusRequest, WatchCreateRequest},
+        mvccpb::KeyValue,
+    },
+};
+use node_checks::text::{percent, printable, size};
+use node_cli::{
+    ToolError,
+    client::{Connection, SHORT},
+    output::counted,
+    password::Input,
+};
+use node_client::{Client, Watch};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::Diagnosis;
+
+/// Number of revisions to read.
+const REVISIONS: i64 = 2000;
+/// Maximum number of keys or prefixes that are counted individually. Any further ones are combined in one table row.
+const NAMES_MAX: usize = 100_000;
+/// Maximum displayed length of a key, in characters. Longer keys are truncated.
+const KEY_CHARS_MAX: usize = 100;
+const ROWS: usize = 10;
+
+/// The number and total size of changes, by key or by prefix.
+#[derive(Default)]
+struct Tally(HashMap<String, (usize, usize)>);
+
+impl Tally {
+    fn add(&mut self, name: &[u8], bytes: usize) {
+        let name = Some(printable(name, KEY_CHARS_MAX));
+        let name = name.filter(|name| self.0.len() < NAMES_MAX || self.0.contains_key(name));
+        let counts = self
+            .0
+            .entry(name.unwrap_or_else(|| "(others)".into()))
+            .or_default();
+        *counts = (counts.0 + 1, counts.1 + bytes);
+    }
+
+    /// Appends a table of the most frequently modified keys or prefixes to `text`, and returns its rows as JSON.
+    fn show(self, heading: &str, all: usize, text: &mut String) -> Vec<Value> {
+        let mut rows: Vec<_> = self.0.into_iter().collect();
+        rows.sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "\n changes  share    bytes  {heading}");
+        let rows = rows.into_iter().take(ROWS).map(|(name, (changes, bytes))| {
+            let (share, written) = (percent(changes as f64 / all as f64), size(bytes as f64));
+            let _ = writeln!(text, "{changes:>8} {share:>6} {written:>8}  {name}");
+            json!({ heading: name, "changes": changes, "bytes": bytes })
+        });
+        rows.collect()
+    }
+}
+
+pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError> {
+    let client = connection.client(SHORT, Input::Unused)?;
+    let newest = client
+        .call(StatusRequest {})
+        .await?
+        .header
+        .unwrap_or_default()
+        .revision;
+    let (mut prefixes, mut keys, mut changes) = (Tally::default(), Tally::default(), 0);
+    let (first, last) = read(&client, newest, |kv| {
+        let bytes = kv.key.len() + kv.value.len();
+        prefixes.add(group(&kv.key), bytes);
+        keys.add(&kv.key, bytes);
+        changes += 1;
+    })
+    .await?;
+    let mut text = format!(
+        "Revisions {first} to {last} contain {}.\n",
+        counted(changes, "change")
+    );
+    let prefixes = prefixes.show("prefix", changes, &mut text);
+    let keys = keys.show("key", changes, &mut text);
+    if changes == 0 {
+        text = "The history contains no changes.".into();
+    }
+    let json = json!({
+        "first_revision": first, "last_revision": last, "changes": changes, "prefixes": prefixes, "keys": keys,
+    });
+    Ok(Diagnosis {
+        text,
+        json,
+        status: 0,
+    })
+}
+
+/// Reports each change up to revision `newest`. Returns the first and last revisions read.
+async fn read(
+    client: &Client,
+    newest: i64,
+    mut changed: impl FnMut(&KeyValue),
+) -> Result<(i64, i64), ToolError> {
+    let from = |start_revision| {
+        let all = WatchCreateRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            start_revision,
+            ..WatchCreateRequest::default()
+        };
+        Watch::new(client, all)
+    };
+    // An empty store has revision 1.
+    let mut first = (newest - REVISIONS + 1).max(2);
+    let (mut watch, mut last) = (from(first), first - 1);
+    while last < newest {
+        watch.created().await?;
+        // After a compaction or a restore, the newest revision may have no event.
+        let Ok(response) = timeout(SHORT, watch.next()).await else {
+            break;
+        };
+        let response = response?;
+        if response.compact_revision > last {
+            first = if last < first {
+                response.compact_revision
+            } else {
+                first
+            };
+            (watch, last) = (
+                from(response.compact_revision),
+                response.compact_revision - 1,
+            );
+        } else if response.canceled {
+            let why = printable(&response.cancel_reason, KEY_CHARS_MAX * 2);
+            return Err(ToolError::Other(format!(
+                "cannot watch the keyspace: {why}; --writers needs permission to read all keys"
+            )));
+        }
+        for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
+            last = kv.mod_revision.min(newest);
+            if kv.mod_revision <= newest {
+                changed(kv);
+            }
+        }
+    }
+    Ok((first, last))
+}

@@ -1,0 +1,306 @@
+//! `check`: writes many keys, measures write performance or a member's memory usage, then deletes the keys.
+
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use http::HeaderMap;
+use indicatif::ProgressBar;
+use kvstore::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use node_cli::{client::each_member, interruption};
+use node_client::{Client, keys::prefix_end};
+use tokio::time::{sleep_until, timeout};
+use transport_http::net::client::Client as HttpClient;
+
+use super::{
+    Context, Failure, Outcome,
+    options::{Switch, Text},
+    print,
+};
+use crate::defragment::defragment_all;
+
+/// The workload sizes. Each row holds the accepted names, the puts per second and client count for `check perf`, and
+/// the key count and client count for `check datascale`.
+const LOADS: [(&[&str], u32, usize, u64, usize); 4] = [
+    (&["s", "small"], 150, 50, 10_000, 50),
+    (&["m", "medium"], 1_000, 200, 100_000, 200),
+    (&["l", "large"], 8_000, 500, 1_000_000, 500),
+    (&["xl", "xLarge"], 15_000, 1_000, 3_000_000, 1_000),
+];
+/// Duration of the `perf` test, in seconds.
+const PERF_SECONDS: u64 = 60;
+/// Pass thresholds for `perf`: the fraction of the target throughput, and latencies in seconds.
+const THROUGHPUT_MIN: f64 = 0.9;
+const SLOWEST_MAX: f64 = 0.5;
+const DEVIATION_MAX: f64 = 0.1;
+const METRICS_BYTES_MAX: usize = 16 << 20;
+const METRICS_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The results of all puts.
+#[derive(Default)]
+struct Answers {
+    seconds: Vec<f64>,
+    /// The number of occurrences of each error.
+    errors: BTreeMap<String, u64>,
+}
+
+/// The workload that the clients generate.
+struct Load<'a> {
+    prefix: &'a str,
+    key_bytes: usize,
+    value_bytes: usize,
+    /// Interval between consecutive puts, across all clients.
+    pause: Duration,
+    end: Option<Instant>,
+    /// Number of puts remaining.
+    left: Cell<u64>,
+    bar: ProgressBar,
+}
+
+pub(crate) async fn perf(cx: Context) -> Outcome {
+    let (_, rate, clients, ..) = begin(&cx).await?;
+    let began = Instant::now();
+    let clients = connections(&cx, clients)?;
+    let load = Load {
+        prefix: cx.given.option(Text::Prefix),
+        key_bytes: 256,
+        value_bytes: 1024,
+        pause: Duration::from_secs(1) / rate,
+        end: Some(began + Duration::from_secs(PERF_SECONDS)),
+        left: Cell::new(PERF_SECONDS * u64::from(rate)),
+        bar: ProgressBar::new(PERF_SECONDS * u64::from(rate)),
+    };
+    let mut answers = Answers::default();
+    let signal = interruption(&[])?;
+    tokio::select! {
+        () = load.run(&clients, &mut answers) => {}
+        // On interruption, print the results so far.
+        () = signal => {}
+    }
+    let elapsed = began.elapsed().as_secs_f64();
+    load.bar.finish_and_clear();
+    finish(&cx).await?;
+    let Answers { seconds, errors } = answers;
+    let count = seconds.len().max(1) as f64;
+    let mean = seconds.iter().sum::<f64>() / count;
+    let deviation = seconds
+        .iter()
+        .map(|taken| (taken - mean).powi(2))
+        .sum::<f64>()
+        / count;
+    let (slowest, deviation) = (
+        seconds.iter().copied().fold(0.0, f64::max),
+        deviation.sqrt(),
+    );
+    let throughput = seconds.len() as f64 / elapsed;
+    let mut text = error_lines(&errors);
+    let writes = throughput as u64 + 1;
+    let mut has_passed = errors.is_empty();
+    for (is_fine, measured, failure) in [
+        (
+            throughput / f64::from(rate) > THROUGHPUT_MIN,
+            format!("Throughput is {writes} writes/s"),
+            format!("FAIL: Throughput too low: {writes} writes/s"),
+        ),
+        (
+            slowest <= SLOWEST_MAX,
+            format!("Slowest request took {slowest:.6}s"),
+            format!("Slowest request took too long: {slowest:.6}s"),
+        ),
+        (
+            deviation <= DEVIATION_MAX,
+            format!("Stddev is {deviation:.6}s"),
+            format!("Stddev too high: {deviation:.6}s"),
+        ),
+    ] {
+        has_passed &= is_fine;
+        text += &match is_fine {
+            true => format!("PASS: {measured}\n"),
+            false => format!("{failure}\n"),
+        };
+    }
+    print(text + if has_passed { "PASS\n" } else { "FAIL\n" })?;
+    match has_passed {
+        true => Ok(()),
+        false => Err(Failure::new(1, "")),
+    }
+}
+
+pub(crate) async fn datascale(cx: Context) -> Outcome {
+    let (.., keys, clients) = begin(&cx).await?;
+    let before = memory(&cx).await?;
+    print(format!(
+        "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
+         clients].\n"
+    ))?;
+    let clients = connections(&cx, clients)?;
+    let load = Load {
+        prefix: cx.given.option(Text::Prefix),
+        key_bytes: 512,
+        value_bytes: 512,
+        pause: Duration::ZERO,
+        end: None,
+        left: Cell::new(keys),
+        bar: ProgressBar::new(keys),
+    };
+    let mut answers = Answers::default();
+    load.run(&clients, &mut answers).await;
+    load.bar.finish_and_clear();
+    let after = memory(&cx).await?;
+    finish(&cx).await?;
+    if !answers.errors.is_empty() {
+        print(error_lines(&answers.errors))?;
+        return Err(Failure::new(1, ""));
+    }
+    let used = (after - before) / f64::from(1 << 20);
+    print(format!(
+        "PASS: Approximate system memory used : {used:.2} MB.\n"
+    ))
+}
+
+fn error_lines(errors: &BTreeMap<String, u64>) -> String {
+    let lines = errors
+        .iter()
+        .map(|(error, count)| format!("FAIL: ERROR({error}) -> {count}\n"));
+    let heading = if errors.is_empty() {
+        ""
+    } else {
+        "FAIL: too many errors\n"
+    };
+    heading.to_owned() + &lines.collect::<String>()
+}
+
+/// Looks up the workload, and checks that no keys exist under the test prefix.
+async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
+    let (prefix, load) = (cx.given.option(Text::Prefix), cx.given.option(Text::Load));
+    let found = LOADS.into_iter().find(|(names, ..)| names.contains(&load));
+    let found = found.ok_or_else(|| Failure::unsupported(format!("unknown load option {load}")))?;
+    let request = RangeRequest {
+        key: prefix.to_owned().into(),
+        range_end: prefix_end(prefix.as_bytes()),
+        limit: 1,
+        ..RangeRequest::default()
+    };
+    if !cx.cluster.call(request).await?.kvs.is_empty() {
+        let text = format!(
+            "prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
+        );
+        return Err(Failure::input(text));
+    }
+    Ok(found)
+}
+
+/// Creates clients that each have their own connection.
+fn connections(cx: &Context, count: usize) -> Outcome<Vec<Client>> {
+    let endpoints = cx.connection.endpoints();
+    let clients = (0..count).map(|_| cx.cluster.with_endpoints(&endpoints));
+    Ok(clients.collect::<Result<_, _>>()?)
+}
+
+/// Deletes the test keys, then compacts and defragments if requested.
+async fn finish(cx: &Context) -> Outcome {
+    let prefix = cx.given.option(Text::Prefix);
+    let request = DeleteRangeRequest {
+        key: prefix.to_owned().into(),
+        range_end: prefix_end(prefix.as_bytes()),
+        prev_kv: false,
+    };
+    let deleted = cx.cluster.call(request).await?;
+    if cx.given.is(Switch::AutoCompact) {
+        let revision = deleted.header.map_or(0, |header| header.revision);
+        let request = CompactionRequest {
+            revision,
+            physical: true,
+        };
+        cx.cluster.call(request).await?;
+        print(format!("Compacted with revision {revision}\n"))?;
+    }
+    if cx.given.is(Switch::AutoDefrag) {
+        let given = cx.connection.endpoints();
+        defragment_all(&cx.connection, each_member(&cx.cluster, given)?).await;
+    }
+    Ok(())
+}
+
+impl Load<'_> {
+    /// Writes until the time is up or no puts remain.
+    async fn run(&self, clients: &[Client], answers: &mut Answers) {
+        let next = Cell::new(Instant::now());
+        let clients = clients.iter().map(|client| self.client(client, &next));
+        // Each future completes after a single put, so results are recorded immediately and survive an interruption.
+        let mut clients: FuturesUnordered<_> = clients.collect();
+        while let Some(ended) = clients.next().await {
+            let Some((client, answer)) = ended else {
+                continue;
+            };
+            match answer {
+                Ok(taken) => answers.seconds.push(taken.as_secs_f64()),
+                Err(error) => {
+                    *answers
+                        .errors
+                        .entry(node_cli::client::terse(&error))
+                        .or_default() += 1
+                }
+            }
+            self.bar.inc(1);
+            clients.push(self.client(client, &next));
+        }
+    }
+
+    /// Sends one put at its scheduled time. Returns `None` if there is nothing left to write.
+    async fn client<'c>(
+        &self,
+        cluster: &'c Client,
+        next: &Cell<Instant>,
+    ) -> Option<(&'c Client, node_client::Result<Duration>)> {
+        // If the server is slow, do not send a burst to catch up.
+        let due = next.get().max(Instant::now());
+        next.set(due + self.pause);
+        let left = self.left.get().checked_sub(1)?;
+        self.left.set(left);
+        if self.end.is_some_and(|end| due >= end) {
+            return None;
+        }
+        sleep_until(due.into()).await;
+        let (random, width) = (rand::random::<u64>(), self.key_bytes);
+        let put = PutRequest {
+            key: format!("{}{random:0width$}", self.prefix).into(),
+            value: vec![0; self.value_bytes].into(),
+            ..PutRequest::default()
+        };
+        let began = Instant::now();
+        let done = cluster.call(put).await;
+        Some((cluster, done.map(|_| began.elapsed())))
+    }
+}
+
+/// Returns the memory usage of the first endpoint, in bytes.
+async fn memory(cx: &Context) -> Outcome<f64> {
+    let unknown = || Failure::new(1, "Could not read process_resident_memory_bytes");
+    let url = (cx.connection).url(cx.connection.endpoints().first().ok_or_else(unknown)?)?;
+    let connector = Arc::new(cx.connection.connector("http/1.1")?);
+    let client = HttpClient::over(connector, METRICS_DEADLINE);
+    let metrics = format!("{}/metrics", url.as_str());
+    let read = client.get(
+        &metrics,
+        HeaderMap::new(),
+        METRICS_DEADLINE,
+        METRICS_BYTES_MAX,
+    );
+    let read = timeout(METRICS_DEADLINE, read)
+        .await
+        .map_err(|_| unknown())?;
+    let (.., text) = read.map_err(|error| Failure::new(1, error.to_string()))?;
+    let text = String::from_utf8_lossy(&text);
+    let mut values = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("process_resident_memory_bytes "));
+    values
+        .next()
+        .and_then(|value| value.trim().parse().ok())
+        .ok_or_else(unknown)
+}

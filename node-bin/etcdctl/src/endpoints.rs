@@ -1,0 +1,273 @@
+//! `endpoint` and `defrag`, which contact each member individually.
+
+use std::{fmt::Display, time::Instant};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use kvstore::{
+    ApplyError,
+    methods::Method,
+    pb::etcdserverpb::{
+        AlarmRequest, AlarmResponse, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
+    },
+};
+use node_cli::{
+    client::{each_member, is_status, terse},
+    output,
+    quotes::quoted,
+};
+use node_client::Client;
+use node_go::duration;
+use prost::Message;
+
+use super::{
+    Context, Failure, Format, Outcome,
+    options::{Number, Switch},
+    print,
+};
+use crate::{defragment::defragment_all, message};
+
+/// Returns the target endpoints: those specified, or those of all members with `--cluster`.
+async fn endpoints(cx: &Context) -> Outcome<Vec<(String, Client)>> {
+    let mut urls = cx.connection.endpoints();
+    if cx.given.is(Switch::Cluster) {
+        let request = MemberListRequest { linearizable: true };
+        let listed = cx.cluster.call(request).await.map_err(|error| {
+            Failure::from(error).within("failed to fetch endpoints from etcd cluster member list")
+        })?;
+        let members = listed.members.into_iter();
+        urls = members.flat_map(|member| member.client_urls).collect();
+    }
+    Ok(each_member(&cx.cluster, urls)?)
+}
+
+/// The output for one endpoint, in every format.
+struct EndpointRow {
+    json: String,
+    fields: String,
+    cells: Vec<String>,
+}
+
+impl EndpointRow {
+    /// Builds a row from a response. In JSON, the response appears under the key `name`. In the `fields` format, the
+    /// row starts with the response header.
+    fn new<R: Method>(
+        cx: &Context,
+        (endpoint, name): (&str, &str),
+        mut answer: R::Response,
+        lines: &[(&str, &dyn Display)],
+        cells: &[&dyn Display],
+    ) -> EndpointRow {
+        let json = message::json(R::PATH, &answer.encode_to_vec(), false).unwrap_or_default();
+        let endpoint = message::quoted_json(endpoint);
+        // All response types have the same header, so an otherwise empty `AlarmResponse` can be used to format it.
+        let header = AlarmResponse {
+            header: *R::header(&mut answer),
+            alarms: Vec::new(),
+        };
+        let header = message::fields(AlarmRequest::PATH, &header.encode_to_vec(), cx.is_hex);
+        EndpointRow {
+            json: format!("{{\"Endpoint\":{endpoint},\"{name}\":{json}}}"),
+            fields: header.unwrap_or_default() + &fields(lines),
+            cells: texts(cells),
+        }
+    }
+}
+
+/// Formats one line per field, followed by a blank line.
+fn fields(lines: &[(&str, &dyn Display)]) -> String {
+    let lines = lines
+        .iter()
+        .map(|(name, value)| format!("\"{name}\" : {value}\n"));
+    lines.collect::<String>() + "\n"
+}
+
+fn texts(cells: &[&dyn Display]) -> Vec<String> {
+    cells.iter().map(ToString::to_string).collect()
+}
+
+fn show(cx: &Context, headings: &str, found: Vec<EndpointRow>) -> Outcome {
+    print(match cx.format {
+        Format::Json | Format::Protobuf if found.is_empty() => "null\n".into(),
+        Format::Json | Format::Protobuf => {
+            let all: Vec<String> = found.into_iter().map(|one| one.json).collect();
+            format!("[{}]\n", all.join(","))
+        }
+        Format::Fields => found.into_iter().map(|one| one.fields).collect(),
+        Format::Simple | Format::Table => {
+            let rows: Vec<_> = found.into_iter().map(|one| one.cells).collect();
+            output::rows(headings, &rows, cx.format == Format::Table)
+        }
+    })
+}
+
+pub(crate) async fn health(cx: Context) -> Outcome {
+    let checks = endpoints(&cx).await?.into_iter().map(check);
+    let checks: FuturesUnordered<_> = checks.collect();
+    let (mut found, mut are_all_healthy) = (Vec::new(), true);
+    for (endpoint, took, error) in checks.collect::<Vec<_>>().await {
+        let is_healthy = error.is_empty();
+        are_all_healthy &= is_healthy;
+        if cx.format == Format::Simple {
+            if is_healthy {
+                print(format!(
+                    "{endpoint} is healthy: successfully committed proposal: took = {took}\n"
+                ))?;
+            } else {
+                eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
+            }
+        }
+        let [url, time, text] = [&endpoint, &took, &error].map(|text| message::quoted_json(text));
+        let text = match is_healthy {
+            true => String::new(),
+            false => format!(",\"error\":{text}"),
+        };
+        found.push(EndpointRow {
+            json: format!("{{\"endpoint\":{url},\"health\":{is_healthy},\"took\":{time}{text}}}"),
+            fields: fields(&[
+                ("Endpoint", &quoted(endpoint.as_bytes())),
+                ("Health", &is_healthy),
+                ("Took", &took),
+                ("Error", &error),
+            ]),
+            cells: texts(&[&endpoint, &is_healthy, &took, &error]),
+        });
+    }
+    if cx.format != Format::Simple {
+        show(&cx, "endpoint, health, took, error", found)?;
+    }
+    match are_all_healthy {
+        true => Ok(()),
+        false => Err(Failure::new(1, "unhealthy cluster")),
+    }
+}
+
+/// Reads a key, which requires a quorum, and lists the alarms. Returns the endpoint, the read latency and any error.
+async fn check((endpoint, member): (String, Client)) -> (String, String, String) {
+    let (key, began) = ("health".into(), Instant::now());
+    let read = member.call(RangeRequest {
+        key,
+        ..RangeRequest::default()
+    });
+    let read = read.await;
+    let took = duration::format(began.elapsed());
+    // The result uses etcd's wording, which omits the cause of a timeout.
+    if let Err(node_client::Error::Timeout(Some(cause))) = &read {
+        eprintln!("Warning: {cause}");
+    }
+    let error = match read {
+        // A permission error still shows that the member is healthy, because it is returned only after a quorum has
+        // confirmed the read.
+        Err(error) if !is_status(&error, ApplyError::PermissionDenied) => terse(&error),
+        _ => match member.call(AlarmRequest::default()).await {
+            Err(_) => "Unable to fetch the alarm list".into(),
+            Ok(AlarmResponse { alarms, .. }) if alarms.is_empty() => String::new(),
+            Ok(AlarmResponse { alarms, .. }) => {
+                let names = alarms.iter().map(|alarm| alarm.alarm().as_str_name());
+                format!("Active Alarm(s): {} ", names.collect::<Vec<_>>().join(" "))
+            }
+        },
+    };
+    (endpoint, took, error)
+}
+
+/// Sends a request to each endpoint and prints any errors. The second value is an error if any endpoint failed.
+async fn ask<R: Method>(
+    cx: &Context,
+    what: &str,
+    request: R,
+) -> Outcome<(Vec<(String, R::Response)>, Outcome)> {
+    let (mut answers, mut all) = (Vec::new(), Ok(()));
+    for (endpoint, member) in endpoints(cx).await? {
+        match member.call(request.clone()).await {
+            Ok(answer) => answers.push((endpoint, answer)),
+            Err(error) => {
+                eprintln!("Failed to get the {what} of endpoint {endpoint} ({error})");
+                all = Err(Failure::new(1, ""));
+            }
+        }
+    }
+    Ok((answers, all))
+}
+
+const STATUS: &str = "endpoint, ID, version, storage version, db size, in use, percentage not in use, quota, \
+     is leader, is learner, raft term, raft index, raft applied index, errors, downgrade target version, \
+     downgrade enabled";
+
+pub(crate) async fn status(cx: Context) -> Outcome {
+    let (answers, all) = ask(&cx, "status", StatusRequest {}).await?;
+    let text = |text: &str| quoted(text.as_bytes());
+    let size = |size: i64| output::bytes(size.max(0) as u64);
+    let found = answers.into_iter().map(|(endpoint, status)| {
+        let id = status.header.unwrap_or_default().member_id;
+        let downgrade = status.downgrade_info.clone().unwrap_or_default();
+        let in_use = (status.db_size_in_use * 100).checked_div(status.db_size);
+        EndpointRow::new::<StatusRequest>(
+            &cx,
+            (&endpoint, "Status"),
+            status.clone(),
+            &[
+                ("Version", &text(&status.version)),
+                ("StorageVersion", &text(&status.storage_version)),
+                ("DBSize", &status.db_size),
+                ("DBSizeInUse", &status.db_size_in_use),
+                ("DBSizeQuota", &status.db_size_quota),
+                ("Leader", &status.leader),
+                ("IsLearner", &status.is_learner),
+                ("RaftIndex", &status.raft_index),
+                ("RaftAppliedIndex", &status.raft_applied_index),
+                ("Errors", &format!("[{}]", status.errors.join(" "))),
+                ("Endpoint", &text(&endpoint)),
+                ("DowngradeTargetVersion", &text(&downgrade.target_version)),
+                ("DowngradeEnabled", &downgrade.enabled),
+            ],
+            &[
+                &endpoint,
+                &format!("{id:x}"),
+                &status.version,
+                &status.storage_version,
+                &size(status.db_size),
+                &size(status.db_size_in_use),
+                &format!("{}%", 100 - in_use.unwrap_or(100)),
+                &size(status.db_size_quota),
+                &(status.leader == id),
+                &status.is_learner,
+                &status.raft_term,
+                &status.raft_index,
+                &status.raft_applied_index,
+                &status.errors.join(", "),
+                &downgrade.target_version,
+                &downgrade.enabled,
+            ],
+        )
+    });
+    show(&cx, STATUS, found.collect())?;
+    all
+}
+
+pub(crate) async fn hash(cx: Context) -> Outcome {
+    let revision = cx.given.number(Number::Rev);
+    let (answers, all) = ask(&cx, "hash", HashKvRequest { revision }).await?;
+    let found = answers.into_iter().map(|(endpoint, answer)| {
+        let (hash, revision) = (answer.hash, answer.hash_revision);
+        EndpointRow::new::<HashKvRequest>(
+            &cx,
+            (&endpoint, "HashKV"),
+            answer,
+            &[
+                ("Endpoint", &quoted(endpoint.as_bytes())),
+                ("Hash", &hash),
+                ("HashRevision", &revision),
+            ],
+            &[&endpoint, &hash, &revision],
+        )
+    });
+    show(&cx, "endpoint, hash, hash_revision", found.collect())?;
+    all
+}
+
+pub(crate) async fn defragment(cx: Context) -> Outcome {
+    match defragment_all(&cx.connection, endpoints(&cx).await?).await {
+        0 => Ok(()),
+        _ => Err(Failure::new(1, "")),
+    }
+}

@@ -1,0 +1,453 @@
+//! Renders responses in the `json` and `fields` formats, using the message descriptors in [`schema`](node_schema).
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use kvstore::{
+    methods::Method as _,
+    pb::etcdserverpb::{
+        AuthEnableResponse, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest,
+        LeaseTimeToLiveRequest, MemberListRequest, WatchRequest,
+    },
+};
+use node_cli::quotes::quoted;
+use node_schema::{Field, Kind, Message, generated::api};
+use prost::{
+    DecodeError, Message as _,
+    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+};
+
+/// The fields of a response, each with its JSON name.
+type Names = &'static [(&'static str, &'static str)];
+
+/// Responses whose JSON is derived from the Go client's types instead of the protobuf messages. Exactly these fields
+/// are printed, even if they are zero. A header with an empty name is flattened into its parent.
+#[rustfmt::skip]
+const CLIENT_TYPES: &[(&str, Names)] = &[
+    (LeaseGrantRequest::PATH, &[("header", ""), ("ID", "ID"), ("TTL", "TTL"), ("error", "Error")]),
+    (LeaseKeepAliveRequest::PATH, &[("header", ""), ("ID", "ID"), ("TTL", "TTL")]),
+    (LeaseTimeToLiveRequest::PATH, &[
+        ("header", ""), ("ID", "id"), ("TTL", "ttl"), ("grantedTTL", "granted-ttl"), ("keys", "keys"),
+    ]),
+    (LeaseLeasesRequest::PATH, &[("header", ""), ("leases", "leases"), ("ID", "id")]),
+    (WatchRequest::PATH, &[
+        ("header", "Header"), ("events", "Events"), ("compact_revision", "CompactRevision"), ("canceled", "Canceled"),
+        ("created", "Created"),
+    ]),
+];
+/// The JSON fields of the member list when `--hex` is set. That option does not affect the JSON of any other response.
+/// A name starting with `0x` marks an ID that is printed as a hexadecimal string.
+#[rustfmt::skip]
+const HEX_MEMBERS: Names = &[
+    ("header", "header"), ("cluster_id", "0xcluster_id"), ("member_id", "0xmember_id"), ("raft_term", "raft_term"),
+    ("members", "members"), ("ID", "0xID"), ("name", "name"), ("peerURLs", "peerURLs"), ("clientURLs", "clientURLs"),
+];
+
+fn names(path: &str) -> Names {
+    let known = CLIENT_TYPES.iter().find(|(known, _)| *known == path);
+    known.map_or(&[], |(_, names)| names)
+}
+
+/// Fields omitted from the `fields` format.
+const NO_LINES: [&str; 7] = [
+    "error",
+    "watch_id",
+    "created",
+    "canceled",
+    "compact_revision",
+    "cancel_reason",
+    "fragment",
+];
+
+/// A decoded message: the fields that are present, in wire order.
+struct Decoded<'a>(Vec<(u32, Value<'a>)>);
+
+enum Value<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+    Message(&'static Message, Decoded<'a>),
+}
+
+impl<'a> Decoded<'a> {
+    fn new(message: &'static Message, mut bytes: &'a [u8]) -> Result<Decoded<'a>, DecodeError> {
+        let mut fields = Vec::new();
+        while !bytes.is_empty() {
+            let (number, wire_type) = decode_key(&mut bytes)?;
+            let field = message.0.iter().find(|field| field.number == number);
+            let value = match (field, wire_type) {
+                (Some(_), WireType::Varint) => Value::Number(decode_varint(&mut bytes)?),
+                (Some(field), WireType::LengthDelimited) => {
+                    let length = decode_varint(&mut bytes)? as usize;
+                    // The bytes come from an encoder, so they are never truncated.
+                    let (value, rest) = bytes.split_at_checked(length).unwrap_or((bytes, &[]));
+                    bytes = rest;
+                    match field.kind {
+                        Kind::Message(inner) => Value::Message(inner, Decoded::new(inner, value)?),
+                        _ => Value::Bytes(value),
+                    }
+                }
+                _ => {
+                    skip_field(wire_type, number, &mut bytes, DecodeContext::default())?;
+                    continue;
+                }
+            };
+            fields.push((number, value));
+        }
+        Ok(Decoded(fields))
+    }
+
+    fn values(&self, field: &Field) -> impl Iterator<Item = &Value<'a>> {
+        let number = field.number;
+        let same = self.0.iter().filter(move |(other, _)| *other == number);
+        same.map(|(_, value)| value)
+    }
+}
+
+fn decoded<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded<'a>)> {
+    let method = api::METHODS.iter().find(|method| method.path == path)?;
+    let message = method.response;
+    Some((message, Decoded::new(message, bytes).ok()?))
+}
+
+/// Formats an RPC response as a JSON object. Returns `None` if the method is unknown or the bytes cannot be decoded.
+pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
+    let (message, decoded) = decoded(path, bytes)?;
+    let names = match is_hex && path == MemberListRequest::PATH {
+        true => HEX_MEMBERS,
+        false => names(path),
+    };
+    let mut json = String::from("{");
+    object(message, &decoded, names, &mut json);
+    json.push('}');
+    Some(json)
+}
+
+/// Formats an RPC response in etcdctl's `protobuf` format.
+pub(crate) fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
+    if !names(path).contains(&("header", "")) {
+        return bytes;
+    }
+    // For this response, upstream etcdctl prints only the encoded header. Extract it by decoding the bytes as a message
+    // type that has no other fields.
+    let answer = AuthEnableResponse::decode(&*bytes).unwrap_or_default();
+    answer.header.unwrap_or_default().encode_to_vec()
+}
+
+/// Writes the fields of an object.
+fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &mut String) {
+    let begin = json.len();
+    // For the Go client's types, the table determines the field order.
+    let named = names.iter().filter_map(|(name, shown)| {
+        let field = message.0.iter().find(|field| field.name == *name)?;
+        Some((field, Some(*shown)))
+    });
+    let fields: Vec<_> = match named.clone().next() {
+        Some(_) => named.collect(),
+        None => message.0.iter().map(|field| (field, None)).collect(),
+    };
+    for (field, name) in fields {
+        let mut values = decoded.values(field).peekable();
+        if values.peek().is_none() && name.is_none() {
+            continue;
+        }
+        if json.len() > begin {
+            json.push(',');
+        }
+        if name == Some("") {
+            if let Some(Value::Message(header, fields)) = values.next() {
+                object(header, fields, &[], json);
+            }
+            continue;
+        }
+        let name = name.unwrap_or(field.name);
+        if let Some(name) = name.strip_prefix("0x") {
+            *json += &format!("\"{name}\":\"{:x}\"", number_of(values.next()));
+            continue;
+        }
+        // Go wraps a `oneof` field in an extra object.
+        let (open, close) = match field.one_of {
+            Some(group) => (format!("{}\":{{\"", capitalized(group)), "}"),
+            None => (String::new(), ""),
+        };
+        *json += &format!("\"{open}{name}\":");
+        if field.is_repeated && values.peek().is_none() {
+            // Upstream etcdctl prints an empty list of messages as `[]`, because the Go client allocates those lists
+            // itself. Any other empty list is nil in Go, and is printed as `null`.
+            *json += if matches!(field.kind, Kind::Message(_)) {
+                "[]"
+            } else {
+                "null"
+            };
+        } else if field.is_repeated {
+            for (at, value) in values.enumerate() {
+                json.push(if at == 0 { '[' } else { ',' });
+                value_json(field.kind, Some(value), names, json);
+            }
+            json.push(']');
+        } else {
+            value_json(field.kind, values.next(), names, json);
+        }
+        *json += close;
+    }
+}
+
+fn value_json(kind: Kind, value: Option<&Value>, names: &[(&str, &str)], json: &mut String) {
+    match (kind, value) {
+        (Kind::Message(_), Some(Value::Message(message, fields))) => {
+            json.push('{');
+            object(message, fields, names, json);
+            json.push('}');
+        }
+        (Kind::Message(_), _) => *json += "{}",
+        (Kind::Bytes, value) => {
+            json.push('"');
+            STANDARD.encode_string(bytes_of(value), json);
+            json.push('"');
+        }
+        (Kind::String, value) => *json += &quoted_json(&String::from_utf8_lossy(bytes_of(value))),
+        (Kind::Enum(_), value) => *json += &(number_of(value) as i32).to_string(),
+        (kind, value) => *json += &number(kind, number_of(value)),
+    }
+}
+
+fn bytes_of<'a>(value: Option<&Value<'a>>) -> &'a [u8] {
+    match value {
+        Some(Value::Bytes(bytes)) => bytes,
+        _ => &[],
+    }
+}
+
+fn number_of(value: Option<&Value>) -> u64 {
+    match value {
+        Some(Value::Number(number)) => *number,
+        _ => 0,
+    }
+}
+
+fn number(kind: Kind, value: u64) -> String {
+    match kind {
+        Kind::Bool => (value != 0).to_string(),
+        Kind::Int64 => (value as i64).to_string(),
+        Kind::Enum(choice) => match choice.name(value as i32) {
+            Some(name) => name.into(),
+            None => (value as i32).to_string(),
+        },
+        _ => value.to_string(),
+    }
+}
+
+/// Encodes a JSON string with HTML-safe escaping, as Go does.
+pub(crate) fn quoted_json(text: &str) -> String {
+    let mut json = serde_json::Value::from(text).to_string();
+    for letter in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
+        if json.contains(letter) {
+            json = json.replace(letter, &format!("\\u{:04x}", u32::from(letter)));
+        }
+    }
+    json
+}
+
+/// Formats an RPC response in the `fields` format, with hexadecimal IDs if `is_hex` is set. Returns `None` in the same
+/// cases as [`json`].
+pub(crate) fn fields(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
+    let (message, decoded) = decoded(path, bytes)?;
+    let mut lines = String::new();
+    write_fields(message, &decoded, "", is_hex, &mut lines);
+    Some(lines)
+}
+
+fn write_fields(
+    message: &Message,
+    decoded: &Decoded,
+    prefix: &str,
+    is_hex: bool,
+    lines: &mut String,
+) {
+    let mut fields: Vec<&Field> = message.0.iter().collect();
+    // The previous key-value pair is printed before the new one.
+    fields.sort_by_key(|field| field.name == "kv");
+    for field in fields {
+        let name = format!("{prefix}{}", line_name(field.name));
+        let mut values = decoded.values(field);
+        match field.kind {
+            _ if NO_LINES.contains(&field.name) => {}
+            Kind::Message(_) => {
+                let prefix = if field.name.starts_with("prev_") {
+                    "Prev"
+                } else {
+                    ""
+                };
+                for value in values {
+                    if let Value::Message(message, inner) = value {
+                        write_fields(message, inner, prefix, is_hex, lines);
+                    }
+                    if ["members", "alarms"].contains(&field.name) {
+                        lines.push('\n');
+                    }
+                }
+            }
+            _ if field.name == "roles" => {
+                *lines += "\"Roles\" :";
+                values.for_each(|role| *lines += &format!(" {}", quoted(bytes_of(Some(role)))));
+                lines.push('\n');
+            }
+            Kind::Bytes | Kind::String if field.is_repeated => {
+                for value in values {
+                    *lines += &format!("\"{name}\" : {}\n", quoted(bytes_of(Some(value))));
+                }
+            }
+            Kind::Bytes | Kind::String => {
+                *lines += &format!("\"{name}\" : {}\n", quoted(bytes_of(values.next())));
+            }
+            kind => {
+                let value = number_of(values.next());
+                // Membership responses have no revision.
+                if field.name == "revision" && value == 0 {
+                    continue;
+                }
+                let value = match (is_hex, field.name) {
+                    (true, "cluster_id" | "member_id" | "memberID") => format!("{value:x}"),
+                    (true, "ID") if matches!(kind, Kind::Uint64) => format!("{value:x}"),
+                    (true, "ID" | "lease") => format!("{value:016x}"),
+                    (_, "permType") => format!(" {}", number(kind, value)),
+                    _ => number(kind, value),
+                };
+                *lines += &format!("\"{name}\" : {value}\n");
+            }
+        }
+    }
+}
+
+/// Returns a field's name in the `fields` format.
+fn line_name(name: &str) -> String {
+    match name {
+        "cluster_id" => "ClusterID".into(),
+        "member_id" => "MemberID".into(),
+        "peerURLs" => "PeerURL".into(),
+        "clientURLs" => "ClientURL".into(),
+        "keys" => "Key".into(),
+        "alarm" => "AlarmType".into(),
+        _ => name.split('_').map(capitalized).collect(),
+    }
+}
+
+fn capitalized(word: &str) -> String {
+    let mut letters = word.chars();
+    let first = letters.next().map(|letter| letter.to_ascii_uppercase());
+    first.into_iter().chain(letters).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::pb::{
+        etcdserverpb::{
+            DeleteRangeResponse, LeaseTimeToLiveResponse, Member, MemberListResponse,
+            RangeResponse, ResponseHeader, ResponseOp, TxnResponse, WatchResponse,
+            response_op::Response,
+        },
+        mvccpb::{Event, KeyValue},
+    };
+
+    use super::*;
+
+    const HEADER: ResponseHeader = ResponseHeader {
+        cluster_id: 0x8efb_8ae1_56cd_2d46,
+        member_id: 0xa6e7_dad8_4786_63ed,
+        revision: 4,
+        raft_term: 2,
+    };
+
+    // Output of etcdctl 3.6.16.
+    #[test]
+    fn a_range_has_the_fields_of_etcdctl() {
+        let found = RangeResponse {
+            header: Some(HEADER),
+            kvs: vec![KeyValue {
+                key: "foo".into(),
+                create_revision: 2,
+                mod_revision: 3,
+                version: 2,
+                value: "bar2".into(),
+                lease: 0,
+            }],
+            more: false,
+            count: 1,
+        };
+        let expected = "\"ClusterID\" : 8efb8ae156cd2d46\n\"MemberID\" : a6e7dad8478663ed\n\"Revision\" : 4\n\
+             \"RaftTerm\" : 2\n\"Key\" : \"foo\"\n\"CreateRevision\" : 2\n\"ModRevision\" : 3\n\"Version\" : 2\n\
+             \"Value\" : \"bar2\"\n\"Lease\" : 0000000000000000\n\"More\" : false\n\"Count\" : 1\n";
+        let lines = fields("/etcdserverpb.KV/Range", &found.encode_to_vec(), true);
+        assert_eq!(lines.as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn answers_have_the_json_of_gos_types() {
+        let header = Some(ResponseHeader {
+            revision: 6,
+            ..ResponseHeader::default()
+        });
+        let deleted = DeleteRangeResponse {
+            header,
+            ..DeleteRangeResponse::default()
+        };
+        let txn = TxnResponse {
+            responses: vec![ResponseOp {
+                response: Some(Response::ResponseDeleteRange(deleted)),
+            }],
+            ..TxnResponse::default()
+        };
+        let lease = LeaseTimeToLiveResponse {
+            header,
+            id: 7,
+            ttl: -1,
+            ..LeaseTimeToLiveResponse::default()
+        };
+        let event = Event {
+            r#type: 1,
+            kv: Some(KeyValue {
+                key: "k".into(),
+                ..KeyValue::default()
+            }),
+            prev_kv: None,
+        };
+        let watch = WatchResponse {
+            header,
+            events: vec![event],
+            ..WatchResponse::default()
+        };
+        for (path, bytes, expected) in [
+            (
+                "/etcdserverpb.KV/Txn",
+                txn.encode_to_vec(),
+                r#"{"responses":[{"Response":{"response_delete_range":{"header":{"revision":6}}}}]}"#,
+            ),
+            (
+                "/etcdserverpb.Lease/LeaseTimeToLive",
+                lease.encode_to_vec(),
+                r#"{"revision":6,"id":7,"ttl":-1,"granted-ttl":0,"keys":null}"#,
+            ),
+            (
+                "/etcdserverpb.Watch/Watch",
+                watch.encode_to_vec(),
+                r#"{"Header":{"revision":6},"Events":[{"type":1,"kv":{"key":"aw=="}}],"CompactRevision":0,"Canceled":false,"Created":false}"#,
+            ),
+        ] {
+            assert_eq!(json(path, &bytes, false).as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn members_can_have_ids_in_hexadecimal() {
+        let listed = MemberListResponse {
+            header: Some(HEADER),
+            members: vec![Member {
+                id: 0x1f,
+                name: r#"a"b"#.into(),
+                peer_urls: vec!["http://a?b&c".into()],
+                is_learner: true,
+                ..Member::default()
+            }],
+        };
+        let expected = r#"{"header":{"cluster_id":"8efb8ae156cd2d46","member_id":"a6e7dad8478663ed","raft_term":2},"members":[{"ID":"1f","name":"a\"b","peerURLs":["http://a?b\u0026c"],"clientURLs":null}]}"#;
+        let json = json(MemberListRequest::PATH, &listed.encode_to_vec(), true);
+        assert_eq!(json.as_deref(), Some(expected));
+    }
+}

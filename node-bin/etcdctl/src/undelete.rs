@@ -1,0 +1,85 @@
+//! `undelete`: passes the options to [`node_undelete`], and builds the commands that it suggests to the user.
+//!
+//! Invariant: a suggested command includes the user's connection options, but never a password or token.
+
+use std::{env, os::unix::ffi::OsStrExt, path::Path};
+
+use bytes::Bytes;
+use clap::parser::ValueSource;
+use node_cli::{client::all_options, quotes::bytes_for_shell};
+
+use super::{
+    Arguments, Context, Format, Outcome,
+    options::{List, Number, Switch, Text},
+};
+
+const SECRETS: [&str; 2] = ["password", "auth-jwt-token"];
+
+pub(crate) async fn undelete(cx: Context) -> Outcome {
+    let options = node_undelete::Options {
+        prefixes: cx.given.list(List::Prefix),
+        kubernetes_namespace: cx.given.option(Text::KubernetesNamespace).into(),
+        kubernetes_prefix: cx.given.option(Text::KubernetesPrefix).into(),
+        revision: cx.given.number(Number::Rev),
+        file: cx.given.option(Text::From).into(),
+        overwrites: cx.given.is(Switch::Overwrite),
+        is_dry_run: !cx.given.is(Switch::Yes),
+        is_forced: cx.given.is(Switch::Force),
+    };
+    let cx = node_undelete::Context {
+        connection: cx.connection,
+        cluster: cx.cluster,
+        is_json: cx.format == Format::Json,
+        is_hex: cx.is_hex,
+        command_line: Box::new(move |prefixes| command_line(&cx.given, prefixes)),
+    };
+    node_undelete::undelete(cx, options).await
+}
+
+/// Builds an `undelete` command for these prefixes, or for the user's namespace. It has no source and is a dry run.
+fn command_line(given: &Arguments, prefixes: &[Bytes]) -> String {
+    // The `etcdctl` in the user's PATH may be upstream's, which has no `undelete`.
+    let program = env::args_os().next().unwrap_or_default();
+    let mut words = vec![bytes_for_shell(program.as_bytes())];
+    if !Path::new(&program).ends_with("etcdctl") {
+        words.push("etcdctl".into());
+    }
+    words.extend(connection(given));
+    words.push("undelete".into());
+    words.extend(
+        prefixes
+            .iter()
+            .map(|it| format!("--prefix {}", bytes_for_shell(it))),
+    );
+    for option in [Text::KubernetesNamespace, Text::KubernetesPrefix] {
+        if given.matches.value_source(option.name()) == Some(ValueSource::CommandLine) {
+            let value = bytes_for_shell(given.option(option).as_bytes());
+            words.push(format!("--{} {value}", option.name()));
+        }
+    }
+    if given.is(Switch::Overwrite) {
+        words.push("--overwrite".into());
+    }
+    words.join(" ")
+}
+
+/// Returns the global options from the command line. Environment variables are omitted, since the shell still has them.
+fn connection(given: &Arguments) -> Vec<String> {
+    let (matches, mut words) = (&given.matches, Vec::new());
+    for option in all_options() {
+        let (id, name) = (option.get_id(), option.get_long().unwrap_or_default());
+        if SECRETS.contains(&name)
+            || !matches.ids().any(|known| known == id)
+            || matches.value_source(id.as_str()) != Some(ValueSource::CommandLine)
+        {
+            continue;
+        }
+        let values = matches.get_raw(id.as_str()).unwrap_or_default();
+        let mut value = Vec::from_iter(values.map(OsStrExt::as_bytes)).join(&b',');
+        if name == "user" {
+            value.truncate(value.iter().take_while(|byte| **byte != b':').count());
+        }
+        words.push(format!("--{name}={}", bytes_for_shell(&value)));
+    }
+    words
+}

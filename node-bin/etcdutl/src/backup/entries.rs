@@ -1,0 +1,186 @@
+//! Formats the entries of a backup for `backup log`.
+//!
+//! Invariant: values, passwords and tokens are never printed, and all client-supplied names are quoted.
+
+use std::slice;
+
+use kvstore::{
+    Request,
+    pb::etcdserverpb::{
+        AlarmType, DeleteRangeRequest, TxnRequest, alarm_request::AlarmAction, request_op,
+    },
+    salvage::request_of,
+};
+use node_backup::{HistoryId, Record};
+use node_cli::quotes::quoted;
+use serde_json::json;
+use transport_core::raftpb::{ConfChangeType, EntryType, decode_conf_change};
+
+use super::times::shown;
+
+/// Filter and format options for the listing.
+pub(super) struct Listing<'a> {
+    /// Show only changes that may affect keys with this prefix.
+    pub prefix: Option<&'a [u8]>,
+    pub only_deletes: bool,
+    pub is_json: bool,
+    /// Whether each line of text output includes the history ID.
+    pub shows_history: bool,
+}
+
+/// Formats one line for each change in an entry.
+pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) -> String {
+    let outcome = record.outcome();
+    if outcome.is_refused {
+        return String::new();
+    }
+    let mut changes = Changes {
+        listing,
+        has_deleted: outcome.deleted > 0,
+        found: Vec::new(),
+    };
+    let shows_all = listing.prefix.is_none() && !listing.only_deletes;
+    let mut user = None;
+    if record.entry.kind() != Some(EntryType::Normal) {
+        changes
+            .found
+            .extend(of_members(record).filter(|_| shows_all));
+    } else if let Some((identity, request)) = request_of(&record.entry) {
+        if !identity.username.is_empty() {
+            user = Some(identity.username);
+        }
+        match &request {
+            Request::Put(put) => changes.put(&put.key),
+            Request::DeleteRange(delete) => changes.delete(delete),
+            Request::Txn(txn) => changes.txn(txn, &mut outcome.branches.iter()),
+            // The entry does not record which keys were attached to the lease.
+            Request::LeaseRevoke(revoke) if shows_all || changes.has_deleted => {
+                changes
+                    .found
+                    .push(format!("revoke lease {:016x}", revoke.id));
+            }
+            other => changes
+                .found
+                .extend(describe_non_key_request(other).filter(|_| shows_all)),
+        }
+    }
+    let (index, revision, deleted) = (record.entry.index, outcome.revision, outcome.deleted);
+    let line = |change: &String| {
+        let time = shown(record.time_ms);
+        if listing.is_json {
+            let user = user.as_deref().map(String::from_utf8_lossy);
+            let line = json!({
+                "time": time, "history": history.to_string(), "index": index, "revision": revision, "user": user,
+                "change": change, "deleted": deleted,
+            });
+            return format!("{line}\n");
+        }
+        let history = match listing.shows_history {
+            true => format!("  history {history}"),
+            false => String::new(),
+        };
+        let user = user.as_deref().map_or("-".into(), quoted);
+        let deleted = match deleted {
+            0 => String::new(),
+            keys => format!("  (keys deleted by the entry: {keys})"),
+        };
+        format!(
+            "{time}{history}  index {index}  revision {revision}  user {user}  {change}{deleted}\n"
+        )
+    };
+    changes.found.iter().map(line).collect()
+}
+
+struct Changes<'a> {
+    listing: &'a Listing<'a>,
+    has_deleted: bool,
+    found: Vec<String>,
+}
+
+impl Changes<'_> {
+    fn put(&mut self, key: &[u8]) {
+        if !self.listing.only_deletes && key.starts_with(self.listing.prefix.unwrap_or_default()) {
+            self.found.push(format!("put {}", quoted(key)));
+        }
+    }
+
+    fn delete(&mut self, request: &DeleteRangeRequest) {
+        let (key, end) = (&request.key[..], &request.range_end[..]);
+        let prefix = self.listing.prefix.unwrap_or_default();
+        // A key range that starts before the prefix can still contain matching keys, if it ends after the prefix.
+        let spans = key < prefix && (end == b"\0" || end > prefix);
+        let is_concerned = key.starts_with(prefix) || spans;
+        if !(self.has_deleted && is_concerned) {
+            return;
+        }
+        let is_prefix = key
+            .split_last()
+            .zip(end.split_last())
+            .is_some_and(|(key, end)| key.1 == end.1 && key.0.checked_add(1) == Some(*end.0));
+        self.found.push(match end {
+            [] => format!("delete {}", quoted(key)),
+            [0] => format!("delete from {}", quoted(key)),
+            _ if is_prefix => format!("delete prefix {}", quoted(key)),
+            _ => format!("delete from {} before {}", quoted(key), quoted(end)),
+        });
+    }
+
+    fn txn(&mut self, txn: &TxnRequest, branches: &mut slice::Iter<'_, bool>) {
+        let operations = match branches.next() {
+            Some(true) => &txn.success,
+            Some(false) => &txn.failure,
+            None => return,
+        };
+        for operation in operations.iter().flat_map(|operation| &operation.request) {
+            match operation {
+                request_op::Request::RequestPut(put) => self.put(&put.key),
+                request_op::Request::RequestDeleteRange(delete) => self.delete(delete),
+                request_op::Request::RequestTxn(nested) => self.txn(nested, branches),
+                request_op::Request::RequestRange(_) => {}
+            }
+        }
+    }
+}
+
+fn of_members(record: &Record) -> Option<String> {
+    let change = decode_conf_change(record.entry.data.clone()).ok()?;
+    let verb = match change.kind()? {
+        ConfChangeType::AddNode => "add or promote",
+        ConfChangeType::AddLearnerNode => "add learner",
+        ConfChangeType::RemoveNode => "remove",
+        ConfChangeType::UpdateNode => "update",
+    };
+    Some(format!("{verb} member {:x}", change.node_id))
+}
+
+/// Describes a request that does not write keys. Returns `None` for reads, authentication and internal requests.
+fn describe_non_key_request(request: &Request) -> Option<String> {
+    let named = |change: &str, name: &[u8]| format!("{change} {}", quoted(name));
+    Some(match request {
+        Request::Compaction(compaction) => format!("compact at {}", compaction.revision),
+        Request::LeaseGrant(grant) => format!("grant lease {:016x}", grant.id),
+        Request::Alarm(alarm) if alarm.action != AlarmAction::Get as i32 => {
+            let is_raised = alarm.action == AlarmAction::Activate as i32;
+            let kind = AlarmType::try_from(alarm.alarm).ok()?.as_str_name();
+            format!("{} alarm {kind}", if is_raised { "raise" } else { "clear" })
+        }
+        Request::AuthEnable(_) => "enable auth".into(),
+        Request::AuthDisable(_) => "disable auth".into(),
+        Request::AuthUserAdd(add) => named("add user", &add.name),
+        Request::AuthUserDelete(delete) => named("delete user", &delete.name),
+        Request::AuthUserChangePassword(change) => named("change the password of", &change.name),
+        Request::AuthUserGrantRole(grant) => {
+            named(&(named("grant role", &grant.role) + " to"), &grant.user)
+        }
+        Request::AuthUserRevokeRole(revoke) => {
+            named(&(named("revoke role", &revoke.role) + " of"), &revoke.name)
+        }
+        Request::AuthRoleAdd(add) => named("add role", &add.name),
+        Request::AuthRoleDelete(delete) => named("delete role", &delete.role),
+        Request::AuthRoleGrantPermission(grant) => named("grant a permission to role", &grant.name),
+        Request::AuthRoleRevokePermission(revoke) => {
+            named("revoke a permission of role", &revoke.role)
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,240 @@
+//! Chooses the most recent database state that can be recovered. A state is built by replaying the WAL onto a *base*,
+//! such as the database file or a received snapshot. It is then cross-checked by building it again from an older base.
+//!
+//! The second build applies the WAL entries again, so it reveals differences that merely checking a base against the
+//! WAL would miss.
+
+use std::{cmp::Reverse, path::Path};
+
+use kvstore::{FatalError, OpenError, salvage::Rebuilt};
+use node_cli::progress;
+use transport_core::raftpb::{Entry, EntryType};
+
+use super::evidence::{Base, Evidence};
+
+/// Number of entries applied per commit.
+const STEP_ENTRIES: usize = 10_000;
+
+/// A database state that was built by replaying WAL entries onto a base.
+pub(super) struct Candidate<'e> {
+    pub base: &'e Base,
+    pub store: Rebuilt,
+    /// Number of applied entries that no Raft `HardState` record marks as committed.
+    pub unmarked: usize,
+    /// Whether this member was the only voter, in which case the unmarked entries also count as committed.
+    pub is_alone: bool,
+    /// The other base that this state was cross-checked against, and the result.
+    pub witness: Option<(&'e Base, Comparison)>,
+    /// Bases and entries that could not be used.
+    pub failures: Vec<String>,
+}
+
+/// The result of comparing two states that were built from different bases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Comparison {
+    Same,
+    /// The other state ends earlier, and both have the same keys at its last revision.
+    SameKeysAt(i64),
+    /// The states differ. The string names what differs, such as "the revision".
+    Differs(&'static str),
+}
+
+impl Candidate<'_> {
+    pub(super) fn is_proved(&self) -> bool {
+        self.base.is_whole() && !matches!(self.witness, Some((_, Comparison::Differs(_))))
+    }
+
+    fn revision(&self) -> i64 {
+        self.store.reader().revision()
+    }
+}
+
+/// The inputs and options for choosing a state.
+pub(super) struct Choice<'e> {
+    pub evidence: &'e Evidence,
+    pub salvage: bool,
+    pub uncommitted: bool,
+    pub scratch: Option<&'e Path>,
+}
+
+impl<'e> Choice<'e> {
+    /// Returns the best database state, or `None` if no state has any content. This is normally the most recent intact
+    /// state. An unverified state is chosen instead if it has more revisions, because it may well be correct. With
+    /// `salvage`, a damaged state is also chosen if it is newer.
+    pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
+        let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
+            .map(|base| (self.evidence.reach(base), base))
+            .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
+            .collect();
+        // The sort is stable, so in a tie the newest state from the `db` file stays first.
+        ranked.sort_by_key(|(reach, base)| Reverse((*reach, base.index())));
+        let (mut whole, mut damaged): (Vec<_>, Vec<_>) =
+            ranked.into_iter().partition(|(_, base)| base.is_whole());
+        let mut errors = Vec::new();
+        let mut first_of = |bases: &[(u64, &'e Base)]| {
+            bases.iter().find_map(|(_, base)| {
+                let built = self.build(base);
+                built.map_err(|error| errors.push((*base, error))).ok()
+            })
+        };
+        let mut best = first_of(&whole);
+        if let Some(first) = best.take() {
+            whole.retain(|(_, other)| {
+                other.index() < first.base.index() && other.detached.is_none()
+            });
+            // Prefer the oldest base for the cross-check. More of its data then comes from the WAL, where every record
+            // has a checksum.
+            let end = self.evidence.log.committed.keys().last().copied();
+            whole.sort_by_key(|(reach, other)| (Reverse(end.min(Some(*reach))), other.index()));
+            best = Some(match first_of(&whole) {
+                Some(witness) => compare(first, witness)?,
+                None => first,
+            });
+        }
+        // `reach` returns 0 for a base whose position in the WAL is unknown, but such a base may still be the newest.
+        let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
+        let revision = best.as_ref().map(Candidate::revision);
+        damaged.retain(|(its, base)| {
+            (base.has_sound_pages() && base.revision() > revision.unwrap_or(1))
+                || (self.salvage && (*its == 0 || reach < Some(*its)))
+        });
+        let is_newer = |salvaged: &Candidate<'_>| {
+            let has_index = !salvaged.base.has_sound_pages() || revision.is_none();
+            (has_index && salvaged.base.index() > 0) || salvaged.revision() > revision.unwrap_or(1)
+        };
+        let Some(mut best) = first_of(&damaged).filter(is_newer).or(best) else {
+            return errors.pop().map_or(Ok(None), |(_, error)| Err(error));
+        };
+        let failure =
+            |(base, error): &(&Base, OpenError)| format!("{} cannot be used: {error}", base.name);
+        best.failures.extend(errors.iter().map(failure));
+        Ok(Some(best))
+    }
+
+    /// Replays entries onto a base, stopping before the first one that cannot be applied.
+    fn build(&self, base: &'e Base) -> Result<Candidate<'e>, OpenError> {
+        use FatalError::{Impossible, UnknownRequest};
+        match self.build_before(base, u64::MAX) {
+            Err(OpenError::Fatal(
+                ref error @ (UnknownRequest { index, .. } | Impossible { index, .. }),
+            )) => {
+                let failures = vec![error.to_string()];
+                Ok(Candidate {
+                    failures,
+                    ..self.build_before(base, index)?
+                })
+            }
+            built => built,
+        }
+    }
+
+    fn build_before(&self, base: &'e Base, end: u64) -> Result<Candidate<'e>, OpenError> {
+        let entries = self
+            .evidence
+            .after(base)
+            .take_while(|entry| entry.index < end);
+        let entries: Vec<Entry> = entries.cloned().collect();
+        let bytes = |entries: &[Entry]| entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
+        let copied = base.survey.as_ref().map_or(0, |s| s.bytes_to_copy());
+        let name = format!("rebuilding the database from {}", base.name);
+        let mut store = progress::step(&name, copied + bytes(&entries), |done| {
+            let mut store = Rebuilt::open(base.survey.as_ref(), self.scratch, done)?;
+            for step in entries.chunks(STEP_ENTRIES) {
+                store.apply(step)?;
+                done(bytes(step));
+            }
+            Ok::<_, OpenError>(store)
+        })?;
+        let (is_alone, (index, term)) = (is_only_voter(self.evidence, &store), store.applied());
+        let counts = base.detached.is_none() && (is_alone || self.uncommitted);
+        let later = self
+            .evidence
+            .log
+            .uncommitted
+            .iter()
+            .filter(|entry| entry.index > index);
+        let next = later.zip(1..).take_while(|(entry, count)| {
+            let is_next = entry.index - index == *count && entry.term >= term && entry.index < end;
+            // After a membership change, the member may no longer have been the only voter.
+            counts && is_next && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
+        });
+        let unmarked: Vec<Entry> = next.map(|(entry, _)| entry.clone()).collect();
+        store.apply(&unmarked)?;
+        Ok(Candidate {
+            base,
+            store,
+            unmarked: unmarked.len(),
+            is_alone,
+            witness: None,
+            failures: Vec::new(),
+        })
+    }
+}
+
+/// Chooses between two candidates, and returns `first` if they agree. Otherwise returns the one with more revisions,
+/// because a database with stale pages is missing records. If both have equally many, returns `witness`.
+fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
+    let verdict = progress::step("comparing the rebuilt databases", 0, |_| {
+        verdict(&first, &witness)
+    })?;
+    let is_refuted =
+        matches!(verdict, Some(Comparison::Differs(_))) && first.revision() <= witness.revision();
+    let (kept, other) = if is_refuted {
+        (witness, first)
+    } else {
+        (first, witness)
+    };
+    Ok(Candidate {
+        witness: verdict.map(|verdict| (other.base, verdict)),
+        ..kept
+    })
+}
+
+/// Compares two candidates. Returns `None` if `first` was compacted after the point where `witness` ends.
+fn verdict(
+    first: &Candidate<'_>,
+    witness: &Candidate<'_>,
+) -> Result<Option<Comparison>, OpenError> {
+    let damaged = |reason| OpenError::Damaged {
+        bucket: "key",
+        reason,
+    };
+    let (own, its, revision) = (
+        first.store.reader(),
+        witness.store.reader(),
+        witness.revision(),
+    );
+    let ends_earlier = witness.store.applied().0 < first.store.applied().0;
+    // In a database without checksums, the applied index can also be wrong.
+    if revision > first.revision() || (!ends_earlier && revision < first.revision()) {
+        return Ok(Some(Comparison::Differs("the revision")));
+    }
+    if ends_earlier && own.compact_revision() != its.compact_revision() {
+        return Ok(None);
+    }
+    let [own, its] = [own, its].map(|reader| reader.hash_kv(revision));
+    let (its, _) = its.map_err(|error| damaged(error.to_string()))?;
+    if own.ok().map(|(hash, _)| hash) != Some(its) {
+        return Ok(Some(Comparison::Differs("keys or values")));
+    }
+    if ends_earlier {
+        return Ok(Some(Comparison::SameKeysAt(revision)));
+    }
+    let difference = first.store.difference_beside_keys(&witness.store);
+    let difference = difference.map_err(|error| damaged(error.to_string()))?;
+    Ok(Some(
+        difference.map_or(Comparison::Same, Comparison::Differs),
+    ))
+}
+
+/// Whether this member was the only voter. A sole voter acknowledges an entry as soon as it is on disk and writes the
+/// hard state later, so it would commit the final entries on its next startup.
+fn is_only_voter(evidence: &Evidence, store: &Rebuilt) -> bool {
+    let reader = store.reader();
+    let (members, own) = (reader.members(), evidence.log.owner.map(|own| own.node_id));
+    let voters = members.iter().filter(|member| !member.is_learner);
+    // Some versions of 3.5 store a promoted member as a learner.
+    own.is_some()
+        && voters.map(|voter| Some(voter.id)).eq([own])
+        && (members.len() == 1 || reader.conf_state().voters.len() == 1)
+}

@@ -1,0 +1,381 @@
+//! Reads a member's files and finds the *bases*: the database states onto which its WAL can be replayed.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use kvstore::{
+    Stored,
+    bolt::{BoltError, disk::DatabaseFile, salvage::Remains},
+    membership::Membership,
+    salvage::{Survey, survey},
+    v2store,
+};
+use node_cli::progress;
+use raft_node::{
+    disk::RealDisk,
+    snap::{self, SnapError},
+    wal::salvage::{self, Flaw, LogRemains},
+};
+use transport_core::{
+    MemberId,
+    raftpb::{Entry, EntryType, Snapshot, decode_conf_change},
+};
+
+use super::{RepairError, proof};
+
+/// Everything that could be read from a member's files.
+pub(super) struct Evidence {
+    pub log: LogRemains,
+    /// The base states: first those in `db`, newest first, then databases received as snapshots, then the empty state.
+    pub bases: Vec<Base>,
+    /// The readable `.snap` files, oldest first.
+    snapshots: Vec<Snapshot>,
+    /// Damage that affects a whole file. The WAL and each base list their own flaws.
+    pub findings: Vec<(PathBuf, String)>,
+}
+
+/// A database state onto which WAL entries can be replayed.
+pub(super) struct Base {
+    /// Where the state came from, for the report.
+    pub name: String,
+    /// Whether flaws in this state are expected and not a sign of damage. For example, etcd's commits overwrite the
+    /// older state in a healthy database file.
+    pub is_spare: bool,
+    /// The result of scanning the database, or `None` for the empty state before the first entry.
+    pub survey: Option<Survey>,
+    /// If set, the reason why the WAL must not be replayed onto this state.
+    pub detached: Option<String>,
+    /// If set, the reason why this state is unverified even though its pages are intact.
+    pub doubt: Option<proof::Doubt>,
+    /// The first WAL entry that this state was checked against.
+    pub checked_from: Option<u64>,
+}
+
+impl Base {
+    pub(super) fn stored(&self) -> Option<&Stored> {
+        self.survey.as_ref().map(|survey| &survey.stored)
+    }
+
+    /// Returns the index of the last applied entry, or 0 if it is unknown.
+    pub(super) fn index(&self) -> u64 {
+        self.stored().map_or(0, |stored| stored.applied().0)
+    }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.survey.as_ref().map_or(1, |survey| survey.revision)
+    }
+
+    /// Whether the state has keys, or might have some on pages that salvaging can recover.
+    pub(super) fn may_have_keys(&self) -> bool {
+        self.revision() > 1 || !self.is_whole()
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.doubt.is_none() && self.has_sound_pages()
+    }
+
+    pub(super) fn has_sound_pages(&self) -> bool {
+        self.survey.as_ref().is_none_or(|s| s.flaws.is_empty())
+    }
+}
+
+impl Evidence {
+    pub(super) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
+        let (member, is_apart) = (data_dir.join("member"), wal_dir.is_some());
+        let (snap_dir, wal_dir) = (member.join("snap"), wal_dir.unwrap_or(member.join("wal")));
+        let mut evidence = Evidence {
+            log: LogRemains::default(),
+            bases: Vec::new(),
+            snapshots: Vec::new(),
+            findings: Vec::new(),
+        };
+        // Open the database first, because its file lock shows whether the member is still running.
+        let has_database = evidence.database(&snap_dir.join("db"))?;
+        if salvage::is_in_use(&RealDisk, &wal_dir) {
+            return Err(RepairError::Running(wal_dir));
+        }
+        // Keep only the newest state of a database that was restored from a backup. Its older state is the backup
+        // itself, whose applied index refers to a different WAL.
+        let newest = evidence.bases.first().filter(|newest| newest.is_whole());
+        if (newest.and_then(Base::stored)).is_some_and(Stored::is_restored) {
+            evidence.bases.truncate(1);
+        }
+        let own_states = evidence.bases.len();
+        for file in files(&snap_dir, ".snap.db")?.iter().rev() {
+            evidence.database(file)?;
+        }
+        for file in files(&snap_dir, ".snap")? {
+            match snap::read(&RealDisk, &file) {
+                Ok(snapshot) => evidence.snapshots.push(snapshot),
+                Err(SnapError::Broken { reason, .. }) => evidence.note(&file, reason),
+                Err(error) => evidence.note(&file, error),
+            }
+        }
+        let bytes = files(&wal_dir, ".wal")?
+            .iter()
+            .map(|file| length(file))
+            .sum();
+        let applied = evidence.bases.iter().map(Base::index).max().unwrap_or(0);
+        let read = |done: &mut dyn FnMut(u64)| {
+            salvage::read_with_applied(&RealDisk, &wal_dir, applied, done)
+        };
+        evidence.log = progress::step(&format!("reading {}", wal_dir.display()), bytes, read)?;
+        if evidence.log.segments == 0 {
+            if !has_database && evidence.bases.is_empty() {
+                return Err(RepairError::NoMember(data_dir.into()));
+            }
+            evidence.note(&wal_dir, "no WAL files found");
+        }
+        // Reject a WAL that belongs to another cluster. It could be intact, and replaying it would recover the wrong
+        // data.
+        let sound = evidence.bases.first().filter(|base| base.has_sound_pages());
+        let is_foreign = |stored: &Stored| !stored.is_restored() && evidence.is_foreign(stored);
+        if is_apart && sound.and_then(Base::stored).is_some_and(is_foreign) {
+            return Err(RepairError::OtherLog(wal_dir));
+        }
+        // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
+        let started = fs::metadata(snap_dir.join("db.started"));
+        let is_own_log = started.map_or(!is_apart, |file| file.len() == 0);
+        let mut bases = std::mem::take(&mut evidence.bases);
+        for base in &mut bases {
+            let Some(survey) = &base.survey else { continue };
+            base.detached = evidence.difference(survey, is_own_log);
+            if !base.has_sound_pages() || (base.index() == 0 && !base.may_have_keys()) {
+                continue;
+            }
+            let name = format!("verifying {} against the WAL", base.name);
+            let proof = match base.detached {
+                Some(_) => Err(proof::Doubt::Detached),
+                None => progress::step(&name, 0, |_| proof::check(&evidence.log, survey)),
+            };
+            (base.checked_from, base.doubt) =
+                proof.map_or_else(|doubt| (None, Some(doubt)), |first| (first, None));
+        }
+        // An old database that was received as a snapshot may be unverifiable only because its entries have been purged
+        // from the WAL. Do not report that as damage.
+        let whole = bases.iter().filter(|base| base.is_whole());
+        let newest = whole.map(Base::index).max();
+        for base in &mut bases[own_states..] {
+            base.is_spare |= base.doubt.is_some() && Some(base.index()) < newest;
+        }
+        evidence.bases = bases;
+        evidence.mark_applied_entries();
+        if evidence.begins_empty() {
+            evidence.bases.push(Base {
+                name: "an empty database".into(),
+                is_spare: false,
+                survey: None,
+                detached: None,
+                doubt: None,
+                checked_from: None,
+            });
+        }
+        Ok(evidence)
+    }
+
+    fn note(&mut self, file: &Path, finding: impl ToString) {
+        self.findings.push((file.into(), finding.to_string()));
+    }
+
+    /// Adds the states found in a database file. Returns whether the file exists.
+    fn database(&mut self, file: &Path) -> Result<bool, RepairError> {
+        let remains = match DatabaseFile::open_to_read(file).and_then(Remains::on) {
+            Ok(remains) => remains,
+            Err(BoltError::Locked) => return Err(RepairError::Running(file.into())),
+            Err(BoltError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+                self.note(file, "the file is missing");
+                return Ok(false);
+            }
+            Err(BoltError::Io(source)) => {
+                let path = file.into();
+                return Err(RepairError::Open { path, source });
+            }
+            Err(_) => {
+                self.note(file, "the file contains no readable database page");
+                return Ok(true);
+            }
+        };
+        match remains.lists().len() {
+            0 => self.note(file, "both meta pages are invalid"),
+            1 => self.note(file, "one of the two meta pages is invalid"),
+            _ => {}
+        }
+        let read = |done: &mut dyn FnMut(u64)| survey(&remains, done);
+        let name = file.display();
+        let surveys = progress::step(&format!("reading {name}"), 2 * length(file), read);
+        let is_newest_whole = surveys
+            .first()
+            .is_some_and(|newest| newest.flaws.is_empty());
+        for (place, survey) in surveys.into_iter().enumerate() {
+            self.bases.push(Base {
+                name: match place {
+                    0 => name.to_string(),
+                    _ if survey.is_unnamed() => format!("{name} (commit found by scanning)"),
+                    _ => format!("{name} (previous commit)"),
+                },
+                is_spare: place > 0 && is_newest_whole,
+                survey: Some(survey),
+                detached: None,
+                doubt: None,
+                checked_from: None,
+            });
+        }
+        Ok(true)
+    }
+
+    /// Marks applied entries, and all earlier ones, as committed. The database may be ahead of the last hard state.
+    fn mark_applied_entries(&mut self) {
+        let sound = self
+            .bases
+            .iter()
+            .filter(|base| base.is_whole() && base.detached.is_none());
+        let applied: Vec<_> = sound.flat_map(Base::stored).map(Stored::applied).collect();
+        let log = &mut self.log;
+        let last = (log.uncommitted.iter())
+            .rposition(|entry| applied.contains(&(entry.index, entry.term)));
+        for entry in log.uncommitted.drain(..last.map_or(0, |last| last + 1)) {
+            log.committed.entry(entry.index).or_insert(entry);
+        }
+    }
+
+    /// Whether the member had v2 API keys, which a snapshot file cannot hold.
+    pub(super) fn has_v2_keys(&self) -> bool {
+        let snapshot = self.snapshots.last();
+        let later = self
+            .entries()
+            .filter(|entry| entry.index > snapshot.map_or(0, Snapshot::index));
+        let later: Vec<Entry> = later.cloned().collect();
+        v2store::log_holds_client_keys(snapshot, &later).unwrap_or(false)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.log.committed.values().chain(&self.log.uncommitted)
+    }
+
+    /// Whether replaying the WAL onto an empty database reproduces all of the member's data. This is not true for a
+    /// member that was restored from a backup: its WAL starts at index 1, but the restored data exists only in the
+    /// database. Such a member is recognized by a snapshot in term 1.
+    fn begins_empty(&self) -> bool {
+        let recorded = self.log.snapshots.iter().map(|s| (s.index, s.term));
+        let saved = self.snapshots.iter().flat_map(|s| &s.metadata);
+        let mut snapshots = recorded.chain(saved.map(|s| (s.index, s.term)));
+        // If the first WAL segment is damaged, the record of a snapshot in term 1 may have been lost.
+        let is_first = |file: &Path| file.ends_with(format!("{0:016x}-{0:016x}.wal", 0));
+        let has_hole =
+            |(file, flaw): &(PathBuf, Flaw)| is_first(file) && !matches!(flaw, Flaw::End(_));
+        self.log.committed.contains_key(&1)
+            && !snapshots.any(|(index, term)| index > 0 && term == 1)
+            && !self.log.flaws.iter().any(has_hole)
+            && !self
+                .bases
+                .iter()
+                .flat_map(Base::stored)
+                .any(Stored::is_restored)
+    }
+
+    /// Checks whether the WAL belongs to this database, using the same rules as server startup. Returns the reason if
+    /// it does not.
+    fn difference(&self, survey: &Survey, is_own_log: bool) -> Option<String> {
+        let (stored, log) = (&survey.stored, &self.log);
+        let (index, term) = stored.applied();
+        if index == 0 {
+            let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.begins_empty();
+            return has_data.then(|| "the database's applied index is unknown".into());
+        }
+        let logged = log.committed.get(&index).map(|entry| entry.term);
+        let is_restored_log = log
+            .snapshots
+            .iter()
+            .any(|s| (s.index, s.term) == (index, 1));
+        if let Some(logged) = logged.filter(|logged| *logged < term && !is_restored_log) {
+            return Some(format!(
+                "entry {index} has term {term} in the database, but term {logged} in the WAL"
+            ));
+        }
+        if stored.is_restored() && !(is_own_log && is_restored_log) {
+            return Some(
+                "the database was restored from a backup, and the WAL may predate the restore"
+                    .into(),
+            );
+        }
+        (self.is_foreign(stored))
+            .then(|| "the database and the WAL belong to different clusters".into())
+    }
+
+    /// Whether this state contains none of the members that the WAL mentions.
+    fn is_foreign(&self, stored: &Stored) -> bool {
+        let Some(owner) = self.log.owner else {
+            return false;
+        };
+        let states = self.log.snapshots.iter().flat_map(|s| &s.conf_state);
+        let changes = self
+            .entries()
+            .filter(|entry| entry.kind() == Some(EntryType::ConfChange));
+        let changed = changes.filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
+        let mut named = (states.flat_map(|state| state.voters.iter().copied()))
+            .chain(changed.map(|change| change.node_id))
+            .map(MemberId)
+            .chain([owner.node_id]);
+        let members = stored.membership();
+        let is_known = |id| members.member(id).is_some() || members.is_removed(id);
+        members.members().len() > 0 && !named.any(is_known)
+    }
+
+    /// The committed entries that follow a base without a gap.
+    pub(super) fn after<'e>(&'e self, base: &Base) -> impl Iterator<Item = &'e Entry> + use<'e> {
+        let (index, is_attached) = (base.index(), base.detached.is_none());
+        let later = self.log.committed.range(index.saturating_add(1)..).zip(1..);
+        let next = later.take_while(move |((at, _), count)| is_attached && **at - index == *count);
+        next.map(|((_, entry), _)| entry)
+    }
+
+    /// Returns the index of the last committed entry that can be replayed onto a base.
+    pub(super) fn reach(&self, base: &Base) -> u64 {
+        base.index() + self.after(base).count() as u64
+    }
+
+    /// Returns the highest index that any file shows as committed.
+    pub(super) fn commit(&self) -> u64 {
+        // The index of an unverified state may be wrong.
+        let trusted = self.bases.iter().filter(|base| base.doubt.is_none());
+        let stored = trusted.map(Base::index);
+        let saved = self.snapshots.iter().map(Snapshot::index);
+        stored.chain(saved).fold(self.log.commit, u64::max)
+    }
+
+    /// Returns the membership from the newest file that lists any members.
+    pub(super) fn membership(&self) -> Membership {
+        let stored = self.bases.iter().flat_map(Base::stored);
+        let stored = stored.map(|stored| (stored.applied().0, stored.membership().clone()));
+        let saved = self.snapshots.iter();
+        let saved = saved.filter_map(|s| Some((s.index(), v2store::parse(&s.data).ok()?)));
+        let known = saved
+            .chain(stored)
+            .filter(|(_, all)| all.members().len() > 0);
+        known.max_by_key(|(index, _)| *index).unwrap_or_default().1
+    }
+}
+
+fn length(file: &Path) -> u64 {
+    fs::metadata(file).map_or(0, |file| file.len())
+}
+
+/// Lists the files in a directory that have this suffix, sorted by name. Skips temporary files.
+fn files(dir: &Path, ending: &str) -> Result<Vec<PathBuf>, RepairError> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(|source| RepairError::Open {
+            path: dir.into(),
+            source,
+        })?,
+    };
+    let names = entries
+        .iter()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    let names = names.filter(|name| name.ends_with(ending) && !name.starts_with("tmp"));
+    let mut files: Vec<PathBuf> = names.map(|name| dir.join(name)).collect();
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,346 @@
+//! Formats the repair report. Text from the member's files is escaped, so it cannot control a terminal or a shell.
+
+use std::{collections::BTreeSet, path::Path, time::SystemTime};
+
+use kvstore::{
+    membership::{Member, Membership},
+    salvage::keys_of,
+};
+use node_cli::{output, quotes::for_shell};
+use raft_node::wal::salvage::Flaw;
+
+use super::{
+    choice::{Candidate, Comparison},
+    evidence::{Base, Evidence},
+};
+use crate::restore::BUMP;
+
+/// Maximum number of flaws listed for a state other than the chosen one.
+const FLAWS_MAX: usize = 10;
+/// Maximum number of keys listed for entries that were not applied.
+const KEYS_MAX: usize = 20;
+
+fn section(title: &str, lines: &[String]) -> String {
+    if lines.is_empty() {
+        return String::new();
+    }
+    let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
+    format!("\n{title}\n{lines}")
+}
+
+fn flaws(base: &Base) -> Vec<String> {
+    let flaws = base.survey.iter().flat_map(|survey| &survey.flaws);
+    let flaws = flaws.map(ToString::to_string);
+    flaws
+        .chain(base.doubt.iter().map(ToString::to_string))
+        .collect()
+}
+
+/// Formats the section of the report that describes the damage.
+pub(super) fn findings(evidence: &Evidence) -> String {
+    section("Damage", &damage(evidence))
+}
+
+/// Lists the damage in the member's files.
+pub(super) fn damage(evidence: &Evidence) -> Vec<String> {
+    let of_files = evidence.findings.iter().cloned();
+    let of_log = evidence
+        .log
+        .flaws
+        .iter()
+        .map(|(file, flaw)| (file.clone(), flaw.to_string()));
+    let mut lines: Vec<String> = (of_files.chain(of_log))
+        .map(|(file, finding)| format!("{}: {finding}", file.display()))
+        .collect();
+    let mut listed = Vec::new();
+    for base in evidence.bases.iter().filter(|base| !base.is_spare) {
+        let (name, flaws) = (&base.name, flaws(base));
+        // The states in one database file share most of their pages, so avoid listing the same flaws twice.
+        if flaws != listed {
+            lines.extend(
+                flaws
+                    .iter()
+                    .take(FLAWS_MAX)
+                    .map(|flaw| format!("{name}: {flaw}")),
+            );
+            if flaws.len() > FLAWS_MAX {
+                lines.push(format!("{name}: and {} more", flaws.len() - FLAWS_MAX));
+            }
+        }
+        if let Some(reason) = base.detached.as_ref().filter(|_| base.may_have_keys()) {
+            lines.push(format!("{name}: cannot replay the WAL onto it: {reason}"));
+        }
+        listed = flaws;
+    }
+    let log = &evidence.log;
+    let last = log
+        .committed
+        .keys()
+        .last()
+        .into_iter()
+        .chain(log.uncommitted.back().map(|e| &e.index));
+    let last = last
+        .chain(log.snapshots.iter().map(|snapshot| &snapshot.index))
+        .max();
+    if let Some(last) = last.filter(|last| **last < evidence.commit()) {
+        lines.push(format!(
+            "the WAL ends at entry {last}, but entry {} was committed",
+            evidence.commit()
+        ));
+    }
+    let newest = evidence.bases.iter().map(|base| evidence.reach(base)).max();
+    if let Some(reach) = newest.filter(|reach| log.committed.keys().last() > Some(reach)) {
+        lines.push(format!(
+            "the WAL is missing entry {}, which the database must apply next",
+            reach + 1
+        ));
+    }
+    lines
+}
+
+fn members(evidence: &Evidence, membership: &Membership) -> String {
+    let owner = evidence.log.owner;
+    let line = |member: &Member| {
+        let is_own = owner.is_some_and(|owner| owner.node_id == member.id);
+        format!(
+            "{} {:?} at {}{}{}",
+            member.id,
+            member.name,
+            member.peer_urls.join(",").escape_debug(),
+            if member.is_learner { ", a learner" } else { "" },
+            if is_own { " (this member)" } else { "" },
+        )
+    };
+    let mut lines: Vec<String> = membership.members().map(line).collect();
+    if lines.is_empty() {
+        lines.push("unknown: no readable file contains the member list".into());
+    }
+    let cluster = owner.map(|owner| format!(" of cluster {}", owner.cluster_id));
+    section(&format!("Members{}", cluster.unwrap_or_default()), &lines)
+}
+
+/// Formats the member list for the case where no state could be built.
+pub(super) fn without_state(evidence: &Evidence) -> String {
+    members(evidence, &evidence.membership())
+}
+
+/// Returns the most recent known membership.
+pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membership {
+    match best.store.reader().membership() {
+        known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit() => {
+            (*known).clone()
+        }
+        known => Some(evidence.membership())
+            .filter(|newest| newest.members().len() > 0)
+            .unwrap_or_else(|| (*known).clone()),
+    }
+}
+
+/// Describes what is missing from the recovered state, how it was built, and the members.
+pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
+    section("What would be lost", &losses(evidence, best))
+        + &section("How the data was checked", &data(best))
+        + &members(evidence, &membership(evidence, best))
+}
+
+fn data(best: &Candidate<'_>) -> Vec<String> {
+    let (reader, base) = (best.store.reader(), best.base);
+    let mut lines = Vec::new();
+    let applied = best.store.applied().0 - base.index();
+    lines.push(format!(
+        "Rebuilt from {} by replaying {applied} WAL entries.",
+        base.name
+    ));
+    if let Some(first) = base.checked_from {
+        let older = if first > 1 {
+            " Older records could not be compared with the WAL."
+        } else {
+            ""
+        };
+        lines.push(format!(
+            "Verified: the database matches WAL entries {first} to {}.{older}",
+            base.index()
+        ));
+    }
+    if best.unmarked > 0 {
+        let why = match best.is_alone {
+            true => "They are included, because this member was the only voter.",
+            false => {
+                "They are included because of --uncommitted; the cluster may never have applied them."
+            }
+        };
+        lines.push(format!(
+            "The last {} replayed entries are not marked as committed. {why}",
+            best.unmarked
+        ));
+    }
+    lines.push(match best.witness.map(|(other, verdict)| (&other.name, verdict)) {
+        None => "Not cross-checked: the files offer no second way to rebuild this revision.".into(),
+        Some((other, Comparison::Same)) => format!("Cross-checked: rebuilding from {other} gives the same keys, leases, users, roles and alarms."),
+        Some((other, Comparison::SameKeysAt(revision))) => {
+            format!("Partly cross-checked: rebuilding from {other} gives the same keys, but only reaches revision \
+                {revision}.")
+        }
+        Some((other, Comparison::Differs(what))) => format!("Cross-check failed: rebuilding from {other} gives a \
+            result that differs in {what}. One of the two sources is corrupt."),
+    });
+    if let Some((other, Comparison::Same | Comparison::SameKeysAt(_))) = best.witness
+        && other.index() > 0
+    {
+        lines.push(format!(
+            "The cross-check covers only changes after revision {}, because both sources may share older pages.",
+            other.revision()
+        ));
+    }
+    let unchecked = base
+        .survey
+        .as_ref()
+        .map_or(0, |survey| survey.unchecked_pages());
+    if unchecked > 0 {
+        lines.push(format!(
+            "{unchecked} page(s) have no checksum, which is normal for pages written by upstream etcd. A corrupt \
+             value in them may go undetected."
+        ));
+    }
+    lines.push("Not checked: a WAL does not record its length, so the loss of its last entries can go undetected.".into());
+    for alarm in reader.alarms() {
+        let name = alarm.alarm().as_str_name();
+        lines.push(format!(
+            "Member {:x} has an active {name} alarm, which will remain active after a restore.",
+            alarm.member_id
+        ));
+    }
+    lines
+}
+
+/// Lists what the recovered state is, or may be, missing.
+pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
+    let (applied, commit) = (best.store.applied().0, evidence.commit());
+    let mut lines = flaws(best.base);
+    lines.extend(
+        best.failures
+            .iter()
+            .map(|text| text.replace(char::is_control, " ")),
+    );
+    if let Some((_, Comparison::Differs(what))) = best.witness {
+        lines.push(format!(
+            "The cross-check found a difference in {what}, so the recovered data may be wrong."
+        ));
+    }
+    let hides_entries = |(_, flaw): &(_, Flaw)| !matches!(flaw, Flaw::Hole(_) | Flaw::Detached);
+    if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
+        lines.push("Any newer writes in the damaged or missing part of the WAL. Clients may have seen them succeed.".into());
+    }
+    let logged = evidence
+        .log
+        .committed
+        .values()
+        .chain(&evidence.log.uncommitted);
+    let end = logged
+        .map(|entry| entry.index)
+        .chain(evidence.log.snapshots.iter().map(|saved| saved.index))
+        .max();
+    if let Some(end) = end.filter(|end| *end < best.base.index()) {
+        lines.push(format!(
+            "Newer entries may be missing: the WAL ends at entry {end}, before the database's applied index. Either \
+             the WAL is truncated or that index is wrong."
+        ));
+    }
+    if evidence.has_v2_keys() {
+        lines.push("All v2 API keys, because a snapshot file cannot store them.".into());
+    }
+    if best.store.stray_rows > 0 {
+        lines.push(format!(
+            "{} record(s) were recovered from unreferenced pages, so less may be missing than is listed above.",
+            best.store.stray_rows
+        ));
+    }
+    if !best.base.is_whole() {
+        lines.push("Keys may be missing or have old values, and deleted keys may reappear.".into());
+        if applied > best.base.index() {
+            lines.push("The WAL was replayed onto incomplete data, so transaction results and revisions may differ \
+                from the original ones.".into());
+        }
+    }
+    if commit > applied {
+        lines.push(format!(
+            "Committed Raft entries {} to {commit}.",
+            applied + 1
+        ));
+    }
+    let revision = best.store.reader().revision();
+    let newest = evidence.bases.iter().map(Base::revision).max();
+    if let Some(newest) = newest.filter(|newest| *newest > revision) {
+        lines.push(format!(
+            "All revisions after {revision}; the damaged database had reached revision {newest}."
+        ));
+    }
+    let is_newer = |base: &Base| {
+        !base.has_sound_pages() && (evidence.reach(base) > applied || base.revision() > revision)
+    };
+    if evidence.bases.iter().any(is_newer) {
+        lines.push("--salvage can recover newer data, but that data may be incomplete.".into());
+    }
+    let later = evidence.log.uncommitted.iter();
+    let later: Vec<_> = later
+        .filter(|entry| entry.index > applied.max(commit))
+        .collect();
+    if !later.is_empty() {
+        let option = if commit <= applied {
+            " Add --uncommitted to include them."
+        } else {
+            ""
+        };
+        lines.push(format!(
+            "The last {} WAL entries, which are not marked as committed. Clients may have seen them succeed.{option}",
+            later.len()
+        ));
+        let keys: BTreeSet<_> = later.into_iter().flat_map(keys_of).collect();
+        lines.extend(
+            keys.iter()
+                .take(KEYS_MAX)
+                .map(|key| format!("  key \"{}\"", key.escape_ascii())),
+        );
+        lines.extend(
+            (keys.len() > KEYS_MAX).then(|| format!("  and {} more keys", keys.len() - KEYS_MAX)),
+        );
+    }
+    lines
+}
+
+/// Formats the command that restores the output as a single-member cluster.
+pub(super) fn saved(evidence: &Evidence, best: &Candidate<'_>, file: &Path, bytes: u64) -> String {
+    let id = evidence
+        .log
+        .owner
+        .map(|owner| owner.node_id)
+        .unwrap_or_default();
+    let own = best.store.reader().member(id);
+    let own = own.or_else(|| evidence.membership().member(id).cloned());
+    let own = own.unwrap_or_default();
+    let name = Some(&own.name[..])
+        .filter(|name| !name.is_empty())
+        .unwrap_or("default");
+    let urls = match &own.peer_urls[..] {
+        [] => vec!["http://localhost:2380".into()],
+        urls => urls.to_vec(),
+    };
+    let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let command = format!(
+        "etcdutl snapshot restore {} --data-dir NEW_DIR --name {} --initial-cluster {} --initial-advertise-peer-urls {} \
+         --initial-cluster-token repaired-{} --bump-revision {BUMP} --mark-compacted",
+        for_shell(&Path::new(".").join(file).to_string_lossy()),
+        for_shell(name),
+        for_shell(&cluster.join(",")),
+        for_shell(&urls.join(",")),
+        now.as_secs(),
+    );
+    let title = format!(
+        "Wrote {} ({}). Stop all old members and keep their directories. Then restore the file as a new single-member \
+         cluster:",
+        file.display(),
+        output::bytes(bytes)
+    );
+    section(&title, &[command])
+}

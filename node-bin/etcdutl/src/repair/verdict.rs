@@ -1,0 +1,241 @@
+//! The summary at the top of the repair report: what is damaged, what can be saved, what would be lost, and the next
+//! command.
+
+use kvstore::{OpenError, membership::Membership, pb::etcdserverpb::RangeRequest};
+use node_cli::{columns::output_width, path, quotes::for_shell, wrap::hanging};
+use raft_node::wal::salvage::Flaw;
+
+use super::{
+    Repair,
+    choice::Candidate,
+    evidence::{Base, Evidence},
+    report,
+};
+use crate::restore::BUMP;
+
+/// How much of the data can be recovered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outlook {
+    Undamaged,
+    /// A verified state can be recovered from the damaged files.
+    Intact,
+    /// Only `--salvage` can produce a snapshot.
+    Unverified,
+    Nothing,
+}
+
+/// Formats the verdict. `best` is the result of choosing a state.
+pub(super) fn text(
+    options: &Repair,
+    evidence: &Evidence,
+    best: Result<Option<&Candidate<'_>>, &OpenError>,
+) -> String {
+    let Ok(best) = best else {
+        return row(
+            "Verdict:",
+            "unknown, because the database could not be rebuilt; see the error below",
+        );
+    };
+    let damage = report::damage(evidence);
+    let outlook = match best {
+        Some(best) if !best.is_proved() => Outlook::Unverified,
+        Some(best) if damage.is_empty() && best.failures.is_empty() => Outlook::Undamaged,
+        Some(_) => Outlook::Intact,
+        None if !options.salvage && evidence.bases.iter().any(Base::may_have_keys) => {
+            Outlook::Unverified
+        }
+        None => Outlook::Nothing,
+    };
+    let verdict = match outlook {
+        Outlook::Undamaged => "no damage was found",
+        Outlook::Intact => {
+            "the data directory is damaged, but a consistent copy of the data can be saved"
+        }
+        Outlook::Unverified => "the data directory is damaged, and its data cannot be verified",
+        Outlook::Nothing => "no data can be recovered from this directory",
+    };
+    let mut text = row("Verdict:", verdict);
+    match &damage[..] {
+        [] => {}
+        [only] => text += &row("Damaged:", only),
+        [first, more @ ..] => {
+            text += &row(
+                "Damaged:",
+                &format!("{first} (and {} more below)", more.len()),
+            )
+        }
+    }
+    let (saved, lost) = match best {
+        Some(best) => (saved(best), lost(evidence, best)),
+        None if outlook == Outlook::Nothing => {
+            ("nothing".into(), "all of this member's data".into())
+        }
+        None => (
+            "only the records that --salvage can read".into(),
+            "unknown until you run with --salvage".into(),
+        ),
+    };
+    text += &row("Can save:", &saved);
+    text += &row("Would lose:", &lost);
+
+    let membership = best.map_or_else(
+        || evidence.membership(),
+        |best| report::membership(evidence, best),
+    );
+    let mut label = "Next:";
+    if outlook == Outlook::Undamaged && is_outdated(options, evidence) {
+        let step = "the files are intact, but the member has recorded that it is missing data that the cluster has. \
+            Repair cannot recover that data; follow node-bin/docs/runbooks/lost-data.md";
+        return text + &row(label, step);
+    }
+    let mut earlier_steps = 0;
+    if outlook != Outlook::Undamaged {
+        for step in lossless_steps(options, evidence, &membership) {
+            text += &step.text(label);
+            label = "Otherwise:";
+            earlier_steps += 1;
+        }
+    }
+    if earlier_steps > 1 {
+        text += &row("Finally:", "only if none of the steps above works,");
+        label = "";
+    }
+    text + &recovery(options, outlook).text(label)
+}
+
+/// Whether the member has written the marker file that keeps it from starting after a data loss.
+fn is_outdated(options: &Repair, evidence: &Evidence) -> bool {
+    let marker = |id| options.data_dir.join(format!("member/{id}.lost"));
+    evidence
+        .log
+        .owner
+        .is_some_and(|owner| marker(owner.node_id).exists())
+}
+
+fn row(label: &str, text: &str) -> String {
+    hanging(&format!("{label:<12}"), text, output_width()) + "\n"
+}
+
+fn saved(best: &Candidate<'_>) -> String {
+    let reader = best.store.reader();
+    let all = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let (revision, keys) = (
+        reader.revision(),
+        reader.range(&all).map_or(0, |all| all.count),
+    );
+    if best.is_proved() {
+        format!("the data is intact up to revision {revision}, with {keys} key(s)")
+    } else {
+        format!("{keys} key(s) at revision {revision}, NOT verified")
+    }
+}
+
+fn lost(evidence: &Evidence, best: &Candidate<'_>) -> String {
+    let revision = best.store.reader().revision();
+    if !best.is_proved() {
+        format!("any writes after revision {revision}, and possibly earlier ones (details below)")
+    } else if report::losses(evidence, best).is_empty() {
+        "nothing, as far as these files show".into()
+    } else if evidence.has_v2_keys() {
+        format!("the v2 API keys, and any writes after revision {revision} (details below)")
+    } else {
+        format!("any writes after revision {revision} (details below)")
+    }
+}
+
+/// An instruction, and the command that carries it out.
+struct Step(&'static str, Option<String>);
+
+impl Step {
+    fn text(&self, label: &str) -> String {
+        // The command is not wrapped, so that it can be copied.
+        let command = self
+            .1
+            .as_ref()
+            .map(|command| format!("{:14}{command}\n", ""));
+        row(label, self.0) + &command.unwrap_or_default()
+    }
+}
+
+/// Returns what to try before a recovery. The files alone cannot show whether these steps will work.
+fn lossless_steps(options: &Repair, evidence: &Evidence, membership: &Membership) -> Vec<Step> {
+    let (log, mut steps) = (&evidence.log, Vec::new());
+    if log.segments == 0 && path(&options.wal_dir).is_none() {
+        steps.push(Step(
+            "if the member runs with --wal-dir, repeat this command with that option",
+            None,
+        ));
+    }
+    if matches!(log.flaws[..], [(_, Flaw::End(_))]) && report::damage(evidence).len() == 1 {
+        steps.push(Step(
+            "try to start the member, which discards a record that a crash left partially written",
+            None,
+        ));
+    }
+    if membership.members().len() > 1 {
+        let own = log.owner.map(|owner| owner.node_id);
+        let others = membership.members().filter(|member| Some(member.id) != own);
+        let urls: Vec<_> = others
+            .filter_map(|member| member.client_urls.first().cloned())
+            .collect();
+        let urls = if urls.is_empty() {
+            "OTHER_MEMBERS".into()
+        } else {
+            urls.join(",")
+        };
+        steps.push(Step(
+            "check the other members. If they are healthy, replace this member, which loses no data \
+             (node-bin/docs/replace-member.md):",
+            Some(format!("etcdctl endpoint health --endpoints {}", for_shell(&urls))),
+        ));
+    }
+    steps
+}
+
+fn recovery(options: &Repair, outlook: Outlook) -> Step {
+    let output = path(&options.output);
+    let salvage = options.salvage || outlook == Outlook::Unverified;
+    let instruction = match outlook {
+        Outlook::Nothing => {
+            let command = format!(
+                "etcdutl snapshot restore BACKUP --data-dir NEW_DIR --bump-revision {BUMP} --mark-compacted"
+            );
+            return Step(
+                "restore your latest backup (node-bin/docs/snapshots.md):",
+                Some(command),
+            );
+        }
+        _ if output.is_some() && salvage == options.salvage => {
+            return Step(
+                "restore the snapshot file with the command at the end of this report",
+                None,
+            );
+        }
+        Outlook::Undamaged => {
+            return Step(
+                "no repair is needed; to export the data anyway, add --output FILE",
+                None,
+            );
+        }
+        Outlook::Intact => "save the data as a snapshot file:",
+        Outlook::Unverified => "save what can be read, and use it if you have no recent backup:",
+    };
+    let mut command = "etcdutl repair".to_owned();
+    for (option, value) in [
+        ("data-dir", Some(options.data_dir.clone())),
+        ("wal-dir", path(&options.wal_dir)),
+        ("output", output.or_else(|| Some("repaired.db".into()))),
+    ] {
+        command.extend(
+            value.map(|value| format!(" --{option} {}", for_shell(&value.to_string_lossy()))),
+        );
+    }
+    command.extend(salvage.then_some(" --salvage"));
+    command.extend(options.uncommitted.then_some(" --uncommitted"));
+    Step(instruction, Some(command))
+}

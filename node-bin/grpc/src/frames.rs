@@ -1,0 +1,426 @@
+//! gRPC message framing. Each message has a five-byte prefix that holds a compression flag and the message length.
+//!
+//! Invariant: the buffer for a message is allocated only after the in-flight memory budget has granted the length that
+//! the message's prefix declares.
+
+use std::{
+    panic::{RefUnwindSafe, UnwindSafe},
+    time::Duration,
+};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream};
+use http::{HeaderMap, request::Parts};
+use http_body::{Body, Frame};
+use http_body_util::BodyExt;
+use node_member::in_flight::Account;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::{
+    error::{Result, ServerError},
+    gzip,
+    intake::{Received, RequestPermit},
+    request::RequestBody,
+};
+
+/// Size of the prefix: compression flag and length.
+pub const PREFIX_BYTES: usize = 5;
+
+/// How long a client may pause in the middle of a message, or before sending the request of a unary RPC.
+const FRAME_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Maximum size of a message that is reassembled without a memory permit of its own. The fixed amount that is charged
+/// for every RPC covers a message of this size.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+
+const CUT_SHORT: &str = "the request ended within a message";
+
+/// Appends the prefix for `length` bytes, then the message that `encode` writes.
+pub fn append(length: usize, encode: impl FnOnce(&mut BytesMut), frames: &mut BytesMut) {
+    frames.reserve(PREFIX_BYTES + length);
+    frames.put_u8(0);
+    // Responses from the store are far below 4 GiB.
+    frames.put_u32(length as u32);
+    encode(frames);
+}
+
+/// Encodes a message with its prefix.
+pub fn encode(message: &impl Message) -> Bytes {
+    let mut frame = BytesMut::new();
+    let encode = |frame: &mut BytesMut| message.encode_raw(frame);
+    append(message.encoded_len(), encode, &mut frame);
+    frame.freeze()
+}
+
+/// Number and total length of the messages in `frames`, without their prefixes.
+#[inline]
+pub fn measure(mut frames: &[u8]) -> (u64, usize) {
+    let (mut count, mut bytes) = (0, 0);
+    while let Some((mut prefix, rest)) = frames.split_at_checked(PREFIX_BYTES) {
+        prefix.advance(1);
+        let length = prefix.get_u32() as usize;
+        (count, bytes) = (count + 1, bytes + length);
+        frames = rest.get(length..).unwrap_or_default();
+    }
+    (count, bytes)
+}
+
+/// Removes the first message from `frames` and returns it without its prefix; `None` if it is incomplete.
+pub fn split_first(frames: &mut Bytes) -> Option<Bytes> {
+    let length = frames.get(1..PREFIX_BYTES)?.get_u32() as usize;
+    let end = PREFIX_BYTES + length;
+    let framed = (frames.len() >= end).then(|| frames.split_to(end))?;
+    Some(framed.slice(PREFIX_BYTES..))
+}
+
+/// Decodes a message.
+///
+/// # Errors
+/// Returns `Grpc` if the bytes are not a valid message of this type.
+pub fn decode<Q: Message + Default>(message: Bytes) -> Result<Q> {
+    let decoded = Q::decode(message);
+    decoded.map_err(|error| malformed(&format!("error unmarshalling request: {error}")))
+}
+
+/// Reads the messages in a request body. A message that arrives in a single chunk, as nearly all do, is not copied.
+pub struct FrameReader<B> {
+    body: Source<B>,
+    /// Maximum message size, in bytes.
+    message_max: usize,
+    /// The unread part of the most recent body chunk.
+    piece: Bytes,
+    /// The reassembly buffer for a message that spans chunks. When it is not empty, it is read instead of `piece`.
+    joined: BytesMut,
+    /// The memory permit for a large message, held from the arrival of the message's prefix until the next message is
+    /// requested.
+    permit: Option<Box<RequestPermit>>,
+    /// Whether the message that `permit` covers has been returned.
+    is_permit_used: bool,
+    /// Whether messages may be compressed.
+    is_gzip: bool,
+}
+
+enum Source<B> {
+    /// Any HTTP body. Large messages are charged to the memory budget account, if there is one.
+    Body(B, Option<Account>),
+    /// A body from the client port. If it is compressed, decompressed messages are charged to the memory budget
+    /// account.
+    Port(Received, Option<Account>),
+}
+
+// `FrameReader` is unwind safe in published versions of this crate, and must remain so for compatibility. These impls
+// are justified because `Source` shares only counters and lock-protected buffers with the client port.
+impl<B: UnwindSafe> UnwindSafe for Source<B> {}
+impl<B: RefUnwindSafe> RefUnwindSafe for Source<B> {}
+impl UnwindSafe for RequestPermit {}
+impl RefUnwindSafe for RequestPermit {}
+
+impl<B: Body<Data = Bytes> + Unpin> Source<B> {
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Source::Body(body, _) => body.is_end_stream(),
+            Source::Port(body, _) => body.is_end_stream(),
+        }
+    }
+
+    /// The account to which large messages are charged.
+    fn account(&self) -> Option<Account> {
+        match self {
+            Source::Port(Received::Open(intake), _) => Some(intake.account()),
+            Source::Body(_, account) | Source::Port(_, account) => account.clone(),
+        }
+    }
+
+    async fn frame(&mut self) -> Result<Option<Frame<Bytes>>> {
+        let frame = match self {
+            Source::Body(body, _) => body.frame().await.transpose().ok(),
+            Source::Port(body, _) => body.frame().await.transpose().ok(),
+        };
+        frame.ok_or(ServerError::Canceled)
+    }
+}
+
+impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
+    /// Creates a reader for messages of up to `message_max` bytes.
+    pub fn new(body: B, message_max: usize) -> FrameReader<B> {
+        FrameReader::of(Source::Body(body, None), message_max)
+    }
+
+    /// Like [`new`](Self::new), but waits for a memory permit before reading a large message.
+    pub(super) fn counted(
+        (headers, body): (&HeaderMap, Received),
+        message_max: usize,
+        account: &Account,
+    ) -> FrameReader<B> {
+        let is_gzip = gzip::is_announced(headers);
+        let source = Source::Port(body, is_gzip.then(|| account.clone()));
+        FrameReader {
+            is_gzip,
+            ..FrameReader::of(source, message_max)
+        }
+    }
+
+    /// Creates a reader for a request that the client port has passed to a router. It supports gzip, and waits for a
+    /// memory permit before reading a large message.
+    pub fn of_request(head: &Parts, body: B, message_max: usize) -> FrameReader<B> {
+        let source = Source::Body(body, head.extensions.get().cloned());
+        FrameReader::of(source, message_max).with_encoding(&head.headers)
+    }
+
+    /// Enables gzip decompression if the request headers declare that encoding.
+    pub(super) fn with_encoding(mut self, headers: &HeaderMap) -> FrameReader<B> {
+        self.is_gzip = gzip::is_announced(headers);
+        self
+    }
+
+    fn of(body: Source<B>, message_max: usize) -> FrameReader<B> {
+        FrameReader {
+            body,
+            message_max,
+            piece: Bytes::new(),
+            joined: BytesMut::new(),
+            permit: None,
+            is_permit_used: false,
+            is_gzip: false,
+        }
+    }
+
+    /// Returns the next message, or `None` after the client's last one. This method is cancel-safe.
+    ///
+    /// # Errors
+    /// Errors have the same codes and messages as in grpc-go, because clients may check them.
+    pub async fn next(&mut self) -> Result<Option<Bytes>> {
+        if std::mem::take(&mut self.is_permit_used) {
+            self.permit = None;
+            // Copy the remaining bytes, which would otherwise keep the large message's buffer alive.
+            self.joined = BytesMut::from(&self.joined[..]);
+        }
+        self.message(false).await
+    }
+
+    /// Returns the message of an RPC that takes a single request.
+    ///
+    /// # Errors
+    /// Same as [`next`](Self::next). Also fails if there is no message or more than one.
+    pub async fn only(&mut self) -> Result<Bytes> {
+        let message = self
+            .message(true)
+            .await?
+            .ok_or_else(|| malformed(CUT_SHORT))?;
+        match self.message(true).await? {
+            None => Ok(message),
+            Some(_) => Err(malformed("more than one message in a unary request")),
+        }
+    }
+
+    async fn message(&mut self, soon: bool) -> Result<Option<Bytes>> {
+        loop {
+            if let Some((length, is_packed)) = self.complete()? {
+                let message = match is_packed {
+                    // Boxed so that it does not inflate the future of every RPC.
+                    true => Box::pin(self.unpack(length)).await?,
+                    false => self.take(length),
+                };
+                self.is_permit_used = self.permit.is_some();
+                if let (true, Source::Port(Received::Open(intake), _)) =
+                    (self.is_permit_used, &self.body)
+                {
+                    intake.settle();
+                }
+                return Ok(Some(message));
+            }
+            self.acquire_permit().await?;
+            let within = !self.received().is_empty();
+            if !self.read(soon || within).await? {
+                return if within {
+                    Err(malformed(CUT_SHORT))
+                } else {
+                    Ok(None)
+                };
+            }
+        }
+    }
+
+    /// Waits for a memory permit if the message being received is large.
+    async fn acquire_permit(&mut self) -> Result<()> {
+        let prefix = self.received().get(1..PREFIX_BYTES);
+        let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
+        if length > UNCOUNTED_BYTES_MAX
+            && let Some(account) = self.body.account()
+        {
+            // The decompressed size is stored at the end of the message, so assume the maximum for now.
+            let unpacked = if self.is_gzip {
+                self.message_max
+            } else {
+                length
+            };
+            let permit = || Box::new(RequestPermit::new(&account, unpacked));
+            self.permit.get_or_insert_with(permit).granted().await?;
+            let missing = PREFIX_BYTES + length - self.received().len();
+            self.joined.reserve(self.piece.len() + missing);
+        }
+        Ok(())
+    }
+
+    fn received(&self) -> &[u8] {
+        if self.joined.is_empty() {
+            &self.piece
+        } else {
+            &self.joined
+        }
+    }
+
+    /// Waits for a memory permit, then takes and decompresses the first message, whose compressed length is `packed`.
+    /// This method is cancel-safe.
+    async fn unpack(&mut self, packed: usize) -> Result<Bytes> {
+        let length = gzip::length(&self.received()[PREFIX_BYTES..][..packed], self.message_max)?;
+        if length > UNCOUNTED_BYTES_MAX
+            && let Some(account) = self.body.account()
+        {
+            let permit = self
+                .permit
+                .get_or_insert_with(|| Box::new(RequestPermit::new(&account, length)));
+            permit.granted().await?;
+        }
+        self.permit
+            .iter_mut()
+            .for_each(|permit| permit.resize(length));
+        gzip::unpack(&self.take(packed), length)
+    }
+
+    /// If the first message is complete, returns its length and whether it is compressed. The prefix is validated as
+    /// soon as it arrives.
+    fn complete(&self) -> Result<Option<(usize, bool)>> {
+        let received = self.received();
+        let Some((prefix, rest)) = received.split_at_checked(PREFIX_BYTES) else {
+            return Ok(None);
+        };
+        let length = (&prefix[1..]).get_u32() as usize;
+        if prefix[0] > u8::from(self.is_gzip) {
+            return Err(ServerError::Grpc(
+                Code::Unimplemented,
+                "grpc: Decompressor is not installed for the encoding of the request".into(),
+            ));
+        }
+        if length > self.message_max {
+            return Err(too_large(length, self.message_max));
+        }
+        Ok((rest.len() >= length).then_some((length, prefix[0] == 1)))
+    }
+
+    /// Takes the first message, which must be `length` bytes long.
+    fn take(&mut self, length: usize) -> Bytes {
+        let end = PREFIX_BYTES + length;
+        let mut message = if self.joined.is_empty() {
+            self.piece.split_to(end)
+        } else {
+            self.joined.split_to(end).freeze()
+        };
+        message.advance(PREFIX_BYTES);
+        message
+    }
+
+    /// Reads the next chunk of the body, returning false at the end. A timer is started only if the read has to wait.
+    async fn read(&mut self, soon: bool) -> Result<bool> {
+        if self.body.is_end_stream() {
+            return Ok(false);
+        }
+        let next = match self.body.frame().now_or_never() {
+            Some(next) => next,
+            // Boxed so that it does not inflate the future of every RPC.
+            None if soon => Box::pin(self.frame_in_time()).await,
+            None => self.body.frame().await,
+        };
+        let Some(frame) = next? else {
+            return Ok(false);
+        };
+        if let Ok(data) = frame.into_data() {
+            self.push(data);
+        }
+        Ok(true)
+    }
+
+    async fn frame_in_time(&mut self) -> Result<Option<Frame<Bytes>>> {
+        let received = self.received().len();
+        let stalled =
+            OptionFuture::from(self.permit.as_mut().map(|permit| permit.stalled(received)));
+        tokio::select! {
+            biased;
+            frame = timeout(FRAME_DEADLINE, self.body.frame()) => frame.map_err(|_| late())?,
+            Some(()) = stalled => Err(late()),
+        }
+    }
+
+    fn push(&mut self, data: Bytes) {
+        if self.received().is_empty() {
+            self.piece = data;
+            return;
+        }
+        if self.joined.is_empty() {
+            self.joined.extend_from_slice(&self.piece);
+            self.piece = Bytes::new();
+        }
+        self.joined.extend_from_slice(&data);
+    }
+}
+
+/// The request messages of an RPC.
+pub enum RequestMessages {
+    /// Messages read from the body of a gRPC request.
+    Grpc(FrameReader<RequestBody>),
+    /// A single message that has already been read.
+    Read(Bytes),
+    /// Messages converted from another format, such as JSON.
+    Messages(BoxStream<'static, Result<Bytes>>),
+}
+
+impl RequestMessages {
+    /// Moves the messages out, to hand them to a stream or another thread.
+    pub fn take(&mut self) -> RequestMessages {
+        std::mem::replace(self, RequestMessages::Read(Bytes::new()))
+    }
+
+    /// Returns the next message, or `None` after the client's last one. This method is cancel-safe.
+    pub async fn next(&mut self) -> Result<Option<Bytes>> {
+        match self {
+            RequestMessages::Grpc(frames) => frames.next().await,
+            RequestMessages::Read(message) => Ok(Some(std::mem::take(message))),
+            RequestMessages::Messages(messages) => messages.next().await.transpose(),
+        }
+    }
+
+    /// Returns the message of an RPC that takes a single request. Extra messages are an error in gRPC, but are ignored
+    /// in other formats.
+    pub async fn only(&mut self) -> Result<Bytes> {
+        match self {
+            RequestMessages::Grpc(frames) => frames.only().await,
+            RequestMessages::Read(message) => Ok(std::mem::take(message)),
+            RequestMessages::Messages(messages) => {
+                let first = messages.next().await.transpose()?;
+                Ok(first.unwrap_or_default())
+            }
+        }
+    }
+}
+
+fn malformed(text: &str) -> ServerError {
+    ServerError::Grpc(Code::Internal, format!("grpc: {text}"))
+}
+
+/// The error for a message that is larger than `bytes_max`.
+pub fn too_large(length: usize, bytes_max: usize) -> ServerError {
+    let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+    ServerError::Grpc(Code::ResourceExhausted, text)
+}
+
+fn late() -> ServerError {
+    ServerError::Grpc(
+        Code::DeadlineExceeded,
+        "grpc: the request did not arrive in time".into(),
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,240 @@
+//! The KV service: reads, writes, transactions, compaction (etcd: v3rpc/key.go, v3rpc/quota.go, v3_server.go).
+//!
+//! Writes are validated and then proposed to Raft. Reads are served from the local store; unless they are serializable,
+//! they first wait for all committed entries to be applied.
+//!
+//! Invariant: every proposed request can be applied by all members, and the network I/O threads never read from disk.
+
+use std::time::Duration;
+
+use kvstore::{
+    ApplyError, Operation, Request, Response,
+    auth::Identity,
+    is_read_only,
+    pb::etcdserverpb::{
+        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+        PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+        range_request::SortTarget, request_op::Request as Op,
+    },
+    quota::{cost_of_put, cost_of_txn},
+};
+use node_member::backend::ServerBackend;
+use prost::Message;
+
+use super::{
+    check,
+    error::{Result, ServerError},
+    long_work::MaybeEncoded,
+    outcome::completed,
+    pieces::Answered,
+    reading::Records,
+    services::Call,
+    storage::SPACE_TIMEOUT,
+};
+
+/// Maximum number of ranges and comparisons in a read-only transaction that is served directly on a network I/O thread.
+const READS_AT_ONCE: usize = 4;
+/// Maximum time that a client waits for a physical compaction to finish.
+const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Reads keys.
+    pub async fn range(&self, request: RangeRequest) -> Result<MaybeEncoded<RangeResponse>> {
+        self.answer_range(request).await?.whole().await
+    }
+
+    /// Like [`range`](Self::range), but returns a large response in chunks.
+    pub(super) async fn answer_range(
+        &self,
+        request: RangeRequest,
+    ) -> Result<Records<RangeResponse>> {
+        check::range(&request)?;
+        let _step = self.step(&request);
+        if !request.serializable {
+            self.backend.try_linearizable().await?;
+        }
+        let operation = Operation::Range(&request);
+        let user = self.authorize_read(operation).await?;
+        let mut answered = None;
+        if !sorts_by_value(&request)
+            && let Some(mut response) = self
+                .backend
+                .reader()
+                .range_in_memory(&request)
+                .transpose()?
+        {
+            self.backend.fill(&mut response.header);
+            answered = self.answer_from_memory(response).await?;
+        }
+        let response = match answered {
+            Some(response) => response,
+            // Boxed so that it does not inflate the future of every RPC.
+            None => {
+                Box::pin(self.answer_deferred(move |reader| reader.defer_range(&request))).await?
+            }
+        };
+        self.confirm_read(&user)?;
+        Ok(response)
+    }
+
+    /// Identifies the user for a read, and fails if that user may not read the keys.
+    pub async fn authorize_read(&self, operation: Operation<'_>) -> Result<Identity> {
+        let user = self.identify().await?;
+        let reader = self.backend.reader();
+        if reader.auth_enabled() {
+            // A read never attaches a key to a lease, so there is no need to look up any lease's keys.
+            reader.auth().check(&user, &operation, &|_| Vec::new())?;
+        }
+        Ok(user)
+    }
+
+    /// Fails if users or permissions changed during the read, because the user may have lost access.
+    pub fn confirm_read(&self, user: &Identity) -> Result<()> {
+        let reader = self.backend.reader();
+        // The auth revision is 0 if auth was disabled when the read started.
+        let has_changed = match user.auth_revision {
+            0 => reader.auth_enabled(),
+            revision => revision != reader.auth().revision(),
+        };
+        if has_changed {
+            return Err(ApplyError::AuthOldRevision.into());
+        }
+        Ok(())
+    }
+
+    /// Writes a key.
+    pub async fn put(&self, request: PutRequest) -> Result<PutResponse> {
+        self.reserve(cost_of_put(&request)).await?;
+        check::put(&request)?;
+        self.admit(Operation::Put(&request)).await?;
+        let _step = self.step(&request);
+        let response = self.propose(Request::Put(request)).await?;
+        completed!(self.backend, response, Put)
+    }
+
+    /// Deletes keys.
+    pub async fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
+        let response = self.answer_delete_range(request).await?;
+        response.whole().await?.into_message()
+    }
+
+    /// Like [`delete_range`](Self::delete_range), but returns a large response in chunks.
+    pub(super) async fn answer_delete_range(
+        &self,
+        request: DeleteRangeRequest,
+    ) -> Result<Records<DeleteRangeResponse>> {
+        check::delete_range(&request)?;
+        let _step = self.step(&request);
+        match self.propose(Request::DeleteRange(request)).await? {
+            Response::Deferred(deferred) => self.answer_applied(deferred).await,
+            response => completed!(self.backend, response, DeleteRange).map(whole),
+        }
+    }
+
+    /// Runs a transaction. A read-only transaction is not proposed.
+    pub async fn txn(&self, request: TxnRequest) -> Result<MaybeEncoded<TxnResponse>> {
+        self.answer_txn(request).await?.whole().await
+    }
+
+    /// Like [`txn`](Self::txn), but returns a large response in chunks.
+    pub(super) async fn answer_txn(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
+        let only_reads = is_read_only(&request);
+        // Check the size first, because the cost of the following steps grows with it.
+        if !only_reads && request.encoded_len() as u64 > self.services.options.request_bytes_max {
+            return Err(ServerError::RequestTooLarge);
+        }
+        self.reserve(cost_of_txn(&request)).await?;
+        check::txn(&request, self.services.options.txn_ops_max)?;
+        let _step = self.step(&request);
+        if only_reads {
+            return Box::pin(self.txn_read_only(request)).await;
+        }
+        let operation = Operation::Txn(&request);
+        self.admit(operation).await?;
+        let user = self.authorize(operation).await?;
+        let request = if reads_history(&request) {
+            Box::pin(self.check_history(request)).await?
+        } else {
+            request
+        };
+        match self.try_propose_as(user, Request::Txn(request)).await? {
+            Response::Deferred(deferred) => Box::pin(self.answer_applied(deferred)).await,
+            response => completed!(self.backend, response, Txn).map(whole),
+        }
+    }
+
+    /// Rejects a write transaction that reads at a revision that is not available. If such a transaction were proposed,
+    /// it could succeed on some members and fail on others.
+    async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
+        self.backend.try_linearizable().await?;
+        let reader = self.backend.reader().clone();
+        let checked = move || reader.check_txn(&request).map(|()| request);
+        Ok(self.backend.offload().disk().try_run(checked).await??)
+    }
+
+    async fn txn_read_only(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
+        let ranges = || request.success.iter().chain(&request.failure);
+        let all = |holds: fn(&RangeRequest) -> bool| {
+            ranges().all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if holds(range)))
+        };
+        if !all(|range| range.serializable) {
+            self.backend.try_linearizable().await?;
+        }
+        let operation = Operation::Txn(&request);
+        let user = self.authorize_read(operation).await?;
+        let reads = ranges().count() + request.compare.len();
+        let mut answered = None;
+        if reads <= READS_AT_ONCE
+            && all(|range| !sorts_by_value(range))
+            && let Some(mut response) = self.backend.reader().txn_in_memory(&request).transpose()?
+        {
+            self.backend.fill(&mut response.header);
+            answered = self.answer_from_memory(response).await?;
+        }
+        let response = match answered {
+            Some(response) => response,
+            None => {
+                self.answer_deferred(move |reader| reader.defer_txn(&request))
+                    .await?
+            }
+        };
+        // An empty transaction requires neither a permission nor a user.
+        if reads > 0 {
+            self.confirm_read(&user)?;
+        }
+        Ok(response)
+    }
+
+    /// Compacts history. With `physical`, waits until the old revisions are deleted.
+    pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
+        let _step = self.step(&request);
+        let user = self.admin().await?;
+        let proposal = Request::Compaction(request);
+        let response = self.try_propose_as(user, proposal).await?;
+        let response = completed!(self.backend, response, Compaction)?;
+        if request.physical {
+            let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);
+            let done = self.until_stored(SPACE_TIMEOUT, is_done);
+            tokio::time::timeout(COMPACTION_DEADLINE, done)
+                .await
+                .map_err(|_| ServerError::Timeout)??;
+        }
+        Ok(response)
+    }
+}
+
+/// Whether a transaction reads at a past revision.
+fn reads_history(request: &TxnRequest) -> bool {
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.any(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0))
+}
+
+/// Whether a range is sorted by value, which is slow even for a few large values.
+#[inline]
+fn sorts_by_value(request: &RangeRequest) -> bool {
+    request.sort_target == SortTarget::Value as i32 && !request.range_end.is_empty()
+}
+
+fn whole<A>(response: A) -> Records<A> {
+    Answered::Whole(MaybeEncoded::Message(response))
+}

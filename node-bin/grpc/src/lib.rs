@@ -1,0 +1,53 @@
+//! etcd's gRPC services, which turn a request's messages into operations on a member.
+//!
+//! The `methods` module dispatches RPCs and explains how to add one. The `call` module takes each RPC from request to
+//! response. The handlers are in modules named after etcd's services, and they access the running member through
+//! [`member::backend`](node_member::backend).
+//!
+//! Invariant: every error that also exists in etcd has the same message and status code as in etcd.
+//!
+//! This crate is internal to `node-bin`. Its API may change in any version.
+
+#![forbid(unsafe_code)]
+
+pub mod auth;
+pub mod call;
+pub mod caller;
+pub mod check;
+pub mod cluster;
+mod compat;
+mod concurrency;
+mod counting;
+mod downgrade;
+mod election;
+pub mod error;
+pub mod frames;
+mod gzip;
+pub mod health;
+pub mod intake;
+mod interruption;
+pub mod kv;
+pub mod lease;
+mod load;
+mod lock;
+mod login;
+pub mod long_work;
+pub mod maintenance;
+pub mod methods;
+pub mod metrics;
+mod outcome;
+mod permission;
+pub mod pieces;
+mod proposal;
+mod range_stream;
+mod reading;
+pub mod record;
+pub mod request;
+pub mod response;
+pub mod services;
+mod snapshot;
+mod space;
+mod storage;
+pub mod stream;
+mod usage;
+pub mod watch;

@@ -1,0 +1,357 @@
+//! Dispatches each gRPC method to its handler.
+//!
+//! A new method needs a row in `kvstore/pb/src/method_table.rs`, which declares its properties, its handler and
+//! its gateway paths.
+//!
+//! To add a **unary** method, implement `async fn name(&self, request: Q) -> Result<A>` on [`Call`] in its service's
+//! module, and name that function in the method's row of that table. `Q` and `A` are message types from
+//! `kvstore::pb`. The future is dropped if the client cancels the RPC or its deadline expires. A row with
+//! `propose(Kind)` needs no handler: it proposes the request unchanged.
+//!
+//! To add a **streaming** method, implement
+//! `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) -> Result<()>`.
+//! A `ServerStream` handler takes `request: Q` instead of `requests`. Read with `requests.next()` and write with
+//! `responses.send(&response)`, which waits if the client is slow. The stream ends with the handler's result. It is
+//! also closed if the server shuts down, or if the client requires a leader and there is none.
+//! A `BidiStream` handler counts its own requests for `etcdctl top`; see the `counting` module.
+//!
+//! The `call` module handles everything that all methods have in common, such as metrics and the leader check. Each
+//! handler checks the client's permissions itself, using the methods on [`Call`].
+
+use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+
+use http::{Request, Response, Uri};
+use kvstore::pb::method_table::Traffic;
+use node_member::{
+    backend::ServerBackend,
+    in_flight::{Account, Kind},
+};
+use prost::Message;
+use tonic::Code;
+
+use super::{
+    call::Reply,
+    caller::{Caller, ClientInfo},
+    concurrency::uncoded,
+    error::{Result, ServerError},
+    frames::{FrameReader, RequestMessages},
+    intake::Received,
+    long_work::is_large_request,
+    metrics::{Flow, MethodMetrics},
+    outcome::completed,
+    pieces::Answered,
+    request::RequestBody,
+    response::{self, ResponseBody},
+    services::{Call, Services},
+    stream::Requests,
+};
+
+/// Generates the list of methods and the dispatch from each row to its function.
+macro_rules! methods {
+    ($(
+        $path:literal $_t:ident $_b:ident $_l:ident $_e:ident $_k:ident $_r:ident $_impl:tt $_q:ident $_a:ident
+        { $flow:ident $([$mode:ident])? $function:ident $(($kind:ident))? } $_routes:tt
+    )*) => {
+        /// All methods by path, the most frequent first.
+        pub const METHODS: &[(&str, Flow)] = &[$(($path, Flow::$flow)),*];
+        #[cfg(test)]
+        const MODES: &[&str] = &[$(stringify!($($mode)?)),*];
+
+        impl<B: ServerBackend> Services<B> {
+            async fn serve(
+                self: &Arc<Self>,
+                method: &Arc<MethodMetrics>,
+                caller: &Caller,
+                requests: &mut RequestMessages,
+            ) -> Result<Answered<Reply>> {
+                let services = self;
+                match method.path {
+                    $($path => serve!(
+                        $flow (services, method, caller, requests) $([$mode])? $function $(($kind))?
+                    ),)*
+                    path => Err(unknown(path)),
+                }
+            }
+        }
+    };
+}
+
+/// Generates the code that serves one row of the table.
+macro_rules! serve {
+    // Hot-path methods avoid allocating a boxed future.
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [often] $function:ident) => {{
+        let call = Call::new($services, $caller);
+        let function = |request| call.$function(request);
+        call.unary($method, $requests, function).await
+    }};
+    // Errors from the Lock and Election services carry no status code. These services also have the only unary RPCs
+    // that fail when the member falls behind the cluster.
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
+        let call = Call::new($services, $caller);
+        let function = async |request| {
+            let served = async { call.$function(request).await.map_err(uncoded) };
+            call.while_following($method.properties.when_behind, served)
+                .await
+        };
+        Box::pin(call.unary($method, $requests, function)).await
+    }};
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
+        let call = Call::new($services, $caller);
+        let function = |request| call.$function(request);
+        Box::pin(call.unary($method, $requests, function)).await
+    }};
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident($kind:ident)) => {{
+        let call = Call::new($services, $caller);
+        let function = async |request| {
+            let response = call.$function(kvstore::Request::$kind(request)).await?;
+            completed!(call.backend, response, $kind)
+        };
+        Box::pin(call.unary($method, $requests, function)).await
+    }};
+    (ServerStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
+        let services = Arc::clone($services);
+        let mut requests = Requests::new($requests.take(), Arc::clone($method));
+        $services
+            .stream($method, $caller.clone(), |caller, responses| async move {
+                let request = requests.only().await?;
+                let call = Call::new(&services, &caller);
+                let mut counted = call.count(responses.method(), Message::encoded_len(&request));
+                counted.decoded(&request);
+                let take_sent = responses.sent_bytes();
+                let handler = pin!(call.$function(request, responses));
+                counted.stream(handler, take_sent).await
+            })
+            .map(Answered::Whole)
+    }};
+    (BidiStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
+        let services = Arc::clone($services);
+        let requests = Requests::new($requests.take(), Arc::clone($method));
+        $services
+            .stream($method, $caller.clone(), |caller, responses| async move {
+                let call = Call::new(&services, &caller);
+                call.$function(requests, responses).await
+            })
+            .map(Answered::Whole)
+    }};
+}
+
+kvstore::pb::with_method_table!(methods);
+
+/// A gRPC request whose messages have not been read yet.
+pub struct GrpcRequest {
+    path: Uri,
+    caller: Result<Caller>,
+    messages: RequestMessages,
+}
+
+impl GrpcRequest {
+    #[doc(hidden)]
+    pub fn path(&self) -> &str {
+        self.path.path()
+    }
+
+    /// The client's address, unless the request's metadata is malformed.
+    #[doc(hidden)]
+    pub fn remote(&self) -> Option<SocketAddr> {
+        self.caller.as_ref().ok().map(Caller::remote)
+    }
+}
+
+impl<B: ServerBackend> Services<B> {
+    /// Parses a request's headers. The RPC's timeout starts now.
+    pub fn open(&self, request: Request<RequestBody>, client: ClientInfo) -> GrpcRequest {
+        let (head, body) = request.into_parts();
+        let frames = FrameReader::new(body, self.options.receive_max).with_encoding(&head.headers);
+        GrpcRequest {
+            path: head.uri,
+            caller: Caller::new(client, head.headers),
+            messages: RequestMessages::Grpc(frames),
+        }
+    }
+
+    /// Like [`open`](Self::open), but charges the request to `account`.
+    #[doc(hidden)]
+    pub fn open_on(
+        &self,
+        request: Request<Received>,
+        client: ClientInfo,
+        account: &Account,
+    ) -> GrpcRequest {
+        let (head, body) = request.into_parts();
+        let frames = FrameReader::counted((&head.headers, body), self.options.receive_max, account);
+        let mut caller = Caller::new(client, head.headers);
+        if let Ok(caller) = &mut caller {
+            caller.count_on(account);
+        }
+        GrpcRequest {
+            path: head.uri,
+            caller,
+            messages: RequestMessages::Grpc(frames),
+        }
+    }
+
+    /// Serves one gRPC request.
+    ///
+    /// Every function on the request path borrows the request. Taking it by value would add another copy of it to the
+    /// RPC's future, and the whole future is copied when the RPC starts.
+    pub async fn grpc(self: &Arc<Self>, request: &mut GrpcRequest) -> Response<ResponseBody> {
+        response::answered(match &mut request.caller {
+            Ok(caller) => {
+                let path = request.path.path();
+                self.answer(path, caller, &mut request.messages).await
+            }
+            Err(error) => Err(error.clone()),
+        })
+    }
+
+    /// Handles one RPC. `path` is the gRPC method path. A unary response is always returned in a single buffer, however
+    /// large it is.
+    pub async fn call(
+        self: &Arc<Self>,
+        path: &str,
+        caller: &mut Caller,
+        requests: &mut RequestMessages,
+    ) -> Result<Reply> {
+        match self.answer(path, caller, requests).await? {
+            Answered::Whole(reply) => Ok(reply),
+            Answered::Pieces(pieces) => pieces.whole().await.map(Reply::One),
+        }
+    }
+
+    /// Records an RPC that admission control rejected before it started, and returns the error to send.
+    #[doc(hidden)]
+    pub fn refuse(&self, path: &str) -> ServerError {
+        let error = ServerError::overloaded(Traffic::of(path));
+        if let Some(method) = self.metrics.method(path) {
+            method.started();
+            method.handled(error.code(), Duration::ZERO);
+        }
+        error
+    }
+
+    /// Handles one RPC from gRPC or the JSON gateway. A large response is returned in chunks.
+    #[doc(hidden)]
+    pub async fn answer(
+        self: &Arc<Self>,
+        path: &str,
+        caller: &mut Caller,
+        requests: &mut RequestMessages,
+    ) -> Result<Answered<Reply>> {
+        let method = self.metrics.method(path).ok_or_else(|| unknown(path))?;
+        if let Some(tracer) = &self.tracer {
+            caller.trace(tracer, method.path);
+        }
+        caller.count_on(&self.local);
+        let account = caller.account();
+        let counted = |error: ServerError| {
+            self.count_unread(path, caller.remote());
+            match error {
+                ServerError::TooManyRequests => self.refuse(path),
+                error => error,
+            }
+        };
+        if !account.may_answer() && method.properties.traffic != Traffic::Urgent {
+            let has_read = Box::pin(account.has_read_answers()).await;
+            has_read.map_err(|error| counted(error.into()))?;
+        }
+        // These variables hold the request's memory permit until the RPC completes.
+        let (_source, _share);
+        if method.flow == Flow::Unary {
+            let message = requests.only().await.map_err(counted)?;
+            let (is_large, length) = (is_large_request(path, &message), message.len());
+            let source = std::mem::replace(requests, RequestMessages::Read(message));
+            if method.properties.traffic == Traffic::Contest {
+                _share = account.charge(Kind::Arrived, length);
+                drop(source);
+            } else {
+                _source = source;
+            }
+            if is_large {
+                let (services, method) = (Arc::clone(self), Arc::clone(method));
+                let (caller, mut requests) = (caller.clone(), requests.take());
+                let call = async move { services.serve(&method, &caller, &mut requests).await };
+                // Boxed so that it does not inflate the future of every RPC.
+                return Box::pin(self.backend.offload().serve(call)).await?;
+            }
+        }
+        self.serve(method, caller, requests).await
+    }
+}
+
+/// Builds the error for an unknown method, with the same wording as grpc-go.
+fn unknown(path: &str) -> ServerError {
+    let text = match path
+        .strip_prefix('/')
+        .and_then(|path| path.rsplit_once('/'))
+    {
+        Some((service, method)) => {
+            let mut services = METHODS.iter().filter_map(|(path, _)| path.rsplit_once('/'));
+            if services.any(|(known, _)| known[1..] == *service) {
+                format!("unknown method {method} for service {service}")
+            } else {
+                format!("unknown service {service}")
+            }
+        }
+        None => format!("malformed method name: {path:?}"),
+    };
+    ServerError::Grpc(Code::Unimplemented, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::pb::method_table::{KeysIn, Properties, WhenBehind};
+    use node_schema::{Kind, Message, generated::api};
+
+    use super::*;
+
+    /// Whether a message has a key or the name of a lock, at most `depth` messages deep. Transactions nest without end.
+    fn has_keys(message: &Message, depth: u32) -> bool {
+        message.0.iter().any(|field| match field.kind {
+            Kind::Bytes => ["key", "keys", "name"].contains(&field.name),
+            Kind::Message(inner) => depth > 0 && has_keys(inner, depth - 1),
+            _ => false,
+        })
+    }
+
+    #[test]
+    fn every_generated_method_has_a_row_that_names_its_messages_with_keys() {
+        for method in api::METHODS {
+            let path = method.path;
+            assert!(METHODS.iter().any(|(served, _)| *served == path), "{path}");
+            let expected = match [method.request, method.response].map(|it| has_keys(it, 8)) {
+                _ if path.starts_with("/etcdserverpb.Auth/") => KeysIn::Neither,
+                _ if path.starts_with("/nodebinpb.") => KeysIn::Unconfined,
+                [false, false] => KeysIn::Neither,
+                [true, false] => KeysIn::Request,
+                [false, true] => KeysIn::Response,
+                [true, true] => KeysIn::Both,
+            };
+            let stated = Properties::of(path).map(|row| row.keys_in);
+            assert_eq!(stated, Some(expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn every_served_method_has_a_row_that_its_dispatch_obeys() {
+        for ((path, flow), mode) in METHODS.iter().zip(MODES) {
+            let continues = Properties::of(path).expect(path).when_behind == WhenBehind::Continues;
+            let may_end = *flow != Flow::Unary || *mode == "uncoded";
+            assert!(continues || may_end, "{path}");
+        }
+    }
+
+    #[test]
+    fn unknown_methods_are_unimplemented() {
+        let cases = [
+            (
+                unknown("/etcdserverpb.KV/Nope"),
+                "unknown method Nope for service etcdserverpb.KV",
+            ),
+            (unknown("/some.Thing/Do"), "unknown service some.Thing"),
+            (unknown("/nothing"), "malformed method name: \"/nothing\""),
+        ];
+        for (error, text) in cases {
+            assert_eq!(error, ServerError::Grpc(Code::Unimplemented, text.into()));
+        }
+    }
+}

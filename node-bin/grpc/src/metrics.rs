@@ -1,0 +1,326 @@
+//! gRPC metrics, with the same names as in go-grpc-middleware.
+//!
+//! Invariant: all of a method's series are registered at startup with a value of zero, so that a rate query never
+//! misses the first RPC.
+
+use std::{
+    borrow::Cow,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use kvstore::{
+    pb::method_table::Properties,
+    watch::{Content, Notification},
+};
+use node_config::MetricsDetail;
+use node_telemetry::metrics::{RequestKind, declared::*};
+use tonic::Code;
+use transport_core::metrics::{Counter, Histogram, SharedRecorder};
+
+/// The type of an RPC: unary, server streaming or bidirectional streaming.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    /// One request, one response.
+    Unary,
+    /// One request, any number of responses.
+    ServerStream,
+    /// Any number of requests and responses.
+    BidiStream,
+}
+
+impl Flow {
+    fn as_str(self) -> &'static str {
+        match self {
+            Flow::Unary => "unary",
+            Flow::ServerStream => "server_stream",
+            Flow::BidiStream => "bidi_stream",
+        }
+    }
+
+    /// The request type under which etcd's metrics count this RPC.
+    #[inline]
+    pub fn kind(self) -> RequestKind {
+        match self {
+            Flow::Unary => RequestKind::Unary,
+            Flow::ServerStream | Flow::BidiStream => RequestKind::Stream,
+        }
+    }
+}
+
+/// Number of gRPC status codes.
+const CODES: usize = 17;
+
+/// The label value for a status code, which is its name in grpc-go.
+fn code_name(number: usize) -> String {
+    match Code::from_i32(number as i32) {
+        Code::Ok => "OK".into(),
+        Code::Cancelled => "Canceled".into(),
+        other => format!("{other:?}"),
+    }
+}
+
+/// Latency histograms for one request type. As in etcd, the series are created by the first request.
+struct RequestSeconds {
+    recorder: SharedRecorder,
+    kind: Cow<'static, str>,
+    failed: OnceLock<Histogram>,
+    succeeded: OnceLock<Histogram>,
+}
+
+impl RequestSeconds {
+    fn new(recorder: &SharedRecorder, kind: Cow<'static, str>) -> RequestSeconds {
+        RequestSeconds {
+            recorder: recorder.clone(),
+            kind,
+            failed: OnceLock::new(),
+            succeeded: OnceLock::new(),
+        }
+    }
+
+    fn record(&self, is_success: bool, after: Duration) {
+        let (seconds, success) = match is_success {
+            true => (&self.succeeded, "true"),
+            false => (&self.failed, "false"),
+        };
+        let register = || {
+            let labels = [("type", &*self.kind), ("success", success)];
+            REQUEST_SECONDS.histogram(&self.recorder, &labels)
+        };
+        seconds.get_or_init(register).record(after.as_secs_f64());
+    }
+}
+
+/// The `type` labels that etcd 3.7 uses for a method: one for requests that go through the Raft log, and one for reads
+/// (etcd: etcdserver/v3_server.go, `getRequestType`).
+fn request_types(path: &'static str) -> [Option<Cow<'static, str>>; 2] {
+    let (service, method) = path.rsplit_once('/').unwrap_or_default();
+    let logged: Cow<'static, str> = match (service, method) {
+        ("/etcdserverpb.KV", "Range") => return [None, Some("Range".into())],
+        ("/etcdserverpb.KV", "Txn") => return [Some("Txn".into()), Some("ReadonlyTxn".into())],
+        ("/etcdserverpb.KV", "Compact") => "Compaction".into(),
+        ("/etcdserverpb.KV", "Put" | "DeleteRange")
+        | ("/etcdserverpb.Lease", "LeaseGrant" | "LeaseRevoke")
+        | ("/etcdserverpb.Maintenance", "Alarm") => method.into(),
+        ("/etcdserverpb.Auth", _) if method.starts_with("Auth") => method.into(),
+        ("/etcdserverpb.Auth", _) => format!("Auth{method}").into(),
+        _ => return [None, None],
+    };
+    [Some(logged), None]
+}
+
+/// Latency histograms for sending watch responses, recorded only with extensive metrics.
+pub struct WatchSeconds {
+    events: Histogram,
+    event: Histogram,
+    control: Histogram,
+    progress: Histogram,
+}
+
+impl WatchSeconds {
+    fn register(recorder: &SharedRecorder) -> WatchSeconds {
+        WatchSeconds {
+            events: WATCH_SEND_SECONDS.histogram(recorder, &[]),
+            event: WATCH_EVENT_SECONDS.histogram(recorder, &[]),
+            control: WATCH_CONTROL_SECONDS.histogram(recorder, &[]),
+            progress: WATCH_PROGRESS_SECONDS.histogram(recorder, &[]),
+        }
+    }
+
+    /// Records how long sending a notification took.
+    pub fn sent(&self, notification: &Notification, took: Duration) {
+        let seconds = took.as_secs_f64();
+        match notification.content {
+            Content::Events { .. } => {
+                self.events.record(seconds);
+                let count = notification.event_count().max(1);
+                self.event.record(seconds / count as f64);
+            }
+            Content::Progress => self.progress.record(seconds),
+            _ => self.control.record(seconds),
+        }
+    }
+}
+
+/// A gRPC method and its metrics.
+pub struct MethodMetrics {
+    /// `/package.Service/Method`.
+    pub path: &'static str,
+    /// The RPC type.
+    pub flow: Flow,
+    pub(super) properties: Properties,
+    /// The method's position in [`GrpcMetrics`].
+    pub(super) index: u8,
+    started: Counter,
+    received: Counter,
+    received_bytes: Counter,
+    sent: Counter,
+    sent_bytes: Counter,
+    handled: [Counter; CODES],
+    /// Counts reads that took longer than `--warning-apply-duration`. Slow writes are counted by the store.
+    pub slow_reads: Counter,
+    seconds: Option<Histogram>,
+    /// The latency histograms: the first for requests that go through the Raft log, and the second for reads.
+    requests: [Option<RequestSeconds>; 2],
+}
+
+impl MethodMetrics {
+    /// Records the start of an RPC.
+    #[inline]
+    pub fn started(&self) {
+        self.started.increment(1);
+    }
+
+    /// Records a message from the client.
+    #[inline]
+    pub fn received(&self, bytes: usize) {
+        self.received.increment(1);
+        self.received_bytes.increment(bytes as u64);
+    }
+
+    /// Records messages to the client and their total size.
+    pub fn sent(&self, messages: u64, bytes: usize) {
+        self.sent.increment(messages);
+        self.sent_bytes.increment(bytes as u64);
+    }
+
+    /// Records the completion of an RPC.
+    pub fn handled(&self, code: Code, after: Duration) {
+        self.handled[(code as usize).min(CODES - 1)].increment(1);
+        if let Some(seconds) = &self.seconds {
+            seconds.record(after.as_secs_f64());
+        }
+    }
+
+    /// Records the latency of a unary request that was not rejected as invalid.
+    pub fn requested(&self, is_read: bool, is_success: bool, after: Duration) {
+        if let Some(requests) = &self.requests[usize::from(is_read)] {
+            requests.record(is_success, after);
+        }
+    }
+
+    fn register(
+        recorder: &SharedRecorder,
+        detail: MetricsDetail,
+        path: &'static str,
+        flow: Flow,
+        properties: Properties,
+        index: u8,
+    ) -> MethodMetrics {
+        let (service, method) = path[1..].split_once('/').unwrap_or_default();
+        let labels = [
+            ("grpc_type", flow.as_str()),
+            ("grpc_service", service),
+            ("grpc_method", method),
+        ];
+        let [grpc_type, grpc_service, grpc_method] = labels;
+        let handled = |code| {
+            let code = code_name(code);
+            let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", &code)];
+            CALLS_HANDLED.counter(recorder, &labels)
+        };
+        let seconds =
+            (detail == MetricsDetail::Extensive).then(|| CALL_SECONDS.histogram(recorder, &labels));
+        MethodMetrics {
+            path,
+            flow,
+            properties,
+            index,
+            started: CALLS_STARTED.counter(recorder, &labels),
+            received: MESSAGES_RECEIVED.counter(recorder, &labels),
+            received_bytes: CLIENT_RECEIVED_BYTES.counter(recorder, &[]),
+            sent: MESSAGES_SENT.counter(recorder, &labels),
+            sent_bytes: CLIENT_SENT_BYTES.counter(recorder, &[]),
+            handled: std::array::from_fn(handled),
+            // This metric is declared by the store.
+            slow_reads: recorder.counter("etcd_server_slow_apply_total", &[]),
+            seconds,
+            requests: request_types(path)
+                .map(|kind| kind.map(|kind| RequestSeconds::new(recorder, kind))),
+        }
+    }
+}
+
+/// The metrics of all methods.
+pub struct GrpcMetrics {
+    methods: Vec<Arc<MethodMetrics>>,
+    /// The watch latency histograms, which exist only if extensive metrics are enabled.
+    pub watch: Option<WatchSeconds>,
+}
+
+impl GrpcMetrics {
+    /// Registers the metrics for these methods, skipping any path that is not an etcd method. The latency histograms
+    /// for RPCs and watch responses are registered only with extensive metrics.
+    pub fn register(
+        recorder: &SharedRecorder,
+        methods: &[(&'static str, Flow)],
+        detail: MetricsDetail,
+    ) -> GrpcMetrics {
+        let known = methods
+            .iter()
+            .filter_map(|(path, flow)| Some((*path, *flow, *Properties::of(path)?)));
+        let methods = known
+            .zip(0..=u8::MAX)
+            .map(|((path, flow, properties), index)| {
+                Arc::new(MethodMetrics::register(
+                    recorder, detail, path, flow, properties, index,
+                ))
+            });
+        GrpcMetrics {
+            methods: methods.collect(),
+            watch: (detail == MetricsDetail::Extensive).then(|| WatchSeconds::register(recorder)),
+        }
+    }
+
+    /// Returns the name of the method with this index. Only the health service is named too, because it has its own
+    /// `Watch`.
+    pub(super) fn name_of(&self, index: u8) -> &'static str {
+        let path = self.methods[usize::from(index)].path;
+        let name = path.strip_prefix("/grpc.health.v1.");
+        name.or(path.rsplit('/').next()).unwrap_or(path)
+    }
+
+    /// Finds a method by its path. Frequent methods come first in the list.
+    #[inline]
+    pub fn method(&self, path: &str) -> Option<&Arc<MethodMetrics>> {
+        self.methods.iter().find(|method| method.path == path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use node_telemetry::metrics::Metrics;
+    use testkit::scrape::Scrape;
+
+    use super::*;
+    use crate::methods::METHODS;
+
+    #[test]
+    fn every_method_starts_with_a_series_of_zero() {
+        let metrics = Metrics::new().unwrap();
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
+        let scrape = Scrape::parse(&metrics.render()).unwrap();
+        let series = |name| scrape.values(name).count();
+        assert_eq!(series("grpc_server_started_total"), METHODS.len());
+        assert_eq!(series("grpc_server_handled_total"), METHODS.len() * CODES);
+        assert!(!scrape.families.contains_key(CALL_SECONDS.name));
+        assert!(grpc.method("/etcdserverpb.KV/Put").is_some() && grpc.method("/x.Y/Z").is_none());
+    }
+
+    #[test]
+    fn codes_are_counted_under_their_names() {
+        let metrics = Metrics::new().unwrap();
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Extensive);
+        let put = grpc.method("/etcdserverpb.KV/Put").unwrap();
+        put.handled(Code::Unauthenticated, Duration::from_millis(3));
+        let scrape = Scrape::parse(&metrics.render()).unwrap();
+        let counted = scrape
+            .values("grpc_server_handled_total")
+            .find(|sample| sample.value == 1.0)
+            .unwrap();
+        assert_eq!(
+            (counted.label("grpc_code"), counted.label("grpc_method")),
+            (Some("Unauthenticated"), Some("Put"))
+        );
+    }
+}

@@ -1,0 +1,28 @@
+//! Converts the state machine's result for a proposal into an RPC response.
+
+use kvstore::Response;
+
+use super::error::ServerError;
+
+/// The error for a state machine result that does not match the request.
+pub(crate) fn unexpected(response: &Response) -> ServerError {
+    let kind = format!("{response:?}");
+    let kind = kind.split('(').next().unwrap_or_default();
+    ServerError::Other(format!(
+        "etcdserver: the result does not match the request: {kind}"
+    ))
+}
+
+/// Unwraps the expected variant of the state machine's response and fills in its header.
+macro_rules! completed {
+    ($backend:expr, $response:expr, $kind:ident) => {
+        match $response {
+            kvstore::Response::$kind(mut response) => {
+                $backend.fill(&mut response.header);
+                Ok(response)
+            }
+            other => Err($crate::outcome::unexpected(&other)),
+        }
+    };
+}
+pub(super) use completed;

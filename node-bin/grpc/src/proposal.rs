@@ -1,0 +1,142 @@
+//! Admission control for writes. Each proposal waits for a permit, and holds it until Raft has finished with the
+//! proposal.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use kvstore::{Request, Response, auth::Identity};
+use node_member::{
+    backend::ServerBackend,
+    error::{CallError, MemberError},
+    in_flight::QUIET_PROPOSAL_BYTES,
+    request::limits,
+};
+use prost::Message;
+use tokio::{runtime::Handle, time::timeout};
+
+use super::{
+    error::Result,
+    services::{Call, Services},
+};
+
+type ProposalResult = Result<Response, CallError>;
+
+impl<'a, B: ServerBackend> Call<'a, B> {
+    /// Waits for a proposal permit, then calls [`ServerBackend::try_propose_as`]. If the RPC is being traced, span
+    /// events are recorded before and after the proposal.
+    pub(crate) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
+        let bytes = match self.caller.always_counts_writes {
+            true => size(&request).max(QUIET_PROPOSAL_BYTES),
+            false => size(&request),
+        };
+        let account = self.caller.account();
+        let turn = account.proposal_turn(bytes, limits::is_urgent(&request));
+        let turn = turn.await.map_err(|error| self.cause_of(error))?;
+        let span = self.caller.span();
+        if let Some(span) = span {
+            span.event("Send raft proposal");
+        }
+        let result = if turn.is_quiet() {
+            self.backend.try_propose_as(user, request).await
+        } else {
+            let backend = Arc::clone(&self.services.backend);
+            let proposal = async move {
+                let result = backend.try_propose_as(user, request).await;
+                if is_applied(&result) {
+                    turn.applied();
+                }
+                result
+            };
+            PendingProposal(self.services, Some(Box::pin(proposal))).await
+        };
+        if let Some(span) = span
+            && is_applied(&result)
+        {
+            span.event("Receive raft result");
+        }
+        result
+    }
+
+    /// Chooses the error for a proposal that never got a permit. If Raft is not making progress, the error says so, so
+    /// that the client can try another member.
+    fn cause_of(&self, error: MemberError) -> CallError {
+        match self.backend.trouble() {
+            Some(trouble) if trouble != raft_node::Trouble::Damaged => CallError::Unwell(trouble),
+            _ if self.backend.status().leader.is_none() => MemberError::Timeout.into(),
+            _ => error.into(),
+        }
+    }
+}
+
+#[inline]
+fn is_applied(result: &ProposalResult) -> bool {
+    matches!(
+        result,
+        Ok(_) | Err(CallError::Member(MemberError::Apply(_)))
+    )
+}
+
+/// Returns the encoded size of a request that carries keys and values, and 0 for any other request.
+#[inline]
+fn size(request: &Request) -> usize {
+    match request {
+        Request::Put(put) => put.encoded_len(),
+        Request::Txn(txn) => txn.encoded_len(),
+        Request::DeleteRange(deletion) => deletion.encoded_len(),
+        _ => 0,
+    }
+}
+
+/// After an RPC is cancelled, how often its pending proposal checks whether the member is holding proposals back from
+/// Raft, as it does when there is no leader. The interval is shorter than an election.
+const HELD_CHECK: Duration = Duration::from_millis(20);
+
+/// A proposal that keeps running, and keeps its permit, after its RPC is cancelled. If cancellation released the
+/// permit, clients that give up early could fill Raft's queues.
+///
+/// This applies only to a proposal that Raft has accepted. While the member is holding proposals back from Raft, for
+/// example because there is no leader, dropping this value withdraws the proposal.
+struct PendingProposal<'a, B: ServerBackend>(
+    &'a Services<B>,
+    Option<BoxFuture<'static, ProposalResult>>,
+);
+
+impl<B: ServerBackend> Future for PendingProposal<'_, B> {
+    type Output = ProposalResult;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<ProposalResult> {
+        let Some(proposal) = &mut self.1 else {
+            return Poll::Pending;
+        };
+        let result = ready!(proposal.as_mut().poll(cx));
+        self.1 = None;
+        Poll::Ready(result)
+    }
+}
+
+impl<B: ServerBackend> Drop for PendingProposal<'_, B> {
+    fn drop(&mut self) {
+        if let Some(proposal) = self.1.take()
+            && !self.0.backend.holds_proposals()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let backend = Arc::clone(&self.0.backend);
+            let until_held = async move {
+                let mut proposal = proposal;
+                // Keep checking, because the leader may be lost just before Raft accepts the proposal.
+                while timeout(HELD_CHECK, &mut proposal).await.is_err()
+                    && !backend.holds_proposals()
+                {}
+            };
+            let awaited = self.0.stop.clone().run_until_cancelled_owned(until_held);
+            let mut tasks = self.0.withdrawals.lock();
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_on(async { awaited.await.unwrap_or_default() }, &runtime);
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Per-RPC instrumentation: metrics, the slow request log and the tracing span.
+//!
+//! A request is formatted as text only if it is actually logged.
+//!
+//! Invariant: every RPC that is counted as started is counted as handled exactly once, even if the client disconnects.
+
+use std::{
+    any::Any,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use kvstore::{
+    is_read_only,
+    pb::etcdserverpb::{RangeRequest, TxnRequest},
+};
+use node_go::duration;
+use node_schema::text;
+use node_telemetry::{
+    log::{Sampler, TRACED_AFTER, trace},
+    traces::CallSpan,
+};
+use tonic::Code;
+
+use super::{
+    error::{Result, ServerError},
+    long_work::Summary,
+    metrics::{Flow, MethodMetrics},
+};
+
+/// How many bytes of a request are kept for logging. This is enough to include the keys of any request except a large
+/// transaction.
+const SHOWN_BYTES: usize = 2048;
+
+/// Rate limiters for the three kinds of log line about slow requests. Under overload every request is slow, and the
+/// thread that serves clients would spend a quarter of its time logging them all.
+static TRACES: Sampler = Sampler::new();
+static SLOW_READS: Sampler = Sampler::new();
+static SLOW_CALLS: Sampler = Sampler::new();
+
+/// The thresholds above which a unary RPC is logged as slow.
+#[derive(Clone, Copy, Debug)]
+pub struct SlowAfter {
+    /// The threshold for all RPCs: `--warning-unary-request-duration`.
+    pub call: Duration,
+    /// The threshold for reads: `--warning-apply-duration`. A read that exceeds it is also counted in the slow apply
+    /// metric.
+    pub read: Duration,
+}
+
+impl SlowAfter {
+    /// Disables slow request logging.
+    pub const NEVER: SlowAfter = SlowAfter {
+        call: Duration::MAX,
+        read: Duration::MAX,
+    };
+}
+
+/// The instrumentation state of a running RPC.
+pub struct Record {
+    method: Arc<MethodMetrics>,
+    remote: SocketAddr,
+    slow: SlowAfter,
+    begun: Instant,
+    /// The start of the encoded request. It shares the message's buffer, which the decoded request keeps alive anyway.
+    request: Bytes,
+    request_bytes: usize,
+    /// If the request is a read, the prefix that etcd uses when logging it. Reads do not go through the Raft log.
+    read: Option<&'static str>,
+    /// Set if the RPC is being traced.
+    span: Option<Arc<CallSpan>>,
+    ended: bool,
+}
+
+impl Record {
+    /// Counts an RPC as started.
+    #[inline]
+    pub fn begin(method: &Arc<MethodMetrics>, remote: SocketAddr, slow: SlowAfter) -> Record {
+        method.started();
+        Record {
+            method: Arc::clone(method),
+            remote,
+            slow,
+            begun: Instant::now(),
+            request: Bytes::new(),
+            request_bytes: 0,
+            read: None,
+            span: None,
+            ended: false,
+        }
+    }
+
+    /// Attaches a span, which ends when the RPC does.
+    #[inline]
+    pub(super) fn with(mut self, span: Option<&Arc<CallSpan>>) -> Record {
+        self.span = span.cloned();
+        self
+    }
+
+    /// Records the request of a unary RPC. `message` is its encoded form.
+    #[inline]
+    pub fn received(&mut self, message: Bytes, request: &dyn Any) {
+        self.method.received(message.len());
+        self.request_bytes = message.len();
+        self.request = message.slice(..message.len().min(SHOWN_BYTES));
+        self.read = read_kind(request);
+    }
+
+    /// Records that a unary RPC succeeded, along with the size of its response.
+    #[inline]
+    pub fn succeeded(&mut self, response_bytes: usize, response: Summary) {
+        self.method.sent(1, response_bytes);
+        self.end(None, response_bytes, response);
+    }
+
+    /// Records that an RPC failed with this error.
+    pub fn failed(&mut self, error: &ServerError) {
+        self.end(Some(error), 0, Summary::default());
+    }
+
+    /// Records that a streaming RPC ended with this outcome.
+    pub fn ended(&mut self, outcome: &Result<()>) {
+        self.end(outcome.as_ref().err(), 0, Summary::default());
+    }
+
+    fn end(&mut self, error: Option<&ServerError>, response_bytes: usize, response: Summary) {
+        self.ended = true;
+        let spent = self.begun.elapsed();
+        let code = error.map_or(Code::Ok, ServerError::code);
+        self.method.handled(code, spent);
+        if let Some(span) = &self.span {
+            span.end(code, error);
+        }
+        if self.method.flow != Flow::Unary {
+            return;
+        }
+        if code != Code::InvalidArgument {
+            (self.method).requested(self.read.is_some(), error.is_none(), spent);
+        }
+        let is_taken = |sampler: &Sampler| sampler.takes(self.begun + spent);
+        if spent > TRACED_AFTER && is_taken(&TRACES) {
+            self.log_trace(spent);
+        }
+        let slow_read = self.read.filter(|_| spent > self.slow.read);
+        if slow_read.is_some() {
+            self.method.slow_reads.increment(1);
+        }
+        if let Some(kind) = slow_read.filter(|_| is_taken(&SLOW_READS)) {
+            let (count, error) = (response.returned, error.map(ToString::to_string));
+            tracing::warn!(
+                took = duration::format(spent),
+                expected_duration = duration::format(self.slow.read),
+                prefix = kind,
+                request = self.request_text(),
+                response = format!("range_response_count:{count} size:{response_bytes}"),
+                error,
+                "apply request took too long"
+            );
+        }
+        // A macro, because the same line is logged at two different levels.
+        macro_rules! log_stats {
+            ($level:ident) => {{
+                let (request_count, response_count) = response.counts(self.method.path);
+                tracing::$level!(
+                    "start time" = Timestamp::now()
+                        .saturating_sub(spent)
+                        .unwrap_or_default()
+                        .to_string(),
+                    "time spent" = duration::format(spent),
+                    remote = %self.remote,
+                    "response type" = self.method.path,
+                    "request count" = request_count,
+                    "request size" = self.request_bytes,
+                    "response count" = response_count,
+                    "response size" = response_bytes,
+                    "request content" = self.request_text(),
+                    code = ?code,
+                    "request stats"
+                )
+            }};
+        }
+        if spent > self.slow.call && is_taken(&SLOW_CALLS) {
+            log_stats!(warn);
+        } else if tracing::enabled!(tracing::Level::DEBUG) {
+            log_stats!(debug);
+        }
+    }
+
+    /// Logs a trace line for a slow KV request. The timings of individual steps are in its [span](CallSpan).
+    fn log_trace(&self, spent: Duration) {
+        let operation = match self.method.path {
+            "/etcdserverpb.KV/Range" => "range",
+            "/etcdserverpb.KV/Put" => "put",
+            "/etcdserverpb.KV/DeleteRange" => "delete_range",
+            "/etcdserverpb.KV/Txn" => "transaction",
+            "/etcdserverpb.KV/Compact" => "compact",
+            _ => return,
+        };
+        let detail = format!("{}; req_size:{}; ", self.request_text(), self.request_bytes);
+        trace(operation, &detail, spent);
+    }
+
+    fn request_text(&self) -> String {
+        text::request(self.method.path, &self.request)
+    }
+}
+
+/// An RPC that is dropped before it completes is recorded as cancelled by the client.
+impl Drop for Record {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.ended {
+            self.failed(&ServerError::Canceled);
+        }
+    }
+}
+
+/// Returns the prefix that etcd logs for a read, or `None` for other requests.
+#[inline]
+fn read_kind(request: &dyn Any) -> Option<&'static str> {
+    if request.is::<RangeRequest>() {
+        return Some("read-only range ");
+    }
+    let txn = request.downcast_ref::<TxnRequest>()?;
+    is_read_only(txn).then_some("read-only txn ")
+}

@@ -1,0 +1,211 @@
+//! State shared by all of a member's gRPC services.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use kvstore::{Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota};
+use node_config::version::Version;
+use node_member::{
+    backend::ServerBackend,
+    in_flight::{Account, InFlight},
+    prefix_limits::PrefixLimits,
+    prefix_metrics::PrefixMetrics,
+    readiness::ReadinessGate,
+};
+use node_telemetry::{
+    metrics::ServerMetrics,
+    traces::{Step, StepSpan, Tracer},
+};
+use parking_lot::Mutex;
+use raft_node::{Health, Trouble};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    caller::Caller, error::Result, interruption::Interruptions, metrics::GrpcMetrics,
+    record::SlowAfter,
+};
+use crate::load::LoadMeter;
+
+/// Settings for the gRPC services.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceOptions {
+    /// Maximum size of a request message, in bytes. Larger watch responses are also fragmented at this size, if the
+    /// client accepts fragments.
+    pub receive_max: usize,
+    /// The thresholds above which a unary RPC is logged as slow.
+    pub slow: SlowAfter,
+    /// Interval at which streams that require a leader check for one.
+    pub election_timeout: Duration,
+    /// `--max-request-bytes`.
+    pub request_bytes_max: u64,
+    /// `--max-txn-ops`.
+    pub txn_ops_max: usize,
+    /// `--quota-backend-bytes`.
+    pub quota: Quota,
+    /// `--watch-progress-notify-interval`.
+    pub watch_progress_interval: Duration,
+    /// The version that this member reports.
+    pub version: Version,
+}
+
+/// A member's gRPC services, shared by all its listeners.
+pub struct Services<B> {
+    #[doc(hidden)]
+    pub backend: Arc<B>,
+    #[doc(hidden)]
+    pub options: ServiceOptions,
+    pub(super) metrics: GrpcMetrics,
+    pub(super) server: Arc<ServerMetrics>,
+    /// When cancelled, terminates all streams and waiting RPCs.
+    #[doc(hidden)]
+    pub stop: CancellationToken,
+    pub(super) interruptions: Arc<Interruptions>,
+    /// The in-flight budget, shared by all listeners.
+    #[doc(hidden)]
+    pub in_flight: InFlight,
+    /// The budget account for in-process requests.
+    pub(super) local: Account,
+    /// Background work that outlives a cancelled RPC: pending proposals, and the deletion of lock and election keys.
+    pub(super) withdrawals: Mutex<JoinSet<()>>,
+    /// The status that the health service reports.
+    pub is_serving: watch::Sender<bool>,
+    /// The per-prefix quotas. If `--quota-prefix` is given, they are set before the member starts serving clients.
+    pub prefix_limits: OnceLock<Arc<PrefixLimits>>,
+    /// The metrics of `--metrics-prefix`, which are set in the same way.
+    #[doc(hidden)]
+    pub prefix_metrics: OnceLock<Arc<PrefixMetrics>>,
+    /// The running member's readiness gate, which is set in the same way. Without one, nothing holds the member back.
+    #[doc(hidden)]
+    pub gate: OnceLock<Arc<ReadinessGate>>,
+    pub(super) load: LoadMeter,
+    /// Held while a load report is built. Reports bypass admission control, so this bounds their memory and CPU usage.
+    pub(super) load_reports: Arc<tokio::sync::Mutex<()>>,
+    /// The tracer, if `--enable-distributed-tracing` is set.
+    pub(super) tracer: Option<Tracer>,
+}
+
+impl<B: ServerBackend> Services<B> {
+    /// Creates the services. Streaming RPCs are terminated when `stop` is cancelled.
+    pub fn new(
+        backend: Arc<B>,
+        metrics: GrpcMetrics,
+        server: Arc<ServerMetrics>,
+        options: ServiceOptions,
+        stop: CancellationToken,
+    ) -> Arc<Services<B>> {
+        Services::traced(backend, metrics, server, options, stop, None)
+    }
+
+    /// Like [`new`](Self::new), but traces RPCs with `tracer`.
+    pub fn traced(
+        backend: Arc<B>,
+        metrics: GrpcMetrics,
+        server: Arc<ServerMetrics>,
+        options: ServiceOptions,
+        stop: CancellationToken,
+        tracer: Option<Tracer>,
+    ) -> Arc<Services<B>> {
+        let in_flight = InFlight::default();
+        Services::budgeted(backend, metrics, server, options, stop, tracer, in_flight)
+    }
+
+    /// Like [`traced`](Self::traced), but uses the given in-flight budget instead of one of the default size.
+    pub fn budgeted(
+        backend: Arc<B>,
+        metrics: GrpcMetrics,
+        server: Arc<ServerMetrics>,
+        options: ServiceOptions,
+        stop: CancellationToken,
+        tracer: Option<Tracer>,
+        in_flight: InFlight,
+    ) -> Arc<Services<B>> {
+        Arc::new(Services {
+            local: in_flight.local_account(),
+            in_flight,
+            backend,
+            options,
+            metrics,
+            server,
+            interruptions: Interruptions::new(stop.clone()),
+            stop,
+            withdrawals: Mutex::default(),
+            is_serving: watch::Sender::new(true),
+            prefix_limits: OnceLock::new(),
+            gate: OnceLock::new(),
+            prefix_metrics: OnceLock::new(),
+            load: LoadMeter::new(Instant::now()),
+            load_reports: Arc::default(),
+            tracer,
+        })
+    }
+
+    /// Closes client streams when the member cannot keep up with the cluster. `behind` is the fault that caused this.
+    /// Pass `None` to accept new streams again.
+    #[doc(hidden)]
+    pub fn send_streams_away(&self, behind: Option<Trouble>) {
+        self.interruptions.set_behind(behind);
+    }
+
+    /// Updates the status that the health service reports.
+    #[doc(hidden)]
+    pub fn set_health(&self, is_ready: bool, health: Health) {
+        let is_serving = is_ready && health == Health::Well;
+        let change = |shown: &mut bool| std::mem::replace(shown, is_serving) != is_serving;
+        if self.is_serving.send_if_modified(change) && is_ready {
+            let status = if is_serving { "SERVING" } else { "NOT_SERVING" };
+            tracing::info!(service = "", status, "grpc service status changed");
+        }
+    }
+}
+
+/// The context of one RPC handler: the shared services and the client. Each service implements its methods on this type
+/// in its own module.
+pub struct Call<'a, B> {
+    pub(super) services: &'a Arc<Services<B>>,
+    pub(super) backend: &'a B,
+    pub(super) caller: &'a Caller,
+}
+
+impl<'a, B: ServerBackend> Call<'a, B> {
+    pub(super) fn new(services: &'a Arc<Services<B>>, caller: &'a Caller) -> Call<'a, B> {
+        let backend = &*services.backend;
+        Call {
+            services,
+            backend,
+            caller,
+        }
+    }
+
+    /// Proposes the client's request and waits until this member has applied it.
+    ///
+    /// # Errors
+    /// Same as [`authorize`](Self::authorize) and [`ServerBackend::propose_as`].
+    pub async fn propose(&self, request: Request) -> Result<Response> {
+        let user = self.authorize(Operation::from(&request)).await?;
+        Ok(self.try_propose_as(user, request).await?)
+    }
+
+    /// Starts a child span if the RPC is being traced. It is boxed so that it does not inflate the future of every RPC.
+    pub(super) fn step(&self, request: &impl Step) -> Option<Box<StepSpan>> {
+        let span = self.caller.span()?;
+        Some(Box::new(span.step(request)))
+    }
+
+    /// Builds a response header for the current revision.
+    pub fn current_header(&self) -> Option<ResponseHeader> {
+        self.header_at(0)
+    }
+
+    /// Builds a response header for `revision`, or for the current revision if that is 0.
+    pub fn header_at(&self, revision: i64) -> Option<ResponseHeader> {
+        let mut header = Some(ResponseHeader {
+            revision,
+            ..Default::default()
+        });
+        self.backend.fill(&mut header);
+        header
+    }
+}

@@ -1,0 +1,166 @@
+//! Access control for the client endpoints: allowed host names and CORS origins (etcd: server/embed/serve.go,
+//! `accessController`).
+//!
+//! Invariant: a plaintext request for a host that is not on the allowlist never reaches an endpoint. This prevents DNS
+//! rebinding attacks, in which a web page points its own host name at a member's address.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use axum::{
+    Router,
+    body::Body,
+    extract::{Request, State},
+    middleware::{Next, from_fn_with_state},
+    response::Response,
+};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use node_go::http::{error, foreign_origin};
+use node_grpc::caller::ClientInfo;
+
+use super::gateway::upgrade;
+
+/// The allowed origins and hosts. A list that is empty or contains `*` allows everything.
+#[derive(Clone, Debug)]
+pub struct Access {
+    /// Origins whose pages may send requests.
+    pub origins: BTreeSet<String>,
+    /// Host names that requests may use.
+    pub hosts: BTreeSet<String>,
+}
+
+impl Access {
+    /// Applies the host allowlist to these routes, without adding CORS headers.
+    #[doc(hidden)]
+    pub fn for_listed_hosts(self, routes: Router) -> Router {
+        routes.route_layer(from_fn_with_state(Arc::new(self), control_host))
+    }
+
+    /// Protects routes that require a TLS client certificate against cross-site requests. A browser presents its
+    /// certificate no matter which page made the request, so only explicitly listed origins are allowed.
+    #[doc(hidden)]
+    pub fn for_certificates(self, routes: Router) -> Router {
+        routes.route_layer(from_fn_with_state(Arc::new(self), control_origin))
+    }
+
+    /// Whether an origin is explicitly listed. Listed origins always include a port, whereas browsers omit the default
+    /// port.
+    fn names(&self, origin: &HeaderValue) -> bool {
+        let origin = origin.to_str().unwrap_or_default();
+        let port = if origin.starts_with("https:") {
+            443
+        } else {
+            80
+        };
+        origin != "*"
+            && (self.origins.contains(origin) || self.origins.contains(&format!("{origin}:{port}")))
+    }
+
+    fn refusal_of_host(&self, request: &Request) -> Option<Response> {
+        let host = host_of(request);
+        // TLS prevents DNS rebinding, because the member has no certificate for the attacker's host name.
+        if is_secure(request) || allows(&self.hosts, &host) {
+            return None;
+        }
+        tracing::warn!(
+            host,
+            "rejecting HTTP request to prevent DNS rebinding attacks"
+        );
+        Some(error(StatusCode::MISDIRECTED_REQUEST, &unknown_host(&host)))
+    }
+}
+
+fn is_secure(request: &Request) -> bool {
+    let client = request.extensions().get::<ClientInfo>();
+    client.is_some_and(|client| client.is_secure)
+}
+
+async fn control_host(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
+    match access.refusal_of_host(&request) {
+        Some(refusal) => refusal,
+        None => next.run(request).await,
+    }
+}
+
+async fn control_origin(
+    State(access): State<Arc<Access>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if is_secure(&request) && foreign_origin(&request).is_some_and(|origin| !access.names(origin)) {
+        let text = "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
+        return error(StatusCode::FORBIDDEN, text);
+    }
+    next.run(request).await
+}
+
+fn allows(list: &BTreeSet<String>, name: &str) -> bool {
+    list.is_empty() || list.contains("*") || list.contains(name)
+}
+
+/// Middleware that enforces the host allowlist and the CORS policy.
+pub(super) async fn control(
+    State(access): State<Arc<Access>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if let Some(refusal) = access.refusal_of_host(&request) {
+        return refusal;
+    }
+    let origin = allowed_origin(&access.origins, request.headers());
+    // Browsers do not apply CORS to WebSockets, so the server has to check the origin itself.
+    if origin.is_none() && upgrade::is_asked(&request) && foreign_origin(&request).is_some() {
+        let text = "web pages from this origin may not open a WebSocket; to allow it, add the origin to --cors";
+        return error(StatusCode::FORBIDDEN, text);
+    }
+    let mut response = if request.method() == Method::OPTIONS {
+        Response::new(Body::empty())
+    } else {
+        next.run(request).await
+    };
+    if let Some(origin) = origin {
+        let headers = response.headers_mut();
+        let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        let allowed = HeaderValue::from_static("accept, content-type, authorization");
+        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+    }
+    response
+}
+
+/// The value of `Access-Control-Allow-Origin`.
+fn allowed_origin(origins: &BTreeSet<String>, headers: &HeaderMap) -> Option<HeaderValue> {
+    if allows(origins, "*") {
+        return Some(HeaderValue::from_static("*"));
+    }
+    let origin = headers.get(header::ORIGIN)?;
+    origins
+        .contains(origin.to_str().ok()?)
+        .then(|| origin.clone())
+}
+
+/// The host name of a request, without its port.
+fn host_of(request: &Request) -> String {
+    let header = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    let authority = || {
+        request
+            .uri()
+            .authority()
+            .map(|authority| authority.as_str())
+    };
+    let host = header.or_else(authority).unwrap_or_default();
+    node_go::url::split_host_port(host)
+        .map_or(host, |(host, _)| host)
+        .to_string()
+}
+
+fn unknown_host(host: &str) -> String {
+    format!(
+        "This member does not serve requests for the host name {host:?}.\n\
+         Either use TLS, or allow the name with --host-whitelist {host:?}.\n\
+         The rule keeps web pages from reaching a member through DNS rebinding (CVE-2018-5702)."
+    )
+}

@@ -1,0 +1,36 @@
+//! Exposes the gateway's private parsers to the fuzz targets.
+
+use bytes::Bytes;
+use node_schema::Message;
+
+use crate::gateway::{documents::Documents, from_json, to_json};
+
+/// Splits a streaming request body into documents. Also returns whether the entire body was valid.
+pub fn documents<'a>(
+    pieces: impl Iterator<Item = &'a [u8]>,
+    bytes_max: usize,
+) -> (Vec<Bytes>, bool) {
+    let (mut documents, mut found) = (Documents::new(bytes_max), Vec::new());
+    for piece in pieces {
+        documents.push(piece);
+        while let Some(next) = documents.next().transpose() {
+            let Ok(document) = next else {
+                return (found, false);
+            };
+            found.push(document);
+        }
+    }
+    (found, documents.finish().is_ok())
+}
+
+/// Converts a message from JSON to protobuf.
+pub fn from_json(message: &'static Message, json: &[u8]) -> Option<Bytes> {
+    from_json::read(message, json).ok()
+}
+
+/// Converts a message from protobuf to JSON.
+pub fn to_json(message: &Message, bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut json = Vec::new();
+    to_json::write(message, bytes, &mut json).ok()?;
+    Some(json)
+}

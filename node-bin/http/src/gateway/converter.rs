@@ -1,0 +1,177 @@
+//! Incrementally converts a protobuf message to JSON as its chunks arrive.
+//!
+//! Invariant: the output is identical to that of [`to_json::write`](super::to_json::write), regardless of where the
+//! chunk boundaries fall. Between chunks, at most one partial key, value or number is buffered.
+
+use node_schema::{Field, Kind, Message};
+use prost::encoding::{WireType, decode_key, decode_varint};
+
+use super::to_json::{Malformed, begin_field, end_message, write_field};
+
+/// Maximum size of a field header: its key plus a varint value or length.
+const HEAD_BYTES_MAX: usize = 15;
+
+/// The state of a conversion.
+pub(super) struct Converter {
+    /// The stack of messages being converted, outermost first.
+    open: Vec<Open>,
+    has_begun: bool,
+    /// The start of a field that was cut off at the end of the previous chunk.
+    rest: Vec<u8>,
+}
+
+struct Open {
+    message: &'static Message,
+    /// Number of bytes in this message that belong to fields whose conversion has not started yet.
+    left: usize,
+    before: Option<&'static Field>,
+}
+
+impl Converter {
+    /// Starts converting a `message` of `length` bytes.
+    pub(super) fn new(message: &'static Message, length: usize) -> Converter {
+        Converter {
+            open: vec![Open {
+                message,
+                left: length,
+                before: None,
+            }],
+            has_begun: false,
+            rest: Vec::new(),
+        }
+    }
+
+    /// Converts the next chunk and returns the resulting JSON.
+    pub(super) fn convert(&mut self, piece: &[u8]) -> Result<Vec<u8>, Malformed> {
+        let mut joined = std::mem::take(&mut self.rest);
+        let mut bytes = piece;
+        if !joined.is_empty() {
+            joined.extend_from_slice(piece);
+            bytes = &joined;
+        }
+        let mut json = Vec::with_capacity(bytes.len() + bytes.len() / 2);
+        if !std::mem::replace(&mut self.has_begun, true) {
+            json.push(b'{');
+        }
+        while let Some(open) = self.open.last_mut() {
+            if open.left == 0 {
+                end_message(open.before, &mut json);
+                self.open.pop();
+                continue;
+            }
+            let Some((number, head_len, value_len)) = head(bytes)? else {
+                break;
+            };
+            let length = head_len.checked_add(value_len).ok_or(Malformed)?;
+            let left = open.left.checked_sub(length).ok_or(Malformed)?;
+            if length <= bytes.len() {
+                open.left = left;
+                write_field(open.message, &mut open.before, &mut bytes, &mut json)?;
+                continue;
+            }
+            let mut fields = open.message.0.iter();
+            let field = fields.find(|field| field.number == number);
+            let Some((field, Kind::Message(message))) = field.map(|field| (field, &field.kind))
+            else {
+                break;
+            };
+            open.left = left;
+            begin_field(open.before.replace(field), field, &mut json);
+            json.push(b'{');
+            bytes = &bytes[head_len..];
+            self.open.push(Open {
+                message,
+                left: value_len,
+                before: None,
+            });
+        }
+        self.rest = bytes.to_vec();
+        Ok(json)
+    }
+}
+
+/// Parses the first field's header, returning the field number, the header length and the length of the data that
+/// follows. Returns `None` if the header is incomplete.
+fn head(bytes: &[u8]) -> Result<Option<(u32, usize, usize)>, Malformed> {
+    let mut rest = bytes;
+    let head = decode_key(&mut rest).and_then(|key| Ok((key, decode_varint(&mut rest)?)));
+    let (number, value_len) = match head {
+        Ok(((number, WireType::Varint), _)) => (number, 0),
+        Ok(((number, WireType::LengthDelimited), length)) => (number, length),
+        Err(_) if bytes.len() < HEAD_BYTES_MAX => return Ok(None),
+        _ => return Err(Malformed),
+    };
+    let value_len = usize::try_from(value_len).map_err(|_| Malformed)?;
+    Ok(Some((number, bytes.len() - rest.len(), value_len)))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::pb::{
+        etcdserverpb::{
+            DeleteRangeResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
+            response_op::Response,
+        },
+        mvccpb::KeyValue,
+    };
+    use prost::Message;
+
+    use super::*;
+    use crate::gateway::{routes::method, to_json};
+
+    const VALUE_BYTES_MAX: usize = 300;
+
+    fn txn(results: Vec<Option<Response>>) -> TxnResponse {
+        TxnResponse {
+            header: Some(ResponseHeader {
+                cluster_id: u64::MAX,
+                ..Default::default()
+            }),
+            succeeded: true,
+            responses: (results.into_iter())
+                .map(|response| ResponseOp { response })
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn the_json_does_not_depend_on_where_the_pieces_are_cut() {
+        let record = |bytes| KeyValue {
+            key: "key".into(),
+            value: vec![7; bytes].into(),
+            lease: -1,
+            ..Default::default()
+        };
+        let kvs = [0, 1, VALUE_BYTES_MAX, 2].map(record).to_vec();
+        let range = Response::ResponseRange(RangeResponse {
+            kvs: kvs.clone(),
+            more: true,
+            count: 1000,
+            ..Default::default()
+        });
+        let delete = Response::ResponseDeleteRange(DeleteRangeResponse {
+            prev_kvs: kvs,
+            ..Default::default()
+        });
+        let empty = Response::ResponseRange(RangeResponse::default());
+        let nested = Response::ResponseTxn(txn(vec![Some(range.clone()), Some(delete)]));
+        let encoded = txn(vec![Some(range), None, Some(empty), Some(nested)]).encode_to_vec();
+        let (message, mut whole) = (method("kv/txn").unwrap().response, Vec::new());
+        to_json::write(message, &encoded, &mut whole).unwrap();
+        for size in 1..=encoded.len() {
+            let (mut converter, mut json) = (Converter::new(message, encoded.len()), Vec::new());
+            for piece in encoded.chunks(size) {
+                json.extend(converter.convert(piece).unwrap());
+                assert!(converter.rest.len() < VALUE_BYTES_MAX + HEAD_BYTES_MAX);
+            }
+            assert_eq!(str::from_utf8(&json), str::from_utf8(&whole), "{size}");
+        }
+    }
+
+    #[test]
+    fn a_field_that_exceeds_its_message_is_malformed() {
+        let message = method("kv/range").unwrap().response;
+        let mut converter = Converter::new(message, 4);
+        assert_eq!(converter.convert(b"\x12\x03\x0a"), Err(Malformed));
+    }
+}

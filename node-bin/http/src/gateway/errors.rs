@@ -1,0 +1,113 @@
+//! Formats gateway errors as JSON and maps them to HTTP status codes.
+//!
+//! The error objects of etcd 3.5 have different fields from those of 3.6, and some clients rely on those fields to tell
+//! errors apart.
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header};
+use node_config::version::Version;
+use node_go::http::{JSON, build_response};
+use node_grpc::error::ServerError;
+use serde_json::json;
+use tonic::Code;
+
+/// The error format that a member uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Errors {
+    /// Whether errors also include the fields that etcd 3.5 sends.
+    has_old_fields: bool,
+}
+
+impl Errors {
+    /// Returns the format for a member that announces this version.
+    pub fn of(announced: Version) -> Errors {
+        Errors {
+            has_old_fields: (announced.major, announced.minor) < (3, 6),
+        }
+    }
+
+    /// Builds the response for a failed unary RPC.
+    pub fn unary(self, error: &ServerError) -> Response<Body> {
+        let (code, message) = (error.code(), error.to_string());
+        let mut json = json!({"code": code as i32, "message": message});
+        if self.has_old_fields {
+            json["error"] = message.as_str().into();
+        }
+        let mut response: Response<Body> =
+            build_response(status(code), JSON, Bytes::from(json.to_string()));
+        if code == Code::Unauthenticated
+            && let Ok(text) = HeaderValue::from_str(&message)
+        {
+            let headers = response.headers_mut();
+            headers.insert(header::WWW_AUTHENTICATE, text);
+        }
+        response
+    }
+
+    /// Builds the response for a streaming RPC that failed before its first message.
+    pub(super) fn of_stream(self, error: &ServerError) -> Response<Body> {
+        build_response(status(error.code()), JSON, Bytes::from(self.line(error)))
+    }
+
+    /// Builds the last line of a failed streaming response.
+    pub(super) fn line(self, error: &ServerError) -> Vec<u8> {
+        let (code, status) = (error.code() as i32, status(error.code()));
+        let mut json = json!({"code": code, "message": error.to_string()});
+        if self.has_old_fields {
+            json["grpc_code"] = code.into();
+            json["http_code"] = status.as_u16().into();
+            json["http_status"] = status.canonical_reason().unwrap_or_default().into();
+        }
+        format!("{{\"error\":{json}}}\n").into()
+    }
+}
+
+/// The HTTP status for a gRPC code.
+fn status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        // nginx's code for a client that has disconnected; `http` has no constant for it.
+        Code::Cancelled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+    use serde_json::Value;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_member_that_announces_3_5_adds_the_fields_of_that_version() {
+        let (error, text) = (ServerError::NoLeader, "etcdserver: no leader");
+        let unary = async |errors: Errors| {
+            let body = errors.unary(&error).into_body().collect().await.unwrap();
+            serde_json::from_slice::<Value>(&body.to_bytes()).unwrap()
+        };
+        let [old, new] = [5, 6].map(|minor| Errors::of(Version::new(3, minor, 9)));
+        assert_eq!(unary(new).await, json!({"code": 14, "message": text}));
+        assert_eq!(
+            unary(old).await,
+            json!({"code": 14, "message": text, "error": text})
+        );
+        let line: Value = serde_json::from_slice(&old.line(&error)).unwrap();
+        let fields = json!({
+            "code": 14, "message": text, "grpc_code": 14, "http_code": 503, "http_status": "Service Unavailable",
+        });
+        assert_eq!(line, json!({ "error": fields }));
+    }
+}

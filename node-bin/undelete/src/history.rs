@@ -1,0 +1,204 @@
+//! Reads the events that a cluster has retained, by watching from the oldest revision.
+//!
+//! Invariant: the read ends only on proof that it is complete, which is an event or a progress notification at the
+//! newest revision. Silence proves nothing, because a member may still be reading its history.
+
+use std::{cell::RefCell, future::pending, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use kvstore::pb::{
+    etcdserverpb::{WatchCreateRequest, WatchResponse},
+    mvccpb::Event,
+};
+use node_cli::{
+    failure::{Failure, Outcome},
+    progress::{self, note},
+};
+use node_client::{Client, Error, Watch, keys::OPEN_END};
+use tokio::time::sleep;
+
+use crate::Context;
+
+/// Idle time before requesting a progress notification. etcd pauses for 100 ms between batches of history.
+const QUIET: Duration = Duration::from_millis(500);
+/// Number of unanswered progress requests after which the endpoint is assumed to ignore them.
+const UNANSWERED_MAX: usize = 6;
+/// Interval between messages during a long read. The spinner is visible only on a terminal.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+/// The end of a watch on all keys. etcd's gRPC proxy rejects a watch from `\0` to `\0`.
+const LAST_KEY: &[u8] = &[0xff; 64];
+
+/// The start and end of a range of keys, as in a request.
+type KeyRange = (Bytes, Bytes);
+
+/// Passes the events in these disjoint ranges to `add`, at least up to revision `newest`. Returns what `add` has
+/// collected, and the oldest revision that can still be read. Events up to that revision may be missing.
+pub(super) async fn read<T: Default>(
+    cx: &Context,
+    ranges: &[KeyRange],
+    newest: i64,
+    add: impl Fn(&mut T, &Event),
+) -> Outcome<(T, i64)> {
+    let spinner = progress::spinner("reading the history");
+    let work = async {
+        tokio::select! {
+            read = collect(cx, ranges, newest, &add) => return read,
+            () = ignores_progress_requests(&cx.cluster, ranges, newest) => {}
+        }
+        let warning = "Warning: the endpoint does not answer progress requests, so the history of all keys is \
+                       being read. If it is a proxy, connecting to a member is faster";
+        spinner.suspend(|| note(warning));
+        // Every revision has an event, so a watch on all keys reaches `newest` without a progress notification.
+        let add_wanted = |collected: &mut T, event: &Event| {
+            let key = event.kv.as_ref().map_or(&[][..], |record| &record.key[..]);
+            if ranges.iter().any(|range| contains(range, key)) {
+                add(collected, event);
+            }
+        };
+        let all = [(OPEN_END.into(), LAST_KEY.into())];
+        collect(cx, &all, newest, &add_wanted).await
+    };
+    let reminders = async {
+        loop {
+            sleep(REMINDER_INTERVAL).await;
+            spinner.suspend(|| note("Still reading the history"));
+        }
+    };
+    tokio::select! {
+        read = work => read,
+        never = reminders => never,
+    }
+}
+
+fn contains((start, end): &KeyRange, key: &[u8]) -> bool {
+    match &end[..] {
+        [] => start == key,
+        end => &start[..] <= key && (end == OPEN_END || key < end),
+    }
+}
+
+/// Completes only if the endpoint ignores progress requests, as etcd's gRPC proxy does. A member also ignores them for
+/// a watch that has not caught up, so this uses a separate watch that has no history to read.
+async fn ignores_progress_requests(cluster: &Client, ranges: &[KeyRange], newest: i64) {
+    let Some((key, _)) = ranges.first() else {
+        return pending().await;
+    };
+    let request = WatchCreateRequest {
+        key: key.clone(),
+        start_revision: newest,
+        ..WatchCreateRequest::default()
+    };
+    let (mut watch, mut requests) = (Watch::new(cluster, request), 0);
+    while requests <= UNANSWERED_MAX {
+        tokio::select! {
+            response = watch.next() => {
+                // The other watches report errors.
+                if !response.is_ok_and(|response| !response.events.is_empty()) {
+                    return pending().await;
+                }
+            }
+            waited = silence(cluster, key) => {
+                watch.report_progress();
+                requests += usize::from(waited.is_ok());
+            }
+        }
+    }
+}
+
+async fn collect<T: Default>(
+    cx: &Context,
+    ranges: &[KeyRange],
+    newest: i64,
+    add: &impl Fn(&mut T, &Event),
+) -> Outcome<(T, i64)> {
+    let collected = RefCell::new(T::default());
+    let visit = |event: &Event| add(&mut collected.borrow_mut(), event);
+    let scans = ranges.iter().map(|range| scan(cx, range, newest, &visit));
+    let oldest = try_join_all(scans).await?.into_iter().fold(1, i64::max);
+    Ok((collected.into_inner(), oldest))
+}
+
+/// Visits the events in one range. Returns the oldest revision that can still be read.
+async fn scan(
+    cx: &Context,
+    (key, range_end): &KeyRange,
+    newest: i64,
+    visit: &impl Fn(&Event),
+) -> Outcome<i64> {
+    let mut oldest = 1;
+    while oldest < newest {
+        let request = WatchCreateRequest {
+            key: key.clone(),
+            range_end: range_end.clone(),
+            start_revision: oldest + 1,
+            ..WatchCreateRequest::default()
+        };
+        let mut watch = Watch::new(&cx.cluster, request);
+        let canceled = loop {
+            let response = next(&cx.cluster, key, &mut watch, newest);
+            let response = cx.connection.soon(response).await?;
+            if response.canceled {
+                break response;
+            }
+            response.events.iter().for_each(visit);
+            if reached(&response) >= newest {
+                return Ok(oldest);
+            }
+        };
+        // The compaction revision is reported only when a watch is canceled.
+        if canceled.compact_revision <= oldest {
+            let reason = match &*canceled.cancel_reason {
+                "" => "the watch was canceled; if the endpoint is a proxy, connect to a member",
+                reason => reason,
+            };
+            let text = format!("cannot read the history: {reason}");
+            return Err(Failure::new(1, text));
+        }
+        oldest = canceled.compact_revision;
+    }
+    Ok(oldest)
+}
+
+/// Returns the next watch response. If the watch is idle, requests a progress notification, and returns it only if it
+/// has reached revision `newest`.
+async fn next(
+    cluster: &Client,
+    key: &Bytes,
+    watch: &mut Watch,
+    newest: i64,
+) -> Result<WatchResponse, Error> {
+    let mut has_asked = false;
+    loop {
+        let response = tokio::select! {
+            response = watch.next() => response?,
+            waited = silence(cluster, key) => {
+                waited?;
+                watch.report_progress();
+                has_asked = true;
+                continue;
+            }
+        };
+        let is_report = !response.canceled && response.events.is_empty();
+        if !is_report || (has_asked && reached(&response) >= newest) {
+            return Ok(response);
+        }
+    }
+}
+
+/// Waits until the member has had time to send more of the history.
+///
+/// etcd 3.4.16 sends progress notifications even for a watch that has not caught up. However, it does not create new
+/// watches while it is reading history. Creating a second watch therefore waits until that read has finished.
+async fn silence(cluster: &Client, key: &Bytes) -> Result<(), Error> {
+    sleep(QUIET).await;
+    cluster.key(key).watch().await.map(drop)
+}
+
+/// Returns the revision up to which the watch has delivered all events.
+fn reached(response: &WatchResponse) -> i64 {
+    match response.events.last().and_then(|event| event.kv.as_ref()) {
+        Some(last) => last.mod_revision,
+        None => response.header.unwrap_or_default().revision,
+    }
+}

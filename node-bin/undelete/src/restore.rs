@@ -1,0 +1,210 @@
+//! Runs a restore: plans it, checks that it is safe, writes the keys, and reports the result.
+//!
+//! Invariant: unless the user forces it, nothing is written if the keys would exceed the quota. For a Kubernetes
+//! namespace, the same holds if an object may be marked for deletion but would be kept, or if a controller manager
+//! renews its leader lease.
+
+use futures_util::future::OptionFuture;
+use kvstore::offline::ListedKey;
+use node_cli::{
+    client::LONG,
+    failure::{Failure, Outcome},
+    interruption,
+    output::counted,
+    progress::{self, note},
+};
+
+use super::{
+    batches::Batches,
+    kubernetes::{
+        controllers,
+        layout::{Namespace, Registry},
+        revision,
+    },
+    report::Report,
+    source::Source,
+    space,
+    verdict::{Rules, Verdict},
+};
+use crate::Context;
+
+pub(super) struct Restore<'a> {
+    pub cx: &'a Context,
+    pub keys: Vec<ListedKey>,
+    pub source: Source,
+    pub registry: Registry,
+    pub rules: Rules,
+    /// The Kubernetes namespace that the keys belong to, if one is being restored.
+    pub namespace: Option<&'a Namespace>,
+    pub is_dry_run: bool,
+    pub is_forced: bool,
+}
+
+/// What is known about a restore so far. It outlives an error or an interruption, so that it can be reported.
+#[derive(Default)]
+struct Findings {
+    verdicts: Vec<Verdict>,
+    bytes: u64,
+    exceeds_quota: bool,
+    /// Why nothing may be written.
+    refusal: Option<String>,
+}
+
+impl Restore<'_> {
+    pub(super) async fn run(mut self) -> Outcome {
+        if !self.is_dry_run
+            && let Err(error) = self.source.spool(&self.keys).await
+        {
+            note(&format!(
+                "Warning: {error}; a compaction may stop this command halfway"
+            ));
+        }
+        // A dry run installs no signal handler. The handler could not be removed again, and would keep a signal from
+        // stopping the long list of keys that a dry run prints.
+        let interrupted = (!self.is_dry_run).then(|| interruption(&[])).transpose()?;
+        let mut findings = Findings::default();
+        let ended = tokio::select! {
+            ended = self.plan_and_write(&mut findings) => ended,
+            Some(()) = OptionFuture::from(interrupted) => Err(Failure::new(1, "interrupted")),
+        };
+        if !self.is_dry_run
+            && let Some(refusal) = &findings.refusal
+        {
+            return Err(Failure::new(1, format!("{refusal}\nNothing was written.")));
+        }
+        // Nothing is printed before this point, so a closed pipe cannot stop the writes halfway.
+        let printed = self.print(&findings);
+        if let Err(failure) = ended {
+            let (done, all) = (findings.verdicts.len(), self.keys.len());
+            let text = format!(
+                "{}\nStopped after {done} of {all} keys. It is safe to repeat the command.",
+                failure.text
+            );
+            return Err(Failure { text, ..failure });
+        }
+        self.conclude(&findings.verdicts).and(printed)
+    }
+
+    async fn plan_and_write(&self, findings: &mut Findings) -> Outcome {
+        // Always do a dry run first, so that the checks know all writes.
+        let planned = if self.is_dry_run {
+            &mut findings.verdicts
+        } else {
+            &mut Vec::new()
+        };
+        let size = self.batches(true).run(&self.keys, planned).await?;
+        let shortage = space::shortage(&self.cx.cluster, size).await;
+        (findings.bytes, findings.exceeds_quota) = (size.estimate, shortage.is_some());
+        let mut obstacles: Vec<_> = shortage.into_iter().chain(unreadable(planned)).collect();
+        let mut writes = self.keys.iter().zip(planned.iter());
+        if writes.any(|(listed, it)| it.writes() && self.registry.contains(&listed.key)) {
+            // Check even if another check has failed or is overridden, so that the user knows all that --force accepts.
+            if self.namespace.is_none() || self.is_dry_run {
+                note(&format!("Warning: {}", controllers::ADVICE));
+            } else if controllers::are_running(&self.cx.cluster, &self.registry).await? {
+                obstacles.push(format!(
+                    "kube-controller-manager is running: its leader lease is being renewed. {}. To restore the \
+                     namespace anyway, add --force",
+                    controllers::ADVICE
+                ));
+            }
+        }
+        if self.is_forced {
+            for obstacle in obstacles.drain(..) {
+                note(&format!(
+                    "Warning: --force overrides this check: {obstacle}"
+                ));
+            }
+        }
+        if !obstacles.is_empty() {
+            findings.refusal = Some(obstacles.join(".\nIn addition, "));
+        } else if !self.is_dry_run {
+            let batches = self.batches(false);
+            batches.run(&self.keys, &mut findings.verdicts).await?;
+        }
+        Ok(())
+    }
+
+    fn batches(&self, is_dry_run: bool) -> Batches<'_> {
+        let unit = if is_dry_run { "keys checked" } else { "keys" };
+        Batches {
+            cluster: &self.cx.cluster,
+            source: &self.source,
+            registry: &self.registry,
+            rules: self.rules,
+            is_dry_run,
+            retry_timeout: self.cx.connection.limit().unwrap_or(LONG),
+            bar: progress::counter(unit, self.keys.len() as u64),
+        }
+    }
+
+    fn print(&self, findings: &Findings) -> Outcome {
+        let report = Report {
+            keys: &self.keys,
+            verdicts: &findings.verdicts,
+            revision: self.source.revision(),
+            bytes: findings.bytes,
+            exceeds_quota: findings.exceeds_quota,
+            refusal: findings.refusal.as_deref(),
+            is_dry_run: self.is_dry_run,
+        };
+        match self.cx.is_json {
+            true => report.print_json(),
+            false => report.print(self.cx.is_hex),
+        }
+    }
+
+    /// Fails if the user must do something about a key.
+    fn conclude(&self, verdicts: &[Verdict]) -> Outcome {
+        if self.namespace.is_some() && verdicts.contains(&Verdict::Changed) {
+            note(
+                "Warning: some objects keep their newer values. If such an object was created again, it has a new \
+                 UID, and Kubernetes deletes the restored dependents of the old one. --overwrite restores the old one",
+            );
+        }
+        // This is not an error, because repeating a finished restore has the same result.
+        let is_settled = |it: &Verdict| {
+            matches!(
+                it,
+                Verdict::Unchanged | Verdict::Changed | Verdict::LeaseEnded
+            )
+        };
+        if let Some(namespace) = self.namespace
+            && verdicts.iter().all(is_settled)
+        {
+            note(&revision::nothing_missing(
+                self.cx,
+                namespace,
+                self.source.revision(),
+            ));
+        }
+        let text = if verdicts.contains(&Verdict::TooLarge) {
+            "some keys are too large to restore; raise --max-request-bytes on the members, and repeat this command \
+             with higher --max-request-bytes and --max-recv-bytes"
+        } else if verdicts.contains(&Verdict::Denied) {
+            "the user needs permission to write the rejected keys, and all other keys attached to their leases"
+        } else if verdicts.contains(&Verdict::Unreadable) && !self.is_dry_run && !self.is_forced {
+            "some unreadable objects changed while this command ran, and may be marked for deletion; repeat it \
+             with --overwrite"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(1, text))
+    }
+}
+
+/// Explains what to do about objects that may be marked for deletion, if there are any.
+fn unreadable(verdicts: &[Verdict]) -> Option<String> {
+    let count = verdicts
+        .iter()
+        .filter(|it| **it == Verdict::Unreadable)
+        .count();
+    (count > 0).then(|| {
+        format!(
+            "objects that are encrypted or in an unknown format have changed since that revision, and may be marked \
+             for deletion ({}, which a dry run lists as unreadable). Add --overwrite to restore the old values of all \
+             changed objects, or --force to keep the new values",
+            counted(count, "key")
+        )
+    })
+}

@@ -1,0 +1,88 @@
+//! Finds recent deletions in the history, and prints the command that reverts each one.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use node_cli::{
+    failure::{Outcome, print},
+    output::counted,
+};
+use node_client::keys::prefix;
+use serde_json::json;
+
+use super::{
+    deletions::{Deletion, Deletions, GAP_MAX},
+    history,
+    kubernetes::layout::Registry,
+    report::shown,
+};
+use crate::Context;
+
+pub(super) async fn search(
+    cx: &Context,
+    prefixes: &[Bytes],
+    registry: &Registry,
+    newest: i64,
+) -> Outcome {
+    let ranges: Vec<_> = prefixes.iter().map(|begin| prefix(begin)).collect();
+    let (deletions, oldest) = history::read(cx, &ranges, newest, Deletions::add).await?;
+    let (deletions, unlisted) = deletions.last(oldest);
+    let undelete = (cx.command_line)(prefixes);
+    let command = |it: &Deletion| format!("{undelete} --rev {} --yes", it.first_revision - 1);
+    if cx.is_json {
+        let objects = deletions.iter().map(|deletion| {
+            json!({
+                "first_revision": deletion.first_revision,
+                "last_revision": deletion.last_revision,
+                "count": deletion.keys,
+                "example": STANDARD.encode(&deletion.example),
+                "command": command(deletion),
+            })
+        });
+        let all = json!({"oldest_revision": oldest, "deletions": Vec::from_iter(objects), "unlisted": unlisted});
+        return print(format!("{all}\n"));
+    }
+    let mut text = format!("The cluster's history covers revisions {oldest} to {newest}.\n");
+    if unlisted > 0 {
+        text += &format!(
+            "{unlisted} more deletions are not shown; use a longer --prefix to see them.\n"
+        );
+    }
+    for deletion in &deletions {
+        let (what, command) = (described(deletion, cx.is_hex), command(deletion));
+        text += &format!("\n{what}\n  {command}\n");
+    }
+    text += match deletions.is_empty() {
+        true => {
+            "No key with this prefix was deleted in that range. For an older deletion, pass --from with a snapshot \
+             file.\n"
+        }
+        false => {
+            "\nEach command restores all keys that existed at its revision and are missing now. Omit --yes to preview \
+             them.\n"
+        }
+    };
+    let is_at_edge = |it: &Deletion| it.first_revision - oldest <= GAP_MAX;
+    if oldest > 1 && deletions.iter().any(is_at_edge) {
+        text += &format!(
+            "These deletions begin close to the compaction at revision {oldest}, which may hide earlier ones. If keys \
+             are still missing afterwards, pass --from with a snapshot file or an export of the backup.\n"
+        );
+    }
+    if (deletions.iter()).any(|deletion| registry.contains(&deletion.example)) {
+        text += "Kubernetes deletes an object again if it has a deletionTimestamp. Use a revision from before that was set.\n\
+                 To restore a whole namespace, use --kubernetes-namespace NAME instead of --prefix.\n";
+    }
+    print(text)
+}
+
+fn described(deletion: &Deletion, is_hex: bool) -> String {
+    let example = shown(&deletion.example, is_hex);
+    let keys = match deletion.keys {
+        1 => example,
+        keys => format!("{}, such as {example}", counted(keys, "key")),
+    };
+    match (deletion.first_revision, deletion.last_revision) {
+        (first, last) if first == last => format!("Revision {first} deleted {keys}:"),
+        (first, last) => format!("Revisions {first} to {last} deleted {keys}:"),
+    }
+}
