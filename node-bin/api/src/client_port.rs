@@ -37,7 +37,16 @@ use http::{Request, Response, Version, header::CONTENT_TYPE};
 use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::{Account, InFlight};
 use node_config::Config;
+use node_grpc::{
+    caller::ClientInfo,
+    error::ServerError,
+    intake::Received,
+    methods::GrpcRequest,
+    response::{self, ResponseBody},
+    services::Services,
+};
 use node_host::listen::{ListeningSocket, PeerListener};
+use node_http::gateway;
 use node_member_core::backend::ServerBackend;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout_at};
@@ -55,17 +64,6 @@ use self::{
     slot::{ConnectionSlot, EVICTED, EarlyEnd, NO_REQUEST},
     socket::StallGuard,
     windows::Windows,
-};
-use crate::{
-    grpc::{
-        caller::ClientInfo,
-        error::ServerError,
-        intake::Received,
-        methods::GrpcRequest,
-        response::{self, ResponseBody},
-        services::Services,
-    },
-    http::gateway,
 };
 
 pub use self::security::Security;

@@ -24,13 +24,7 @@ use kvstore::pb::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use node_admission::offload;
-use node_member_core::server::RunningMember;
-use prost::Message;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
-
-use crate::grpc::{
+use node_grpc::{
     call::Reply,
     caller::Caller,
     error::ServerError,
@@ -38,6 +32,11 @@ use crate::grpc::{
     services::Services,
     stream::Next,
 };
+use node_member_core::server::RunningMember;
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Maximum number of unread responses per stream. When it is reached, the member waits for the reader.
 const UNREAD_MAX: usize = 16;

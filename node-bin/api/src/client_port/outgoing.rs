@@ -22,9 +22,8 @@ use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};
 use node_admission::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
+use node_grpc::response::ResponseBody;
 use transport_http::OpenRequest;
-
-use crate::grpc::response::ResponseBody;
 
 /// Memory that h2 needs to queue a frame.
 const FRAME_BYTES: usize = 256;
