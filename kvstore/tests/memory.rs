@@ -7,7 +7,7 @@
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kvstore::{
@@ -15,7 +15,7 @@ use kvstore::{
     pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest},
 };
 use prost::Message;
-use testkit::{internal, request};
+use testkit::{internal, request, wait::within};
 
 const KEYS: usize = 150_000;
 const LEASE: i64 = 7;
@@ -94,11 +94,8 @@ fn measure(delete: InternalRaftRequest, watched: &str) -> (usize, usize) {
         &mut store,
         internal!(compaction = request::compaction(reader.revision())),
     );
-    let deadline = Instant::now() + Duration::from_secs(600);
-    while reader.finished_compaction() < reader.revision() {
-        assert!(Instant::now() < deadline, "the compaction hangs");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let is_compacted = || reader.finished_compaction() >= reader.revision();
+    within(Duration::from_secs(600), "compacted", is_compacted);
     // At this number of keys, the compaction's list of rows has just doubled, which is its worst case.
     let compacting = (PEAK.load(Relaxed) - before) / KEYS;
     assert!(compacting <= 120, "compaction: {compacting} bytes per key");

@@ -71,16 +71,8 @@ fn obtain() -> Result<PathBuf> {
     if version.is_ok_and(|version| version.starts_with("mdbook v0.5.")) {
         return Ok("mdbook".into());
     }
-    let prefix = workspace::target().join("mdbook");
-    let program = prefix.join("bin/mdbook");
-    if !program.is_file() {
-        let mut create = workspace::command(
-            "micromamba create --yes --override-channels --channel conda-forge mdbook=0.5 --prefix",
-        );
-        workspace::output_of(create.arg(prefix))
-            .context("this needs `cargo install --locked mdbook@^0.5`, or micromamba")?;
-    }
-    Ok(program)
+    workspace::conda_program("mdbook=0.5", "mdbook")
+        .context("this needs `cargo install --locked mdbook@^0.5`, or micromamba")
 }
 
 fn empty_dir(name: &str) -> Result<PathBuf> {

@@ -34,14 +34,6 @@ fn obtain() -> Result<PathBuf> {
     if workspace::is_installed("cargo-deny") {
         return Ok("cargo-deny".into());
     }
-    let prefix = workspace::target().join("cargo-deny");
-    let program = prefix.join("bin/cargo-deny");
-    if !program.is_file() {
-        let mut create = workspace::command(
-            "micromamba create --yes --override-channels --channel conda-forge cargo-deny --prefix",
-        );
-        workspace::output_of(create.arg(prefix))
-            .context("this needs `cargo install --locked cargo-deny`, or micromamba")?;
-    }
-    Ok(program)
+    workspace::conda_program("cargo-deny", "cargo-deny")
+        .context("this needs `cargo install --locked cargo-deny`, or micromamba")
 }

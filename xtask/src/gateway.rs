@@ -1,13 +1,13 @@
 //! A client for the JSON gateway of a member. It builds much faster than a gRPC client.
 
-use std::io::BufRead;
+use std::io::{BufRead, BufReader};
 
 use anyhow::{Context, Result, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use crate::{
-    http_client::{self, Body},
+    http_client::{self, Response, TIMEOUT},
     workspace::parsed,
 };
 
@@ -63,7 +63,8 @@ impl Gateway {
         let request = json!({ "create_request": {
             "key": encoded(key), "range_end": encoded(range_end), "start_revision": revision
         } });
-        let responses = http_client::open(&format!("{}watch", self.base), &request.to_string())?;
+        let (url, body) = (format!("{}watch", self.base), request.to_string());
+        let responses = BufReader::new(http_client::open("POST", &url, &[], body, TIMEOUT)?);
         Ok(Watch { responses })
     }
 
@@ -79,7 +80,7 @@ impl Gateway {
 
 /// An open watch.
 pub struct Watch {
-    responses: Body,
+    responses: BufReader<Response>,
 }
 
 impl Watch {

@@ -122,9 +122,8 @@ const ORDERS: &[(&str, &str)] = &[
         "verify
         api book deny layers macos nightly oldest test up
         traffic
-        cli cluster contents gateway go_etcd series
-        conclusion http_client ports process scrape
-        workspace",
+        cli contents gateway series
+        conclusion",
     ),
     (
         "xtask/simulator/src",
@@ -161,8 +160,9 @@ const ORDERS: &[(&str, &str)] = &[
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "tokio transport-core"),
+    ("test-harness", "clap tokio transport-core"),
     // The tests of these crates use the kit, and its model must share no code with the store.
-    ("testkit", "kvstore raft transport-http"),
+    ("testkit", "kvstore raft transport-http xtask"),
     (
         "node-client",
         "kvstore kvstore-bolt raft raft-node node-member",

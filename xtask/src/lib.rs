@@ -1,18 +1,13 @@
-//! Shared parts of `cargo xtask` and its workflows: paths, builds, and clusters of real processes.
+//! Shared parts of `cargo xtask` and its workflows: the command line, result reporting and the test harness.
 //!
 //! Every workflow must first build this package, so it has few dependencies. Workflows that need more are in the
 //! package `workflows`, which is built when one of them runs.
 
 pub mod cli;
-pub mod cluster;
 pub mod conclusion;
 pub mod contents;
 pub mod gateway;
-pub mod go_etcd;
-pub mod http_client;
-pub mod ports;
-pub mod process;
-pub mod scrape;
 pub mod series;
 pub mod traffic;
-pub mod workspace;
+
+pub use test_harness::{cluster, go_etcd, http_client, ports, process, scrape, workspace};

@@ -7,7 +7,7 @@ use std::{
         atomic::{AtomicUsize, Ordering::SeqCst},
         mpsc,
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kvstore::{
@@ -20,7 +20,7 @@ use kvstore::{
     },
 };
 use prost::Message;
-use testkit::{raftpb, request};
+use testkit::{raftpb, request, wait::eventually};
 
 use crate::common::*;
 
@@ -218,20 +218,16 @@ fn a_compaction_takes_effect_at_once_and_deletes_its_rows_after_the_answer() {
     log.store.flush().unwrap();
     assert_eq!(reader.range(&old), Err(ApplyError::Compacted));
     // Its hash is the last step before the deletion.
-    eventually(|| !reader.compaction_hashes().is_empty());
+    eventually("hashed", || !reader.compaction_hashes().is_empty());
     reader.defragment(drop);
-    eventually(|| reader.defragmentation_obstacle() == Some(kvstore::Obstacle::OldRevision));
+    eventually("blocked", || {
+        reader.defragmentation_obstacle() == Some(kvstore::Obstacle::OldRevision)
+    });
     assert_eq!(reader.finished_compaction(), -1);
     assert!(finish(answer, sent).unwrap() == whole);
-    eventually(|| reader.finished_compaction() == reader.revision());
-}
-
-pub(crate) fn eventually(is_so: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < DEADLINE);
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    eventually("compacted", || {
+        reader.finished_compaction() == reader.revision()
+    });
 }
 
 fn defragment(reader: &Reader) {
@@ -246,7 +242,7 @@ fn a_defragmentation_moves_the_rows_of_an_answer_and_frees_all_space() {
     let reader = log.store.reader();
     fill(&mut log, "w");
     log.compact(reader.revision()).unwrap();
-    eventually(|| reader.finished_compaction() > 0);
+    eventually("compacted", || reader.finished_compaction() > 0);
     let (answer, sent, whole) = begun(&reader);
     let before = reader.size();
     defragment(&reader);

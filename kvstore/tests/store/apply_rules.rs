@@ -16,7 +16,7 @@ use kvstore::{
     version::Version,
 };
 use prost::Message;
-use testkit::{internal, recorder::TestRecorder, request};
+use testkit::{internal, recorder::TestRecorder, request, wait::eventually};
 
 use crate::common::*;
 
@@ -166,11 +166,7 @@ fn a_compaction_begins_at_once_and_names_the_revision_to_wait_for() {
     let applied = log.apply(internal!(compaction = request::physical_compaction(3)));
     assert_eq!(applied.duty, Some(Duty::Compacted(3)));
     let reader = log.store.reader();
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while reader.finished_compaction() < 3 {
-        assert!(std::time::Instant::now() < deadline);
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+    eventually("compacted", || reader.finished_compaction() >= 3);
     assert_eq!(log.show(&request::range("k", "")), "k=2");
 }
 

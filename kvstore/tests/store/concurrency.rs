@@ -13,7 +13,7 @@ use kvstore::{
     backend::bolt::BoltBackend,
     pb::etcdserverpb::{RangeRequest, TxnRequest, response_op::Response},
 };
-use testkit::{internal, request};
+use testkit::{internal, request, wait::eventually};
 
 use crate::common::*;
 
@@ -130,11 +130,8 @@ fn readers_see_whole_revisions_under_load() {
     }
     // Finally, the compactions have deleted the rows, so the backend is small.
     let last = log.store.reader().compact_revision();
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while log.store.reader().finished_compaction() < last {
-        assert!(Instant::now() < deadline);
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let reader = log.store.reader();
+    eventually("compacted", || reader.finished_compaction() >= last);
     log.store.flush().unwrap();
     assert!(log.store.reader().size_in_use() < 40 * KEYS as u64 * 100);
     log.store.close().unwrap();

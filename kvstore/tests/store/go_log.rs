@@ -3,11 +3,7 @@
 //! The log has puts, deletes, a transaction, a lease, a compaction, users and roles, enabling and disabling auth, a
 //! learner that joins and is removed, and requests of the v2 API.
 
-use std::{
-    ops::ControlFlow,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 use kvstore::{
@@ -24,6 +20,7 @@ use kvstore::{
     version::Version,
 };
 use prost::Message;
+use testkit::wait::eventually;
 use transport_core::{
     MemberId,
     raftpb::{self, ConfState},
@@ -86,11 +83,7 @@ fn applied() -> (Store, Arc<MemoryBackend>) {
         store.set_conf_state(index, term, &conf_state).unwrap();
     }
     store.flush().unwrap();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while store.reader().finished_compaction() < 28 {
-        assert!(Instant::now() < deadline, "the compaction does not end");
-        std::thread::yield_now();
-    }
+    eventually("compacted", || store.reader().finished_compaction() >= 28);
     (store, backend)
 }
 

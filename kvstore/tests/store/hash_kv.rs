@@ -18,6 +18,7 @@ use kvstore::{
 };
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::wait::eventually;
 
 use crate::common::*;
 
@@ -352,7 +353,7 @@ fn a_large_store_hashes_a_compacted_revision_as_after_a_restart() {
         let revision = log.put("k", &"v".repeat(bytes));
         log.store.flush().unwrap();
         log.compact(revision).unwrap();
-        crate::answers::eventually(|| reader.finished_compaction() == revision);
+        eventually("compacted", || reader.finished_compaction() == revision);
         assert_eq!(reader.compaction_hashes().len(), 1);
     }
     let hash = reader.hash_kv(3).unwrap();

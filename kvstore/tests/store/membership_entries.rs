@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::Acquire},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use kvstore::{
     v2store,
 };
 use prost::Message;
-use testkit::{internal, raftpb, request};
+use testkit::{internal, raftpb, request, wait::eventually};
 use transport_core::{
     MemberId,
     raftpb::{ConfChange, ConfChangeType, ConfState, EntryType, Snapshot},
@@ -190,11 +190,7 @@ fn a_configuration_change_is_stored_at_once() {
     };
     store.set_conf_state(2, 1, &state).unwrap();
     store.publish().unwrap();
-    let started = Instant::now();
-    while store.durable().load(Acquire) < 2 {
-        assert!(started.elapsed() < Duration::from_secs(60), "not stored");
-        std::thread::yield_now();
-    }
+    eventually("stored", || store.durable().load(Acquire) >= 2);
 }
 
 #[test]

@@ -2,15 +2,14 @@
 
 use std::{
     sync::{Arc, mpsc},
-    thread::yield_now,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kvstore::{
     ApplyError, FatalError, Obstacle, Reader, StoreConfig,
     backend::{bolt::BoltBackend, memory::MemoryBackend},
 };
-use testkit::request;
+use testkit::{request, wait::eventually};
 
 use crate::common::*;
 
@@ -23,11 +22,8 @@ fn defragment(reader: &Reader) -> mpsc::Receiver<Result<(), FatalError>> {
 }
 
 fn await_obstacle(reader: &Reader, obstacle: Obstacle) {
-    let deadline = Instant::now() + TIMEOUT;
-    while reader.defragmentation_obstacle() != Some(obstacle) {
-        assert!(Instant::now() < deadline, "no {obstacle:?}");
-        yield_now();
-    }
+    let is_blocked = || reader.defragmentation_obstacle() == Some(obstacle);
+    eventually(&format!("blocked by {obstacle:?}"), is_blocked);
 }
 
 /// Overwrites one key with 5 MB, and returns the last revision.

@@ -1,11 +1,12 @@
 //! `node-client` against members that hang, end, or have no leader.
 
 use std::{
+    net::TcpListener,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use kvstore::pb::etcdserverpb::{
@@ -104,9 +105,14 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     proxy.until("set etcd endpoints by autoSync");
     let put = request::leased_put("k", "", lease.id());
     connected.call(put).await.unwrap();
-    members[0].signal(Signal::STOP);
-    let lifetime = sleep(Duration::from_secs(25));
-    client(ports).get("k").await.unwrap();
+    members[0].pause();
+    let fresh = client(ports);
+    fresh.get("k").await.unwrap();
+    // This lease is never renewed. By the time it expires, the other two would have expired as well.
+    let unrenewed = fresh.lease(24).await.unwrap().id();
+    let put = request::leased_put("unrenewed", "", unrenewed);
+    fresh.call(put).await.unwrap();
+    let mut expiry = fresh.watch_prefix("unrenewed").await.unwrap();
     let unanswered = hurried.with_timeout(Duration::from_secs(2)).get("k").await;
     assert!(
         matches!(unanswered, Err(Error::Timeout(_))),
@@ -114,7 +120,7 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     );
     let soon = hurried.with_timeout(Duration::from_secs(9));
     soon.get("k").await.unwrap();
-    lifetime.await;
+    assert_eq!(events(&mut expiry).await, ["unrenewed="]);
     assert!(!lease.has_ended() && !of_proxied.has_ended());
     assert!(connected.get("k").await.unwrap().is_some());
 }
@@ -138,6 +144,16 @@ async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
             .await
             .is_err_and(|error| error.is_leaderless())
     );
+}
+
+/// Takes over a stopped member's port, and closes every connection until clients have retried for longer than `time`.
+pub(crate) fn wait_for_retries(port: u16, time: Duration) {
+    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let mut first = None;
+    eventually("retried for long enough", || {
+        listener.accept().is_ok() && first.get_or_insert_with(Instant::now).elapsed() > time
+    });
 }
 
 /// Passes connections to a port. While the flag is set, it closes one in place of passing a response.
@@ -236,9 +252,11 @@ async fn a_lease_and_a_write_through_the_proxy_wait_for_a_member_that_is_down() 
     drop(members);
     let deadline = ("grpc-timeout".parse().unwrap(), "30S".parse().unwrap());
     let proxied = proxied.with_metadata([deadline].into_iter().collect());
-    let lease = tokio::spawn(async move { direct.lease(8).await });
+    let lease = tokio::spawn(async move { direct.lease(6).await });
     let put = tokio::spawn(async move { proxied.put("k", "v").await });
-    sleep(Duration::from_secs(8)).await;
+    // The outage has to outlast both the lease's TTL and the proxy's dial timeout.
+    sleep(Duration::from_secs(6)).await;
+    assert!(!lease.is_finished() && !put.is_finished());
     let _member = cluster.restart(0);
     assert!(!lease.await.unwrap().unwrap().has_ended());
     put.await.unwrap().unwrap();

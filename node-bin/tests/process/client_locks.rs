@@ -8,10 +8,12 @@ use kvstore::pb::etcdserverpb::{
 };
 use node_client::{Client, Error};
 use rustix::process::Signal;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
-    client::{at_first, client, client_of, config, enable_auth, lossy_relay, ports},
+    client::{
+        at_first, client, client_of, config, enable_auth, lossy_relay, ports, wait_for_retries,
+    },
     client_tasks::{compact, served},
     cluster::Cluster,
     member::DEADLINE,
@@ -40,7 +42,9 @@ async fn cleanup_outlasts_an_outage() {
     drop((members, waiting));
     held.leave().await.unwrap_err();
     // Longer than one more call.
-    sleep(Duration::from_secs(6)).await;
+    let port = cluster.ports[0].client;
+    let retries = move || wait_for_retries(port, Duration::from_millis(5500));
+    tokio::task::spawn_blocking(retries).await.unwrap();
     let _member = cluster.restart(0);
     assert_becomes_free(&patient, "held").await;
     assert_becomes_free(&patient, "waiting").await;

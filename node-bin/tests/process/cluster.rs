@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -11,48 +11,44 @@ use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{
-    request,
+    cluster, request,
     scrape::{Family, Scrape, parse_families},
 };
 
 use crate::member::{
-    MemberProcess, Ports, SERVING, command, eventually, get, refusal, request, url,
+    MemberProcess, Ports, SERVING, command, eventually, get, refusal, send, try_get, url,
 };
 
-/// Members `n0`, `n1`, … of one cluster, below one directory.
+/// A cluster whose processes belong to the test, so that it can read their logs and drop them individually.
 pub(crate) struct Cluster {
-    data: tempfile::TempDir,
+    launcher: cluster::Cluster,
     pub ports: Vec<Ports>,
-    flags: Vec<String>,
 }
 
 impl Cluster {
     pub(crate) fn new(members: usize, flags: &[&str]) -> Cluster {
-        Cluster {
-            data: tempfile::tempdir().unwrap(),
-            ports: (0..members).map(|_| Ports::free()).collect(),
-            flags: flags.iter().map(ToString::to_string).collect(),
+        let mut launcher = cluster::Cluster::empty(tempfile::tempdir().unwrap().keep());
+        let ports: Vec<_> = (0..members).map(|_| Ports::free()).collect();
+        let program = Path::new(env!("CARGO_BIN_EXE_node-bin"));
+        for ports in &ports {
+            let flags = [&["--listen-metrics-urls", &url(ports.metrics)], flags];
+            launcher.add(program, ports.client, ports.peer, &flags.concat());
         }
+        Cluster { launcher, ports }
     }
 
     pub(crate) fn path(&self, at: usize) -> PathBuf {
-        self.data.path().join(format!("n{at}"))
+        self.launcher.members[at].data_dir.clone()
     }
 
     /// The value of `--initial-cluster`.
     pub(crate) fn list(&self) -> String {
-        let members = self.ports.iter().enumerate();
-        let members: Vec<String> = members
-            .map(|(at, ports)| format!("n{at}={}", url(ports.peer)))
-            .collect();
-        members.join(",")
+        self.launcher.list()
     }
 
     pub(crate) fn command(&self, at: usize) -> Command {
-        let mut command = command(&format!("n{at}"), &self.path(at), self.ports[at]);
-        command
-            .args(["--initial-cluster", &self.list()])
-            .args(&self.flags);
+        let mut command = self.launcher.command(at);
+        command.stdout(Stdio::null()).stderr(Stdio::piped());
         command
     }
 
@@ -91,12 +87,8 @@ impl Cluster {
 
 /// Moves the leader to the front. There is one, because the members are healthy.
 pub(crate) fn leader_first(members: &mut [MemberProcess]) {
-    let mut at = None;
-    eventually("led", || {
-        at = members.iter().position(MemberProcess::leads);
-        at.is_some()
-    });
-    members.swap(0, at.unwrap());
+    let at = eventually("led", || members.iter().position(MemberProcess::leads));
+    members.swap(0, at);
 }
 
 /// Metrics of Go members that this server lacks, with the reason.
@@ -149,10 +141,16 @@ fn members_export_the_metrics_of_go_members() {
     assert_eq!(left_out.len(), NOT_OURS.len(), "an exception is not needed");
 
     // Only the leader promotes. The other members return an error that makes the caller retry.
-    let promote =
-        |member: &MemberProcess| request(member.ports.peer, "POST", "/members/promote/7", "");
-    assert_eq!(promote(&members[0]).unwrap().0, 404);
-    assert_eq!(promote(&members[1]).unwrap().0, 500);
+    let promote = |at: usize| {
+        send(
+            members[at].ports.peer,
+            "POST",
+            "/members/promote/7",
+            &[],
+            "",
+        )
+    };
+    assert_eq!([promote(0).status, promote(1).status], [404, 500]);
 }
 
 #[test]
@@ -240,25 +238,20 @@ fn a_member_may_restart_with_other_urls_and_another_name() {
 
 #[test]
 fn members_of_different_clusters_refuse_each_other_and_run_on() {
-    let one = Cluster::new(2, &["--initial-cluster-token=one"]);
-    let two = Cluster {
-        data: tempfile::tempdir().unwrap(),
-        ports: one.ports.clone(),
-        flags: vec!["--initial-cluster-token=two".into()],
-    };
-    let mut first = one.spawn(0);
-    let mut second = two.spawn(1);
-    let headers = "x-etcd-cluster-id: 7\r\nx-raft-to: 1\r\nx-server-version: 3.6.0\r\n\
-                   x-min-cluster-version: 3.0.0\r\n";
-    for member in [&first, &second] {
-        let mut status = 0;
-        eventually("answering", || {
-            let path = "/raft/stream/message/1";
-            let response = request(member.ports.peer, "GET", path, headers);
-            status = response.map_or(0, |(status, _)| status);
-            status != 0
-        });
-        assert_eq!(status, 412);
+    let mut cluster = Cluster::new(2, &[]);
+    let mut first = cluster.spawn(0);
+    cluster.launcher.token = "other".into();
+    let mut second = cluster.spawn(1);
+    let headers = [
+        ("x-etcd-cluster-id", "7"),
+        ("x-raft-to", "1"),
+        ("x-server-version", "3.6.0"),
+        ("x-min-cluster-version", "3.0.0"),
+    ];
+    for ports in &cluster.ports {
+        eventually("answering", || try_get(ports.peer, "/version"));
+        let response = send(ports.peer, "GET", "/raft/stream/message/1", &headers, "");
+        assert_eq!(response.status, 412);
     }
     for member in [&mut first, &mut second] {
         let mut lines = member.until("request cluster ID mismatch");
@@ -306,7 +299,7 @@ fn swapped_data_directories_are_refused() {
     for mut member in cluster.start() {
         assert_eq!(member.terminate().code(), Some(0));
     }
-    let swapped = cluster.data.path().join("swapped");
+    let swapped = cluster.path(0).with_file_name("swapped");
     std::fs::rename(cluster.path(0), &swapped).unwrap();
     std::fs::rename(cluster.path(1), cluster.path(0)).unwrap();
     let error = refusal(cluster.command(0));

@@ -2,7 +2,7 @@
 
 use std::{
     io::{BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::mpsc::{self, TryRecvError},
     thread,
     time::Duration,
@@ -13,8 +13,7 @@ use testkit::request;
 
 use crate::{
     cluster::Cluster,
-    http_client::send,
-    member::{MemberProcess, get, patiently, request, url},
+    member::{MemberProcess, get, patiently, send, url},
 };
 
 /// Repeats the request for the data until they are as expected: a busy machine makes members miss the deadline.
@@ -54,7 +53,8 @@ fn only_its_own_page_reads_the_data_and_with_auth_names_need_a_token() {
     let ports = member.ports;
     for port in [ports.client, ports.metrics] {
         for path in ["/console", "/console/app.js", "/console/data"] {
-            let answer = send(port, "GET", path, &[("origin", "http://localhost")], "");
+            let same_origin = [("host", "localhost"), ("origin", "http://localhost")];
+            let answer = send(port, "GET", path, &same_origin, "");
             assert_eq!(answer.status, 200, "{path}");
             assert!(answer.headers["content-security-policy"].starts_with("default-src 'none'"));
             assert_eq!(answer.headers["connection"], "close");
@@ -76,26 +76,12 @@ fn only_its_own_page_reads_the_data_and_with_auth_names_need_a_token() {
             "../console"
         );
         assert_eq!(get(port, "/console/reading").0, 404);
-        let mut rebound = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        rebound
-            .write_all(b"GET /console/data HTTP/1.1\r\nhost: other.example\r\n\r\n")
-            .unwrap();
-        assert!(
-            BufReader::new(rebound)
-                .lines()
-                .next()
-                .unwrap()
-                .unwrap()
-                .contains(" 421 ")
-        );
+        let rebound = [("host", "other.example")];
+        assert_eq!(send(port, "GET", "/console/data", &rebound, "").status, 421);
     }
     assert_eq!(get(ports.peer, "/console/data").0, 404);
-    assert_eq!(
-        request(ports.peer, "POST", "/console/reading", "")
-            .unwrap()
-            .0,
-        405
-    );
+    let posted = send(ports.peer, "POST", "/console/reading", &[], "");
+    assert_eq!(posted.status, 405);
 
     expect(ports.metrics, "named", |data| data["observer"] == "m");
     for (path, body) in [

@@ -61,14 +61,10 @@ fn with_a_corrupt_follower(cluster: &Cluster) -> Vec<MemberProcess> {
 
 /// Waits for the corruption alarm and returns the id of its member.
 fn corrupt_member(member: &MemberProcess) -> u64 {
-    let mut alarms = Vec::new();
-    eventually("alarmed", || {
-        let listed = member.call(AlarmRequest::default());
-        alarms = listed.map_or_else(|_| Vec::new(), |listed| listed.alarms);
-        !alarms.is_empty()
-    });
-    assert_eq!(alarms[0].alarm, AlarmType::Corrupt as i32);
-    alarms[0].member_id
+    let list = || member.call(AlarmRequest::default()).ok();
+    let alarm = eventually("alarmed", || list()?.alarms.into_iter().next());
+    assert_eq!(alarm.alarm, AlarmType::Corrupt as i32);
+    alarm.member_id
 }
 
 fn id(member: &MemberProcess) -> u64 {

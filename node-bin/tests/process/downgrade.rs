@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, leader_first},
-    http_client::send,
-    member::{MemberProcess, Ports, eventually, get, refusal, try_get},
+    member::{MemberProcess, Ports, eventually, get, refusal, send, try_get},
 };
 
 /// Makes a member one of the older version.

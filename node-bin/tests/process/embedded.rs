@@ -18,9 +18,7 @@ use node_bin::{
 };
 use testkit::{free_port, request, scrape};
 
-use crate::member::get;
-
-const DEADLINE: Duration = Duration::from_secs(60);
+use crate::member::{DEADLINE, get};
 
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
     let future = tokio::time::timeout(DEADLINE, future);

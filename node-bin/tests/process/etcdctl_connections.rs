@@ -13,6 +13,7 @@ use kvstore::pb::etcdserverpb::LeaseGrantRequest;
 use testkit::{background::Background, process::Process};
 
 use crate::{
+    client::wait_for_retries,
     cluster::Cluster,
     member::{DEADLINE, MemberProcess, eventually, program, url},
 };
@@ -87,8 +88,7 @@ fn a_lease_is_kept_alive_over_an_outage_that_is_longer_than_the_command_timeout(
     let mut tool = Background::start(&mut tool).unwrap();
     let first = tool.line_within(DEADLINE).ok();
     drop(members);
-    // The next renewal is due after 9 s.
-    thread::sleep(Duration::from_millis(12_500));
+    wait_for_retries(cluster.ports[0].client, Duration::from_millis(3500));
     let _member = cluster.restart(0);
     let renewals = [first, tool.line_within(DEADLINE).ok()];
     let renewed = Some("lease 0000000000000010 keepalived with TTL(27)".to_owned());

@@ -13,7 +13,7 @@ use testkit::free_port;
 
 use crate::{
     cluster::Cluster,
-    member::{MemberProcess, Ports, SERVING, command, eventually, get, request, url},
+    member::{MemberProcess, Ports, SERVING, command, eventually, get, send, url},
 };
 
 /// A member whose failpoints can be set at `port`.
@@ -40,9 +40,8 @@ impl Member {
     }
 
     fn set(&self, name: &str, terms: &str) {
-        let body = format!("content-length: {}\r\n\r\n{terms}", terms.len());
-        let answer = request(self.port, "PUT", &format!("/{name}"), &body);
-        assert_eq!(answer, Some((204, String::new())), "{name}={terms}");
+        let response = send(self.port, "PUT", &format!("/{name}"), &[], terms);
+        assert_eq!(response.status, 204, "{name}={terms}");
     }
 }
 

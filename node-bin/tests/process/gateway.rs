@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 
 use kvstore::pb::etcdserverpb::StatusRequest;
 use serde::Deserialize;
+use testkit::http_client::Response;
 
-use crate::{
-    http_client::{HttpResponse, send},
-    member::{MemberProcess, eventually},
-};
+use crate::member::{MemberProcess, eventually, send};
 
 /// Recorded requests and responses of a new member, in order.
 const RECORDED: &str = include_str!("../fixtures/gateway-3.6.16.jsonl");
@@ -106,7 +104,7 @@ impl Replay {
         })
     }
 
-    fn replay(&self, exchange: &Exchange) -> HttpResponse {
+    fn replay(&self, exchange: &Exchange) -> Response {
         let headers = exchange.headers.iter();
         let headers: Vec<_> = headers
             .map(|(name, value)| (name.as_str(), self.translated(value)))

@@ -54,12 +54,8 @@ fn with_one_stopped() -> (Cluster, Vec<MemberProcess>) {
 }
 
 fn listed(member: &MemberProcess) -> Vec<Member> {
-    let mut members = None;
-    eventually("listed", || {
-        members = member.call(MemberListRequest { linearizable: true }).ok();
-        members.is_some()
-    });
-    members.unwrap().members
+    let list = || member.call(MemberListRequest { linearizable: true }).ok();
+    eventually("listed", list).members
 }
 
 fn id_of_last(member: &MemberProcess) -> u64 {

@@ -1,11 +1,9 @@
 //! Responses that are far larger than the memory that a member needs for them.
 
 use serde_json::{Value, json};
+use testkit::http_client::Response;
 
-use crate::{
-    http_client::{HttpResponse, send},
-    member::MemberProcess,
-};
+use crate::member::{MemberProcess, send};
 
 const KEYS: usize = 20;
 const VALUE_BYTES: usize = 99_000;
@@ -37,7 +35,7 @@ fn all() -> Value {
     json!({"key": name(0), "range_end": name(KEYS)})
 }
 
-fn post(member: &MemberProcess, path: &str, request: &Value) -> HttpResponse {
+fn post(member: &MemberProcess, path: &str, request: &Value) -> Response {
     send(member.ports.client, "POST", path, &[], &request.to_string())
 }
 

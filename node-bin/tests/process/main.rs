@@ -27,7 +27,6 @@ mod failpoints;
 mod gateway;
 mod healing;
 mod history;
-mod http_client;
 mod large_reads;
 mod last_voter;
 mod lease;

@@ -1,13 +1,11 @@
 //! Starts and stops member processes, and sends requests to them.
 
 use std::{
-    ffi::OsString,
-    io::{BufRead, BufReader, Read, Write},
-    net::TcpStream,
+    io::{BufRead, BufReader},
     path::Path,
     process::{Command, ExitStatus, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use futures_util::TryStreamExt;
@@ -16,11 +14,17 @@ use prost::Message;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::{free_port, process::Process, request, scrape};
+use testkit::{
+    cluster, free_port,
+    http_client::{self, Headers, Response},
+    process::Process,
+    request, scrape,
+};
+pub(crate) use testkit::{
+    cluster::url,
+    wait::{DEADLINE, eventually, patiently},
+};
 use tonic::transport::{Channel, Endpoint};
-
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(25);
 
 /// Log message of a member that serves clients.
 pub(crate) const SERVING: &str = "serving client traffic insecurely; this is strongly discouraged!";
@@ -101,23 +105,10 @@ impl Ports {
     }
 }
 
-pub(crate) fn url(port: u16) -> String {
-    format!("http://127.0.0.1:{port}")
-}
-
 /// Command-line arguments of a member.
-pub(crate) fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<OsString> {
-    let mut arguments: Vec<OsString> = ["--name", name, "--data-dir"].map(Into::into).into();
-    arguments.push(data.into());
-    for (flag, port) in [
-        ("--listen-peer-urls", ports.peer),
-        ("--initial-advertise-peer-urls", ports.peer),
-        ("--listen-client-urls", ports.client),
-        ("--advertise-client-urls", ports.client),
-        ("--listen-metrics-urls", ports.metrics),
-    ] {
-        arguments.extend([flag.into(), url(port).into()]);
-    }
+pub(crate) fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<String> {
+    let mut arguments = cluster::arguments(name, data, &url(ports.peer), &[&url(ports.client)]);
+    arguments.extend(["--listen-metrics-urls".into(), url(ports.metrics)]);
     arguments
 }
 
@@ -269,9 +260,8 @@ impl MemberProcess {
 
     /// Waits until a linearizable read succeeds.
     pub(crate) fn wait_healthy(&self) {
-        eventually("healthy", || {
-            try_get(self.ports.metrics, "/health").is_some_and(|(status, _)| status == 200)
-        });
+        let health = url(self.ports.metrics) + "/health";
+        cluster::wait_healthy(&health, DEADLINE, || true).unwrap();
     }
 
     pub(crate) fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, tonic::Status> {
@@ -306,45 +296,17 @@ fn block_on<T>(call: impl Future<Output = T>) -> T {
 
 /// Waits until a process ends. Panics at the deadline.
 pub(crate) fn wait(process: &mut Process) -> ExitStatus {
-    eventually("ended", || !process.is_running());
-    process.child.wait().unwrap()
+    process.wait(DEADLINE).unwrap()
 }
 
-/// Waits until a condition is true. Panics at the deadline.
-pub(crate) fn eventually(what: &str, is_so: impl FnMut() -> bool) {
-    within(DEADLINE, what, is_so);
+/// Sends an HTTP request and returns as soon as the response headers have arrived.
+pub(crate) fn send(port: u16, method: &str, path: &str, headers: Headers, body: &str) -> Response {
+    http_client::open(method, &(url(port) + path), headers, body, DEADLINE).unwrap()
 }
 
-/// As [`eventually`], for a condition whose test takes seconds, and fails if a busy machine delays a member.
-pub(crate) fn patiently(what: &str, is_so: impl FnMut() -> bool) {
-    within(4 * DEADLINE, what, is_so);
-}
-
-fn within(deadline: Duration, what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < deadline, "never {what}");
-        std::thread::sleep(POLL);
-    }
-}
-
-/// Sends a request without a body. Returns status and body, or `None` if the connection is refused.
-pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Option<(u16, String)> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    write!(
-        stream,
-        "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\r\n"
-    )
-    .ok()?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).ok()?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, body.into()))
-}
-
+/// Returns the status and body of the response, or `None` if the connection fails.
 pub(crate) fn try_get(port: u16, path: &str) -> Option<(u16, String)> {
-    request(port, "GET", path, "")
+    http_client::fetch("GET", &(url(port) + path), "", DEADLINE).ok()
 }
 
 pub(crate) fn get(port: u16, path: &str) -> (u16, String) {

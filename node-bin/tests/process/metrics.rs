@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    io::{Read, Write},
     net::TcpStream,
     thread,
     time::{Duration, Instant},
@@ -14,12 +13,11 @@ use kvstore::pb::etcdserverpb::{
 };
 use node_telemetry::metrics::{Metric, declared_metrics};
 use rustix::process::Signal;
-use testkit::{request, scrape::Scrape};
+use testkit::{http_client, request, scrape::Scrape};
 
 use crate::{
     cluster::{Cluster, leader_first},
-    http_client::send,
-    member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, request, try_get, url},
+    member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, send, try_get, url},
     tool::etcdctl,
 };
 
@@ -200,7 +198,7 @@ fn mistakes(member: &MemberProcess) {
     plain
         .write_all(b"\x16\x03\x01 begins a handshake of TLS, at a plain port")
         .unwrap();
-    request(ports.peer, "GET", "/raft/stream/message/1", "");
+    try_get(ports.peer, "/raft/stream/message/1");
     let listed = send(ports.peer, "GET", "/members", &[], "");
     let cluster = [
         ("x-etcd-cluster-id", &*listed.headers["x-etcd-cluster-id"]),
@@ -218,17 +216,8 @@ fn mistakes(member: &MemberProcess) {
         .member_id;
     let mut body = vec![0x08, 3, 0x18, 1, 0x10];
     prost::encoding::encode_varint(to, &mut body);
-    let headers = cluster
-        .map(|(name, value)| format!("{name}: {value}\r\n"))
-        .concat();
-    let head = format!(
-        "POST /raft HTTP/1.0\r\n{headers}content-length: {}\r\n\r\n",
-        body.len()
-    );
-    let mut peer = TcpStream::connect(("127.0.0.1", ports.peer)).unwrap();
-    peer.set_read_timeout(Some(DEADLINE)).unwrap();
-    peer.write_all(&[head.as_bytes(), &body].concat()).unwrap();
-    peer.read_to_end(&mut Vec::new()).unwrap();
+    let pipeline = url(ports.peer) + "/raft";
+    http_client::open("POST", &pipeline, &cluster, body, DEADLINE).unwrap();
 }
 
 /// Lets a follower miss more than the log keeps, and takes the majority away for longer than a request waits.

@@ -8,22 +8,16 @@ use std::{
 };
 
 use flate2::read::GzDecoder;
+use testkit::http_client::Response;
 
-use crate::member::{DEADLINE, MemberProcess, Ports, command, eventually, get};
+use crate::member::{DEADLINE, MemberProcess, Ports, command, eventually, get, send};
 
-/// Returns the head of a response, and its body without compression.
-fn get_gzip(port: u16, path: &str) -> (String, Vec<u8>) {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    let headers = "host: localhost\r\nconnection: close\r\naccept-encoding: gzip";
-    write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).unwrap();
-    let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n");
-    let (head, body) = response.split_at(end.unwrap() + 4);
-    let mut plain = Vec::new();
-    GzDecoder::new(body).read_to_end(&mut plain).unwrap();
-    (String::from_utf8(head.to_vec()).unwrap(), plain)
+/// Returns a response and its decompressed body.
+fn get_gzip(port: u16, path: &str) -> (Response, Vec<u8>) {
+    let mut response = send(port, "GET", path, &[("accept-encoding", "gzip")], "");
+    let (mut decoder, mut plain) = (GzDecoder::new(&mut response), Vec::new());
+    decoder.read_to_end(&mut plain).unwrap();
+    (response, plain)
 }
 
 #[test]
@@ -97,8 +91,8 @@ fn a_member_takes_no_huge_pages() {
 #[test]
 fn metrics_are_compressed_if_the_client_asks_for_it() {
     let member = MemberProcess::fresh(&[]);
-    let (head, text) = get_gzip(member.ports.metrics, "/metrics");
-    assert!(head.contains("\r\ncontent-encoding: gzip\r\n"), "{head}");
+    let (response, text) = get_gzip(member.ports.metrics, "/metrics");
+    assert_eq!(response.headers["content-encoding"], "gzip");
     let text = String::from_utf8(text).unwrap();
     assert!(text.contains("\netcd_server_has_leader 1\n"), "{text}");
     assert_eq!(get(member.ports.client, "/debug/pprof/heap").0, 404);

@@ -32,12 +32,12 @@ async fn token_of_root(client: &Client) -> String {
 }
 
 /// A clone that sends a new token in this header.
-async fn as_root(client: &Client, header: &str) -> Client {
+pub(crate) async fn as_root(client: &Client, header: &str) -> Client {
     client.with_metadata(headers(&[(header, &token_of_root(client).await)]))
 }
 
 /// Makes the tokens of root invalid, as their expiry does.
-async fn end_tokens(root: &Client) {
+pub(crate) async fn end_tokens(root: &Client) {
     let change = AuthUserChangePasswordRequest {
         name: "root".into(),
         password: "secret".into(),

@@ -16,13 +16,14 @@ use node_client::{Call, Client, Error, Watch};
 use prost::Message;
 use rustix::process::Signal;
 use testkit::request;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
     client::{client, client_of, enable_auth, events, ports},
     cluster::Cluster,
     member::{DEADLINE, MemberProcess, eventually},
     proxies::proxy,
+    proxy_faults::{as_root, end_tokens},
 };
 
 /// A gRPC proxy, and a client of it.
@@ -250,7 +251,7 @@ async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
-    let cluster = Cluster::new(1, &["--bcrypt-cost=4", "--auth-token-ttl=5"]);
+    let cluster = Cluster::new(1, &["--bcrypt-cost=4"]);
     let members = cluster.start();
     let (proxy, anonymous) = started(&ports(&members), &[]);
     enable_auth(&anonymous).await;
@@ -259,8 +260,8 @@ async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
     drop(members);
     proxy.signal(Signal::STOP);
     let _member = cluster.restart(0);
-    // The member has found the login in its log.
-    sleep(Duration::from_secs(7)).await;
+    // The member has restored the token from its log.
+    end_tokens(&as_root(&client([cluster.ports[0].client]), "token").await).await;
     proxy.signal(Signal::CONT);
     root().put("k", "v").await.unwrap();
     assert_eq!(events(&mut watch).await, ["k=v"]);

@@ -11,12 +11,10 @@ use crate::{
 
 /// Runs `etcdctl` as `root`, and retries until it succeeds, because the cluster may be electing a leader.
 fn as_root(member: &MemberProcess, line: &str) -> String {
-    let mut printed = Vec::new();
-    eventually(line, || {
+    let printed = eventually(line, || {
         let mut tool = etcdctl(member.ports, &format!("--user=root:secret {line}"));
         let output = tool.output().unwrap();
-        printed = output.stdout;
-        output.status.success()
+        output.status.success().then_some(output.stdout)
     });
     String::from_utf8(printed).unwrap()
 }

@@ -228,15 +228,12 @@ fn the_commands_printed_after_a_compaction_export_the_right_file() {
         let [log, export, undelete] = commands(&error)[..] else {
             panic!("{error}");
         };
-        let mut line = None;
-        eventually("the backup has the deletion", || {
+        let line = eventually("the backup has the deletion", || {
             let listed = paste(log, dir.path(), &[("URL", &url)]).stdout;
             let listed = String::from_utf8(listed).unwrap();
             let is_wanted = |line: &&str| line.contains(&format!(" revision {wanted} "));
-            line = listed.lines().find(is_wanted).map(str::to_owned);
-            line.is_some()
+            listed.lines().find(is_wanted).map(str::to_owned)
         });
-        let line = line.unwrap();
         let words: Vec<_> = line.split_whitespace().collect();
         let variables = [("URL", &*url), ("HISTORY", words[2]), ("INDEX", words[4])];
         let restore = format!("{undelete} --yes");

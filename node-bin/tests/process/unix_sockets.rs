@@ -1,30 +1,20 @@
 //! Tests of members on Unix sockets.
 
-use std::{
-    fs,
-    io::{Read, Write},
-    os::unix::net::UnixStream,
-    path::Path,
-};
+use std::{fs, os::unix::net::UnixStream, path::Path};
 
 use kvstore::pb::etcdserverpb::MemberListRequest;
 use node_config::version::ANNOUNCED;
 use rustix::process::Signal;
+use testkit::http_client::exchange;
 
 use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, program};
 
-/// Sends a request without a body to a socket. Returns the whole response.
+/// Sends a request without a body to a socket. Returns the response body.
 fn get(socket: &Path, path: &str) -> String {
-    let mut stream = UnixStream::connect(socket).unwrap();
+    let stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
-    )
-    .unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
+    let response = exchange(stream, "GET", "x", path, &[], &[]);
+    response.unwrap().text()
 }
 
 #[test]

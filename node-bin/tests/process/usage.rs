@@ -19,8 +19,7 @@ use tokio::{
 
 use crate::{
     cluster::Cluster,
-    http_client::send,
-    member::{MemberProcess, eventually, get},
+    member::{MemberProcess, eventually, get, send},
     tool::{error_of, etcdctl, output_of},
 };
 

@@ -11,10 +11,7 @@ use tokio_tungstenite::tungstenite::{
     protocol::{Role, frame::coding::CloseCode},
 };
 
-use crate::{
-    http_client::send,
-    member::{DEADLINE, MemberProcess, eventually},
-};
+use crate::member::{DEADLINE, MemberProcess, eventually, send};
 
 /// Watches the key `k`.
 const WATCH: &str = r#"{"create_request":{"key":"aw=="}}"#;

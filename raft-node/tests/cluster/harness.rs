@@ -16,6 +16,7 @@ use raft_node::{
     disk::{Disk, fault::FaultDisk},
     wal::{Metadata, Prepare},
 };
+pub(crate) use testkit::wait::until;
 use transport_core::{
     ClusterId, MemberId,
     raftpb::{ConfChange, Message},
@@ -283,7 +284,6 @@ impl Cluster {
 
     /// The leader, once all running members agree on it.
     pub(crate) async fn leader(&self) -> u64 {
-        let mut found = 0;
         until("a leader", || {
             let leaders: BTreeSet<_> = self
                 .members
@@ -291,24 +291,20 @@ impl Cluster {
                 .map(|m| m.node.status().leader.map_or(0, |id| id.0))
                 .collect();
             let only = leaders.first().copied().filter(|_| leaders.len() == 1);
-            found = only.unwrap_or(0);
-            let leads = |m: &Member| m.node.status().role == Role::Leader;
-            self.members.get(&found).is_some_and(leads)
+            let role = self.members.get(&only?)?.node.status().role;
+            only.filter(|_| role == Role::Leader)
         })
-        .await;
-        found
+        .await
     }
 
     /// The state, once all running members have the same.
     pub(crate) async fn agreed(&self) -> State {
-        let mut state = State::default();
         until("agreement", || {
             let mut states = self.members.values().map(|m| lock(&m.published).clone());
-            state = states.next().unwrap_or_default();
-            states.all(|other| other == state)
+            let state = states.next().unwrap_or_default();
+            states.all(|other| other == state).then_some(state)
         })
-        .await;
-        state
+        .await
     }
 }
 
@@ -316,15 +312,6 @@ pub(crate) async fn put(node: &Node<u64>, request: u64) -> Result<u64, ProposeEr
     let mut data = request.to_be_bytes().to_vec();
     data.resize(256, 7);
     node.propose(request, data.into()).await
-}
-
-/// Polls `holds` until it returns true, for conditions without an event to wait for.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < TIMEOUT, "no {what} in time");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 pub(crate) fn metadata(id: u64) -> Metadata {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::warnings::Warnings;
+use testkit::{wait::until, warnings::Warnings};
 use tracing::{Dispatch, dispatcher::DefaultGuard};
 use transport_core::{MemberId, frame::snapshot::encode_envelope, raftpb::MessageType};
 use transport_http::{ClusterId, ProcessError, TransportConfig, net::memory::MemoryNetwork};
@@ -37,15 +37,7 @@ impl Log {
 
     /// Waits for a line with this message, and returns its field values.
     async fn until(&self, message: &str) -> String {
-        let found = async {
-            loop {
-                if let Some(values) = self.all(message).pop() {
-                    return values;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        soon(message, found).await
+        until(message, || self.all(message).pop()).await
     }
 }
 

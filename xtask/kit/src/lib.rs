@@ -10,15 +10,16 @@ pub mod raftpb;
 pub mod recorder;
 pub mod relay;
 pub mod request;
+pub mod wait;
 pub mod warnings;
 
 // `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
-pub use xtask::{go_etcd, process, scrape, workspace};
+pub use test_harness::{cluster, go_etcd, http_client, process, scrape, workspace};
 
 #[doc(hidden)]
 pub use kvstore_pb::etcdserverpb::InternalRaftRequest;
 
 /// A free port on 127.0.0.1 that no other test gets.
 pub fn free_port() -> u16 {
-    xtask::ports::free_port().unwrap()
+    test_harness::ports::free_port().unwrap()
 }

@@ -57,14 +57,7 @@ pub fn objects(server: &Path) -> Result<Vec<Bytes>> {
 
 /// `kube-apiserver` from conda-forge.
 pub fn obtain() -> Result<PathBuf> {
-    let dir = workspace::target().join("kubernetes-server");
-    let program = dir.join("bin/kube-apiserver");
-    if !program.is_file() {
-        let mut install =
-            workspace::command("micromamba create -y -c conda-forge kubernetes-server -p");
-        workspace::output_of(install.arg(&dir)).context("no kube-apiserver")?;
-    }
-    Ok(program)
+    workspace::conda_program("kubernetes-server", "kube-apiserver").context("no kube-apiserver")
 }
 
 pub struct ApiServer {

@@ -46,7 +46,7 @@ use node_host::listen::PeerListener;
 use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
-use testkit::{request, scrape};
+use testkit::{request, scrape, wait::until_true as until};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{
@@ -266,16 +266,4 @@ impl Client {
 fn refusal<A: std::fmt::Debug>(result: Result<A, Status>) -> (Code, String) {
     let status = result.unwrap_err();
     (status.code(), status.message().to_string())
-}
-
-/// Waits until a condition is true.
-async fn until(what: impl Fn() -> bool) {
-    let happens = async {
-        while !what() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), happens)
-        .await
-        .expect("it never happened");
 }

@@ -1,10 +1,6 @@
 //! Tests of the Maintenance and health services.
 
-use std::{
-    ops::ControlFlow,
-    sync::atomic::Ordering::SeqCst,
-    time::{Duration, Instant},
-};
+use std::{ops::ControlFlow, sync::atomic::Ordering::SeqCst};
 
 use kvstore::{
     backend::WHOLE,
@@ -288,11 +284,7 @@ async fn a_defragmentation_shrinks_the_file() {
     let revision = server.member.reader().revision();
     let compaction = request::physical_compaction(revision);
     client.call(compaction).await.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while server.member.reader().finished_compaction() < revision {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    super::until(|| server.member.reader().finished_compaction() >= revision).await;
     client.call(DefragmentRequest {}).await.unwrap();
     let reader = server.member.reader();
     assert!(reader.size() < 500_000, "{}", reader.size());

@@ -10,7 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use age::{secrecy::ExposeSecret, x25519};
@@ -29,6 +29,7 @@ use node_backup::{
 };
 use prost::Message;
 use tempfile::TempDir;
+pub(crate) use testkit::wait::until;
 use testkit::{request, scrape};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,6 @@ pub(crate) const RULES: ApplyRules = ApplyRules {
 };
 /// The users and roles that a [`state`] shows.
 pub(crate) const NAMES: [&str; 3] = ["root", "ann", "bob"];
-const DEADLINE: Duration = Duration::from_secs(60);
 
 thread_local! {
     /// A test and its senders run on one thread.
@@ -437,13 +437,5 @@ impl Member {
         })
         .await;
         self.covered().await;
-    }
-}
-
-pub(crate) async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < DEADLINE, "never {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

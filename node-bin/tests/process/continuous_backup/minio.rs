@@ -114,12 +114,7 @@ impl Minio {
             "--data-urlencode",
             &policy,
         ];
-        let mut xml = None;
-        patiently("given keys", || {
-            xml = self.signed("sts", "/", &form);
-            xml.is_some()
-        });
-        let xml = xml.unwrap();
+        let xml = patiently("given keys", || self.signed("sts", "/", &form));
         let [id, secret, token] = ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|tag| {
             xml.split_once(&format!("<{tag}>"))
                 .unwrap()

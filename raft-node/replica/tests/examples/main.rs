@@ -10,16 +10,9 @@ mod queue;
 #[path = "../../examples/sqlite.rs"]
 mod sqlite;
 
-use std::{
-    env,
-    path::Path,
-    process::Command,
-    sync::LazyLock,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{env, path::Path, process::Command, sync::LazyLock, time::Duration};
 
-use testkit::background::Background;
+use testkit::{background::Background, process::eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,15 +49,11 @@ impl Process {
 
     /// Repeats a line that is safe to repeat until it is no error.
     fn insist(&mut self, line: &str) -> String {
-        let begun = Instant::now();
-        loop {
-            let answer = self.ask(line);
-            if !answer.starts_with("error") {
-                return answer;
-            }
-            assert!(begun.elapsed() < TIMEOUT, "{answer}");
-            thread::sleep(TIMEOUT / 1000);
-        }
+        let ask = || match self.ask(line) {
+            answer if answer.starts_with("error") => Err(std::io::Error::other(answer).into()),
+            answer => Ok(answer),
+        };
+        eventually(TIMEOUT, ask).unwrap()
     }
 }
 

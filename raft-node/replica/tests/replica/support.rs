@@ -10,6 +10,7 @@ use raft_node_replica::{
     Application, Builder, Codec, Error, ErrorKind, Refusal, Replica, Replicated, testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
+pub(crate) use testkit::wait::until_true as until;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -47,15 +48,6 @@ pub(crate) async fn awaited<T>(event: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, event)
         .await
         .expect("no end within a minute")
-}
-
-pub(crate) async fn until(holds: impl Fn() -> bool) {
-    awaited(async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
 }
 
 /// Repeats a call after the errors that a slow machine can cause.

@@ -1,18 +1,12 @@
 //! The write-ahead log through its public API.
 
-use std::{
-    fs, io,
-    os::unix::fs::PermissionsExt,
-    path::Path,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fs, io, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
 
 use raft_node_wal::{
     self as wal, Prepare, Wal, WalError, WalMetrics, WalOptions,
     disk::{Disk, RealDisk, fault::Plan},
 };
-use testkit::recorder::TestRecorder;
+use testkit::{recorder::TestRecorder, wait::eventually};
 use transport_core::metrics::SharedRecorder;
 
 use crate::support::{
@@ -273,11 +267,7 @@ fn a_failed_preparation_of_a_segment_is_repeated_when_needed() {
         let failing = full_after(2);
         wal.append(None, &entries(1, 1..=1, 3000)).expect("append");
         // The removal of the incomplete file is an operation, too.
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while disk.operations() <= failing {
-            assert!(Instant::now() < deadline, "no segment is prepared");
-            std::thread::yield_now();
-        }
+        eventually("prepared a segment", || disk.operations() > failing);
         if full_at_the_cut {
             disk.set_capacity(Some(4096));
             let error = wal.append(None, &entries(1, 2..=2, 3000));

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result};
 
 use super::{
     mix::Mix,
@@ -10,9 +10,8 @@ use super::{
 };
 use crate::{
     bench::{Container, usage},
-    cluster::{Cluster, Member, free_ports},
-    http_client,
-    process::{Process, eventually},
+    cluster::{Cluster, Member, free_ports, wait_healthy},
+    process::Process,
     workspace,
 };
 
@@ -102,11 +101,6 @@ impl Proxy {
 
     fn wait_healthy(&mut self) -> Result<()> {
         let url = format!("http://{}/health", self.address);
-        eventually(HEALTHY_DEADLINE, || match http_client::get(&url) {
-            Ok(answer) if answer.contains(r#""health":"true""#) => Ok(Ok(())),
-            _ if !self.process.is_running() => Ok(Err(anyhow!("the proxy has ended"))),
-            Ok(text) => bail!("the proxy is not healthy: {text:?}"),
-            Err(error) => bail!("the proxy is not healthy: {error:#}"),
-        })?
+        wait_healthy(&url, HEALTHY_DEADLINE, || self.process.is_running()).context("the proxy")
     }
 }

@@ -1,15 +1,12 @@
 //! Asks the probes of a member, as a kubelet or a load balancer does.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{task::spawn_blocking, time::timeout};
 use tonic::{Request, client::Grpc, transport::Endpoint};
 use tonic_prost::ProstCodec;
+use xtask::http_client::fetch;
 
 /// `SERVING` in a response of `grpc.health.v1.Health/Check`.
 const SERVING: i32 = 1;
@@ -26,10 +23,9 @@ pub struct Probes<T> {
 /// Which probes pass in time. Each has a new connection.
 pub async fn ask(endpoint: &str, time_max: Duration) -> Probes<bool> {
     let http = async |path| {
-        matches!(
-            timeout(time_max, probe_http(endpoint, path)).await,
-            Ok(Ok(true))
-        )
+        let url = format!("{endpoint}{path}");
+        let response = spawn_blocking(move || fetch("GET", &url, "", time_max));
+        matches!(timeout(time_max, response).await, Ok(Ok(Ok((200, _)))))
     };
     let (health, readyz, livez, grpc) = tokio::join!(
         http("/health"),
@@ -43,17 +39,6 @@ pub async fn ask(endpoint: &str, time_max: Duration) -> Probes<bool> {
         livez,
         grpc: grpc == Ok(Some(SERVING)),
     }
-}
-
-/// Whether the status of `GET path` is 200.
-async fn probe_http(endpoint: &str, path: &str) -> io::Result<bool> {
-    let host = endpoint.trim_start_matches("http://");
-    let mut stream = TcpStream::connect(host).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream.take(1 << 16).read_to_end(&mut response).await?;
-    Ok(response.starts_with(b"HTTP/1.1 200"))
 }
 
 async fn grpc_status(endpoint: &str) -> Option<i32> {

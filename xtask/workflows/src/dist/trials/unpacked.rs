@@ -56,7 +56,8 @@ fn profile(url: &str, dir: &Path) -> Result<()> {
     let file = dir.join("profile.gz");
     thread::scope(|scope| {
         let download = scope.spawn(|| {
-            let mut body = http_client::download(&format!("{url}/debug/pprof/profile?seconds=3"))?;
+            let url = format!("{url}/debug/pprof/profile?seconds=3");
+            let mut body = http_client::open("GET", &url, &[], "", http_client::TIMEOUT)?;
             let saved = File::create(&file).and_then(|mut file| io::copy(&mut body, &mut file));
             saved.context("cannot save the profile")
         });

@@ -1,4 +1,4 @@
-//! Clusters of real processes on loopback: ours, Go's, or both.
+//! Clusters of real processes on loopback: node-bin, etcd, or a mix of both.
 //!
 //! A member is a process with its own data directory, ports and log file. It gets only flags of etcd, so any server can
 //! run. Dropping a cluster kills its processes.
@@ -6,11 +6,11 @@
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     time::{Duration, UNIX_EPOCH},
 };
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::{
     http_client, ports,
@@ -47,7 +47,8 @@ pub struct Member {
     pub extra: Vec<String>,
     /// A command that prepares the process and then becomes the server, such as `env NAME=VALUE`.
     pub launcher: Vec<String>,
-    state: &'static str,
+    /// Whether it joins an existing cluster.
+    joins: bool,
     process: Option<Process>,
 }
 
@@ -55,7 +56,7 @@ pub struct Member {
 pub struct Cluster {
     /// The members, in the order they were given.
     pub members: Vec<Member>,
-    /// The `--initial-cluster-token` of the members.
+    /// The `--initial-cluster-token` of the members. If it is empty, the flag is omitted.
     pub token: String,
     /// Flags of a discovery service, instead of the list of all members and the token.
     pub discovery: Vec<String>,
@@ -69,27 +70,42 @@ impl Cluster {
         let ports = free_ports(programs.len() * 2)?;
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let dir = workspace::folder(&format!("clusters/cluster-{now}-{}", ports[0]))?;
-        let members = programs.iter().enumerate().map(|(at, program)| Member {
-            name: format!("n{at}"),
-            program: program.to_path_buf(),
-            client_url: format!("http://127.0.0.1:{}", ports[2 * at]),
-            secure_url: None,
-            http_url: None,
-            peer_url: format!("http://127.0.0.1:{}", ports[2 * at + 1]),
-            data_dir: dir.join(format!("n{at}.etcd")),
-            log: dir.join(format!("n{at}.log")),
-            extra: extra.iter().map(ToString::to_string).collect(),
-            launcher: Vec::new(),
-            state: "new",
-            process: None,
-        });
-        Ok(Cluster {
-            members: members.collect(),
-            token: format!("cluster-{}", ports[0]),
+        let mut cluster = Cluster::empty(dir);
+        cluster.token = format!("cluster-{}", ports[0]);
+        for (program, ports) in programs.iter().zip(ports.chunks(2)) {
+            cluster.add(program, ports[0], ports[1], extra);
+        }
+        Ok(cluster)
+    }
+
+    /// Creates a cluster without members. Dropping it deletes `dir`.
+    pub fn empty(dir: PathBuf) -> Cluster {
+        Cluster {
+            members: Vec::new(),
+            token: String::new(),
             discovery: Vec::new(),
             dir,
             keeps_files: false,
-        })
+        }
+    }
+
+    /// Adds an initial member without starting it. Members are named `n0`, `n1` and so on.
+    pub fn add(&mut self, program: &Path, client_port: u16, peer_port: u16, extra: &[&str]) {
+        let name = format!("n{}", self.members.len());
+        self.members.push(Member {
+            program: program.into(),
+            client_url: url(client_port),
+            secure_url: None,
+            http_url: None,
+            peer_url: url(peer_port),
+            data_dir: self.dir.join(format!("{name}.etcd")),
+            log: self.dir.join(format!("{name}.log")),
+            extra: extra.iter().map(ToString::to_string).collect(),
+            launcher: Vec::new(),
+            joins: false,
+            process: None,
+            name,
+        });
     }
 
     /// Starts all members and runs a scenario. If it fails, the files are kept and the error says where.
@@ -121,51 +137,45 @@ impl Cluster {
         self.wait_healthy()
     }
 
+    /// Returns the value of `--initial-cluster`.
+    pub fn list(&self) -> String {
+        let entry = |member: &Member| format!("{}={}", member.name, member.peer_url);
+        self.members.iter().map(entry).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the command that runs a member.
+    pub fn command(&self, at: usize) -> Command {
+        let member = &self.members[at];
+        let launcher = member.launcher.iter().map(Path::new);
+        let words: Vec<&Path> = launcher.chain([&*member.program]).collect();
+        let mut clients = vec![&*member.client_url];
+        clients.extend(member.secure_url.as_deref());
+        let mut flags = arguments(&member.name, &member.data_dir, &member.peer_url, &clients);
+        flags.extend_from_slice(&self.discovery);
+        if self.discovery.is_empty() {
+            flags.push(format!("--initial-cluster={}", self.list()));
+            if !self.token.is_empty() {
+                flags.push(format!("--initial-cluster-token={}", self.token));
+            }
+        }
+        if member.joins {
+            flags.push("--initial-cluster-state=existing".into());
+        }
+        let mut command = workspace::program(words[0]);
+        command.args(&words[1..]).args(flags).args(&member.extra);
+        command
+    }
+
     /// Starts one member's process; does not wait for it.
     pub fn start(&mut self, at: usize) -> Result<()> {
-        let all = self
-            .members
-            .iter()
-            .map(|member| format!("{}={}", member.name, member.peer_url));
-        let all = all.collect::<Vec<_>>().join(",");
+        let mut command = self.command(at);
         let member = &mut self.members[at];
         let log = File::options().create(true).append(true).open(&member.log);
         let log = log.and_then(|log| Ok((log.try_clone()?, log)));
         let (stdout, stderr) =
             log.with_context(|| format!("cannot write {}", member.log.display()))?;
-        let listen: Vec<&str> = [&member.client_url]
-            .into_iter()
-            .chain(&member.secure_url)
-            .map(|url| &**url)
-            .collect();
-        let flags = [
-            ("name", &member.name),
-            ("data-dir", &member.data_dir.display().to_string()),
-            ("listen-client-urls", &listen.join(",")),
-            ("advertise-client-urls", &member.client_url),
-            ("listen-peer-urls", &member.peer_url),
-            ("initial-advertise-peer-urls", &member.peer_url),
-            ("initial-cluster-state", &member.state.to_string()),
-        ];
-        let listed = [
-            format!("--initial-cluster={all}"),
-            format!("--initial-cluster-token={}", self.token),
-        ];
-        let found = if self.discovery.is_empty() {
-            &listed[..]
-        } else {
-            &self.discovery
-        };
-        let launcher = member.launcher.iter().map(Path::new);
-        let words: Vec<&Path> = launcher.chain([&*member.program]).collect();
-        let mut command = workspace::program(words[0]);
-        command
-            .args(&words[1..])
-            .args(flags.map(|(name, value)| format!("--{name}={value}")))
-            .args(found)
-            .args(&member.extra)
-            // The Unix sockets of members are there.
-            .current_dir(&self.dir);
+        // The Unix sockets of members are there.
+        command.current_dir(&self.dir);
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         member.process = Some(Process::start(&mut command)?);
         Ok(())
@@ -203,7 +213,7 @@ impl Cluster {
 
     /// Starts a member that the running cluster has just added; does not wait for it.
     pub fn join(&mut self, mut member: Member) -> Result<()> {
-        member.state = "existing";
+        member.joins = true;
         self.members.push(member);
         self.start(self.members.len() - 1)
     }
@@ -211,7 +221,7 @@ impl Cluster {
     /// Deletes the data of a stopped member. At its next start it joins the existing cluster.
     pub fn wipe(&mut self, at: usize) -> Result<()> {
         let member = &mut self.members[at];
-        member.state = "existing";
+        member.joins = true;
         workspace::remove_dir(&member.data_dir)
     }
 }
@@ -250,26 +260,8 @@ impl Member {
 
     /// Waits until `/health` says true.
     pub fn wait_healthy(&mut self, deadline: Duration) -> Result<()> {
-        let url = self.page("health");
-        let answered = eventually(deadline, || {
-            let answer = http_client::get(&url);
-            if answer
-                .as_ref()
-                .is_ok_and(|answer| answer.contains("\"health\":\"true\""))
-            {
-                return Ok(true);
-            }
-            if !self.is_running() {
-                return Ok(false);
-            }
-            let answer = answer.map_err(|error| format!("{error:#}"));
-            bail!("{} is not healthy: {answer:?}", self.name)
-        });
-        match answered {
-            Ok(true) => Ok(()),
-            Ok(false) => bail!("{} has ended\n{}", self.name, self.log_tail()),
-            Err(why) => bail!("{why:#}\n{}", self.log_tail()),
-        }
+        wait_healthy(&self.page("health"), deadline, || self.is_running())
+            .map_err(|why| anyhow!("{}: {why:#}\n{}", self.name, self.log_tail()))
     }
 
     /// Sum of a metric over its labels; `None` if the member does not answer or lacks the metric.
@@ -304,6 +296,35 @@ impl Member {
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(15)..].join("\n")
     }
+}
+
+/// Returns the HTTP URL of a loopback port.
+pub fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+/// Returns the flags for a member's name, data directory and URLs. Only the first client URL is advertised.
+pub fn arguments(name: &str, data: &Path, peer: &str, clients: &[&str]) -> Vec<String> {
+    let flags = [
+        ["--name", name],
+        ["--data-dir", &data.to_string_lossy()],
+        ["--listen-peer-urls", peer],
+        ["--initial-advertise-peer-urls", peer],
+        ["--listen-client-urls", &clients.join(",")],
+        ["--advertise-client-urls", clients[0]],
+    ];
+    flags.into_iter().flatten().map(Into::into).collect()
+}
+
+/// Waits until the health endpoint at `url` reports success. Fails early if `runs` returns false.
+pub fn wait_healthy(url: &str, deadline: Duration, mut runs: impl FnMut() -> bool) -> Result<()> {
+    let check = || match http_client::fetch("GET", url, "", http_client::TIMEOUT) {
+        Ok((200, body)) if body.contains(r#""health":"true""#) => Ok(true),
+        _ if !runs() => Ok(false),
+        response => Err(anyhow!("not healthy: {:?}", response?)),
+    };
+    ensure!(eventually(deadline, check)?, "the process has ended");
+    Ok(())
 }
 
 /// Ports that no other workflow or test gets.

@@ -33,7 +33,8 @@ static FIRST_SKIP: OnceLock<String> = OnceLock::new();
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
+        .ancestors()
+        .nth(2)
         .map(Path::to_path_buf)
         .unwrap_or_default()
 }
@@ -254,6 +255,17 @@ fn shown(command: &Command) -> String {
 pub fn is_installed(program: &str) -> bool {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path).any(|dir| dir.join(program).is_file())
+}
+
+/// Returns the path of a program from a conda-forge package, which is installed in the target directory on first use.
+pub fn conda_program(package: &str, name: &str) -> Result<PathBuf> {
+    let prefix = target().join(package.split('=').next().unwrap_or(package));
+    let program = prefix.join("bin").join(name);
+    if !program.is_file() {
+        let create = "micromamba create --yes --override-channels --channel conda-forge";
+        output_of(command(create).args([package, "--prefix"]).arg(prefix))?;
+    }
+    Ok(program)
 }
 
 /// Builds a program of this workspace without optimisation and returns its path.

@@ -10,20 +10,21 @@ use anyhow::{Result, bail};
 
 use crate::workspace;
 
-/// Time between two checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause between checks starts at 1 ms and doubles up to this limit.
+const PAUSE_MAX: Duration = Duration::from_millis(25);
 
 /// Repeats a check until it succeeds. After the deadline it returns the last error.
 pub fn eventually<T>(deadline: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let begun = Instant::now();
+    let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
     loop {
         match check() {
             Err(why) if begun.elapsed() > deadline => {
                 bail!("{why:#}, also after {deadline:?}");
             }
-            Err(_) => thread::sleep(POLL_INTERVAL),
+            Err(_) => thread::sleep(pause),
             done => return done,
         }
+        pause = PAUSE_MAX.min(2 * pause);
     }
 }
 

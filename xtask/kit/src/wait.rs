@@ -1,0 +1,67 @@
+//! Polling for conditions that have no event to wait for. Every function panics if it times out.
+
+use std::{panic::Location, time::Duration};
+
+use anyhow::Context;
+use test_harness::process;
+use tokio::time::{sleep, timeout};
+
+/// How long a test waits for something that normally happens immediately.
+pub const DEADLINE: Duration = Duration::from_secs(60);
+
+/// The result of one check: a `bool`, or an `Option` with the value to wait for.
+pub trait Check<T> {
+    /// Returns `Some` if the wait is over.
+    fn value(self) -> Option<T>;
+}
+
+impl Check<()> for bool {
+    fn value(self) -> Option<()> {
+        self.then_some(())
+    }
+}
+
+impl<T> Check<T> for Option<T> {
+    fn value(self) -> Option<T> {
+        self
+    }
+}
+
+/// Blocks until `check` returns `true` or `Some`.
+#[track_caller]
+pub fn eventually<T, C: Check<T>>(what: &str, check: impl FnMut() -> C) -> T {
+    within(DEADLINE, what, check)
+}
+
+/// Like [`eventually`], for a check that takes seconds and fails if a busy machine delays a member.
+#[track_caller]
+pub fn patiently<T, C: Check<T>>(what: &str, check: impl FnMut() -> C) -> T {
+    within(4 * DEADLINE, what, check)
+}
+
+/// Like [`eventually`], with a custom deadline.
+#[track_caller]
+pub fn within<T, C: Check<T>>(deadline: Duration, what: &str, mut check: impl FnMut() -> C) -> T {
+    let check = || check().value().with_context(|| format!("never {what}"));
+    process::eventually(deadline, check).unwrap()
+}
+
+/// The asynchronous form of [`eventually`]. It uses tokio's clock, which tests can pause.
+pub async fn until<T, C: Check<T>>(what: &str, mut check: impl FnMut() -> C) -> T {
+    let polling = async {
+        loop {
+            if let Some(value) = check().value() {
+                return value;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(2 * DEADLINE, polling).await.expect(what)
+}
+
+/// Like [`until`], but identifies the condition by the caller's location.
+#[track_caller]
+pub fn until_true(check: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    let caller = Location::caller().to_string();
+    async move { until(&caller, check).await }
+}
