@@ -13,64 +13,75 @@ mod tests;
 use std::{env, path::PathBuf, process::ExitCode};
 
 use anyhow::{Result, anyhow};
-use clap::{Command, CommandFactory, Parser};
+use clap::{Command, CommandFactory, FromArgMatches, Parser};
 
 use self::cost::{NAMESPACES, PROMETHEUS, RUST, cost};
 pub use self::{bench::*, helm::*, options::*, parts::*};
 use crate::conclusion;
 
-const STATUSES: &str = "`cargo xtask VERB --help` says what a verb needs and how long it takes.
+/// The sections of the top-level help, and the commands in each.
+const GROUPS: [(&str, &str); 7] = [
+    ("Everyday development", "up test verify fix book codegen"),
+    ("Static checks", "api layers deny check-crates macos"),
+    ("Fault injection", "simulate crash soak fuzz"),
+    ("etcd compatibility", "compare interop clients suites"),
+    ("Deployment tests", "monitoring tutorial helm"),
+    ("Performance", "bench failover pgo"),
+    ("CI and releases", "nightly build-go-tools dist sbom"),
+];
+
+const STATUSES: &str = "`cargo xtask COMMAND --help` shows what a command needs and how long it takes.
 
 Exit status:
    0  passed
-   1  failed, or a bad argument
-   2  no verb, or an unknown one
-  77  some work was not tried, for example because Go is missing; with CI set, that is a failure";
+   1  failed, or an argument is invalid
+   2  the command is missing or unknown
+  77  some checks were skipped (\"not tried\"), for example because Go is missing; a failure if CI is set";
 
-/// Builds, runs, checks and measures this workspace.
+/// Build, run, test and benchmark this workspace.
 #[derive(Debug, Parser, PartialEq)]
 #[command(bin_name = "cargo xtask", disable_help_subcommand = true, after_help = STATUSES)]
-#[command(subcommand_value_name = "VERB", subcommand_help_heading = "Verbs")]
 pub enum Verb {
-    /// Start three members on loopback.
+    /// Start a local three-member cluster.
     #[command(after_help = cost(RUST, "a few seconds to start"))]
     Up(Up),
-    /// Run tests.
+    /// Run the tests of one crate, or of the whole workspace.
     #[command(after_help = cost(
         "Rust and a C compiler; for the ignored tests also Go, minio, curl, git, GNU tar, strace, ip, namespaces, IPv6 and idle cores",
         "6 minutes; seconds for one crate with --fast"
     ))]
     Test(Test),
-    /// Check format, lints, documentation, layers, planted bugs, generated code and tests.
+    /// Run the pre-commit checks: formatting, lints, docs, layers, generated code and tests.
     #[command(after_help = cost("rustfmt, clippy and git", "10 minutes"))]
     Verify {
-        /// Leave out the tests.
+        /// Skip the tests.
         #[arg(long)]
         no_tests: bool,
     },
-    /// Format, and apply the fixes that lints suggest.
+    /// Format the code and apply the fixes that lints suggest.
     #[command(after_help = cost("rustfmt and clippy", "3 minutes"))]
     Fix,
-    /// Check that each crate builds by itself.
-    #[command(after_help = cost(RUST, "a minute for each crate"))]
-    Alone(Alone),
+    /// Check that each crate builds on its own.
+    #[command(after_help = cost(RUST, "a minute per crate"))]
+    #[command(alias = "alone")]
+    CheckCrates(CheckCrates),
     /// Type-check the workspace for macOS on Apple silicon.
     #[command(after_help = cost(
         "`rustup target add aarch64-apple-darwin`, or micromamba to install conda-forge's Rust in target/macos",
         "5 minutes the first time"
     ))]
     Macos,
-    /// Check that crates and modules depend only downwards.
+    /// Check that crates and modules depend only on lower layers.
     #[command(after_help = cost("git", "10 seconds"))]
     Layers {
-        /// Check only the imports, and those of this revision.
+        /// Check only the imports, as of this revision.
         #[arg(long, value_name = "REVISION")]
         at: Option<String>,
     },
-    /// Fail if a change of the public API breaks callers.
-    #[command(after_help = cost("git, and the whole history", "5 minutes"))]
+    /// Check the public API for breaking changes.
+    #[command(after_help = cost("git, with the full history", "5 minutes"))]
     Api {
-        /// Compare with this revision; by default the last tag, else origin/main, else the first release.
+        /// Compare with this revision (default: the last tag, else origin/main, else the first release).
         #[arg(long, value_name = "REVISION")]
         since: Option<String>,
         /// Also list what was added.
@@ -80,37 +91,39 @@ pub enum Verb {
     /// Check the licences, sources and advisories of all dependencies.
     #[command(after_help = cost("cargo-deny, or micromamba to install it", "10 seconds"))]
     Deny {
-        /// Leave out the advisories, which change without a commit.
+        /// Skip security advisories, which can change without a commit.
         #[arg(long)]
         no_advisories: bool,
     },
     /// Build the manual in target/book, and check the links in all Markdown files.
     #[command(after_help = cost("git, and mdBook 0.5 or micromamba to install it", "a few seconds"))]
     Book,
-    /// Write the licences of all that the server contains, and a CycloneDX list of it.
+    /// Generate the server's CycloneDX bill of materials and third-party licence files.
     #[command(after_help = cost("Rust from rustup", "a few seconds"))]
-    Contents {
-        /// The folder for the files.
+    #[command(alias = "contents")]
+    Sbom {
+        /// The output directory.
         dir: PathBuf,
     },
-    /// Run the checks that CI lacks, and print one table.
+    /// Run the checks that are too slow for CI, and print a summary.
     #[command(after_help = cost(
-        "Linux, and all that its workflows need",
+        "Linux, and everything that its workflows need",
         "90 minutes; about 8 hours with --long"
     ))]
     Nightly(Nightly),
-    /// Build the Go programs that CI runs; each workflow also builds those that it needs.
+    /// Prebuild etcd and the other Go tools that CI uses, instead of on first use.
     #[command(after_help = cost("Go", "5 minutes, once"))]
-    Go,
+    #[command(alias = "go")]
+    BuildGoTools,
     /// Generate the protobuf and gRPC code.
     #[command(after_help = cost("Rust", "a few seconds"))]
     Codegen {
-        /// Change nothing, and fail if a file is out of date.
+        /// Fail if a generated file is out of date, without changing it.
         #[arg(long)]
         check: bool,
     },
-    /// Run whole clusters with faults in a deterministic simulation.
-    #[command(after_help = cost("Linux with glibc", "a second for each seed"))]
+    /// Inject faults into clusters in a deterministic simulation.
+    #[command(after_help = cost("Linux with glibc", "a second per seed"))]
     Simulate(Simulate),
     /// The verbs of the program `workflows`.
     #[command(flatten)]
@@ -123,29 +136,29 @@ pub enum Workflow {
     /// Kill members under load, then check histories, watches, leases and locks.
     #[command(after_help = cost("Go", "3 minutes; one with --short"))]
     Crash {
-        /// Repeat the run with this seed; by default from the clock.
+        /// Reproduce the run with this seed (default: based on the time).
         #[arg(long, value_name = "N")]
         seed: Option<u64>,
-        /// Run the smaller form, as CI does.
+        /// Run the shorter version that CI uses.
         #[arg(long)]
         short: bool,
     },
-    /// Damage members under load with a small quota; they must recover by themselves. By default `ours`, then `mixed`.
+    /// Check that corrupt or full members recover under load (default: `uniform`, then `mixed`).
     #[command(after_help = cost("Linux and Go", "an hour"))]
     Soak(Soak),
-    /// Measure how long writes stop when the leader is killed.
+    /// Measure how long writes are unavailable after the leader is killed.
     #[command(after_help = cost(RUST, "a minute"))]
     Failover,
-    /// Give the same input to Go's server and ours; by default random calls and watches.
+    /// Send the same input to node-bin and etcd (default: random requests and watches).
     #[command(after_help = cost("Go", "40 minutes"))]
     Compare(Compare),
-    /// Run unmodified clients against three members.
+    /// Run unmodified etcd clients against a three-member cluster.
     #[command(after_help = cost(
         "Go and curl; without --short also Python, npm, apt and nginx",
         "10 minutes; two with --short"
     ))]
     Clients(Clients),
-    /// Run our transport, members and data directories together with Go's.
+    /// Test mixed clusters of node-bin and etcd, and exchange data files between them.
     #[command(after_help = cost(
         "Linux, Go and apt; for `dns` also ip and namespaces, for `proxies` nginx and haproxy",
         "45 minutes, half of it for `repair`; a few for any other part"
@@ -157,13 +170,13 @@ pub enum Workflow {
         #[arg(long)]
         short: bool,
     },
-    /// Run etcd's or Kubernetes' own tests against our server; by default etcd's `common` and `e2e`.
+    /// Run etcd's or Kubernetes' test suites against node-bin (default: `common` and `e2e`).
     #[command(after_help = cost(NAMESPACES, "15 minutes"))]
     Suites(Suites),
-    /// Prove alerts, `doctor` and the console with Prometheus, faults and Chromium; by default `alerts`.
+    /// Test the alerts, `doctor` and the console against real faults (default: `alerts`).
     #[command(after_help = cost(PROMETHEUS, "3 minutes"))]
     Monitoring(Monitoring),
-    /// Run the commands of the tutorial as they are written.
+    /// Run the tutorial's commands and check their output.
     #[command(after_help = cost("Linux, bash, ip, root or user namespaces, and apt to unpack Prometheus", "a minute"))]
     Tutorial,
     /// Install, upgrade, scale, break and restore the Helm chart on a Kubernetes cluster.
@@ -172,32 +185,32 @@ pub enum Workflow {
         "15 minutes; seconds with --lint"
     ))]
     Helm(Helm),
-    /// Measure our server and Go's in turn, and judge the ratios; by default puts and ranges of one key.
+    /// Benchmark node-bin against etcd (default: single-key puts and ranges).
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Bench(Bench),
-    /// Build a server that is optimised for a recorded load.
+    /// Build the server with profile-guided optimisation.
     #[command(after_help = cost(
-        "`rustup component add llvm-tools`; for the whole load also Go and micromamba",
+        "`rustup component add llvm-tools`; for the full workload also Go and micromamba",
         "40 minutes for its two builds"
     ))]
     Pgo {
-        /// Use this earlier record.
+        /// Use this profile instead of recording one.
         #[arg(long, value_name = "FILE")]
         profile: Option<PathBuf>,
     },
-    /// Give random input to decoders, parsers, the rules for messages and the peer port.
+    /// Fuzz the decoders, parsers, message validation and the peer port.
     #[command(after_help = cost("rustup with a nightly compiler; it installs cargo-fuzz", "22 minutes"))]
     Fuzz {
         /// Run only these targets of xtask/fuzz.
         #[arg(value_name = "TARGET")]
         targets: Vec<String>,
-        /// The time for each target.
+        /// How long to run each target.
         #[arg(long, value_name = "N", default_value_t = 60)]
         seconds: u64,
     },
-    /// Make the packages of a release, and try each.
+    /// Build and test the release packages.
     #[command(after_help = cost(
-        "Linux and cargo-zigbuild; for the trials also root and packages of Debian, which it names",
+        "Linux and cargo-zigbuild; to test the packages, also root and the Debian packages that it lists",
         "an hour for its builds"
     ))]
     Dist(Dist),
@@ -214,7 +227,7 @@ pub fn run(implied: Option<&str>, run: impl FnOnce(Verb) -> Result<()>) -> ExitC
         Ok(verb) => run(verb),
         Err(help) if !help.use_stderr() => help.exit(),
         Err(error) if Verb::command().find_subcommand(name).is_none() => {
-            eprint!("{}", Verb::command().render_help());
+            eprint!("{}", grouped().render_help());
             if !["", "help"].contains(&name) {
                 eprint!("\n{error}");
             }
@@ -228,12 +241,27 @@ pub fn run(implied: Option<&str>, run: impl FnOnce(Verb) -> Result<()>) -> ExitC
     conclusion::exit_code(name, outcome)
 }
 
-/// Parses the words after `cargo xtask`. Verb and sub-verb must stand before their options.
+/// Parses the words after `cargo xtask`. Verb and subcommand must stand before their options.
 pub fn parse(words: &[impl AsRef<str>]) -> Result<Verb, clap::Error> {
-    Verb::try_parse_from(["xtask"].into_iter().chain(words.iter().map(AsRef::as_ref)))
+    let words = ["xtask"].into_iter().chain(words.iter().map(AsRef::as_ref));
+    Verb::from_arg_matches(&grouped().try_get_matches_from(words)?)
 }
 
-/// Moves verb and sub-verb before all options: clap would refuse `bench --short storms`.
+/// Returns the command tree with a help template for [`GROUPS`], because clap lists all subcommands under one heading.
+fn grouped() -> Command {
+    let tree = Verb::command();
+    let mut help = String::from("{about}\n\n{usage-heading} {usage}");
+    for (heading, names) in GROUPS {
+        help += &format!("\n\n{heading}:");
+        for name in names.split(' ') {
+            let about = tree.find_subcommand(name).and_then(Command::get_about);
+            help.extend(about.map(|about| format!("\n  {name:16}{about}")));
+        }
+    }
+    tree.help_template(help + "{after-help}")
+}
+
+/// Moves verb and subcommand before all options: clap would refuse `bench --short storms`.
 pub fn verbs_first(mut words: Vec<String>) -> Vec<String> {
     let tree = Verb::command();
     let (mut command, mut verbs, mut at) = (&tree, 0, 0);
@@ -251,7 +279,7 @@ pub fn verbs_first(mut words: Vec<String>) -> Vec<String> {
     words
 }
 
-/// Whether a value follows this option of a verb or of one of its sub-verbs.
+/// Whether a value follows this option of a verb or of one of its subcommands.
 fn takes_value(verb: &Command, option: &str) -> bool {
     let commands = verb.get_subcommands().chain([verb]);
     commands

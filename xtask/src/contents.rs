@@ -1,4 +1,4 @@
-//! `cargo xtask contents`: what the server's program contains, as a CycloneDX list for scanners and as licence texts.
+//! `cargo xtask sbom`: what the server's program contains, as a CycloneDX list for scanners and as licence texts.
 //!
 //! The files have no time and no path of this machine, so packages stay reproducible.
 

@@ -1,4 +1,4 @@
-//! `cargo xtask VERB`: runs a workflow of this workspace.
+//! `cargo xtask COMMAND`: runs a workflow of this workspace.
 //!
 //! [`xtask::cli`] declares the verbs and the exit statuses. The product does not need this package.
 
@@ -30,15 +30,15 @@ fn main() -> ExitCode {
         Verb::Test(options) => test::test(options),
         Verb::Verify { no_tests } => verify::verify(no_tests),
         Verb::Fix => verify::fix(),
-        Verb::Alone(options) => verify::alone(options),
+        Verb::CheckCrates(options) => verify::check_crates(options),
         Verb::Layers { at } => layers::layers(at),
         Verb::Api { since, new } => api::api(since, new),
         Verb::Deny { no_advisories } => deny::deny(no_advisories),
         Verb::Book => book::book(),
-        Verb::Contents { dir } => contents::write(&dir, None, Vec::new()),
+        Verb::Sbom { dir } => contents::write(&dir, None, Vec::new()),
         Verb::Nightly(options) => nightly::nightly(options),
         Verb::Macos => macos::macos(),
-        Verb::Go => go_etcd::build_for_ci(),
+        Verb::BuildGoTools => go_etcd::build_for_ci(),
         Verb::Codegen { .. } => become_program(&workspace::build("codegen")?, &words[1..]),
         Verb::Simulate(_) => become_program(&workspace::build_simulator()?, &words[1..]),
         Verb::Workflow(_) => become_program(&workspace::build("workflows")?, &words),

@@ -1,4 +1,4 @@
-//! `cargo xtask alone --oldest`: checks the minimum versions that the library crates declare for their dependencies.
+//! `cargo xtask check-crates --oldest`: checks the minimum versions that the library crates declare for their dependencies.
 //!
 //! The workspace's lock file cannot hold these versions, because the server needs newer ones. The check therefore
 //! generates an application that depends on the libraries and pins each of their direct dependencies to its minimum.

@@ -1,4 +1,4 @@
-//! `cargo xtask verify`, `alone` and `fix`: the checks for every change, and the fixes that need no person.
+//! `cargo xtask verify`, `check-crates` and `fix`: the checks for every change, and the fixes that need no person.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -49,7 +49,7 @@ pub fn verify(skips_tests: bool) -> Result<()> {
 /// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
 /// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead, and
 /// `--abort` one with `panic = "abort"`. `--oldest` checks the minimum versions of dependencies.
-pub fn alone(options: cli::Alone) -> Result<()> {
+pub fn check_crates(options: cli::CheckCrates) -> Result<()> {
     if options.oldest {
         return timed("minimum versions", oldest::check);
     }

@@ -9,70 +9,70 @@ use super::cost::{KUBERNETES, cost};
 /// The options of `bench`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Bench {
-    /// The sub-verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub part: Option<Benchmark>,
     /// Measure only the cases whose names contain this text.
     #[arg(long, value_name = "TEXT", global = true)]
     pub case: Option<String>,
-    /// Measure a server that is already built.
+    /// Benchmark this prebuilt server.
     #[arg(long, value_name = "PROGRAM", global = true)]
     pub server: Option<PathBuf>,
-    /// Compare with another build of ours instead of Go's server.
+    /// Use another node-bin build as the baseline instead of etcd.
     #[arg(long, value_name = "PROGRAM", global = true)]
     pub against: Option<PathBuf>,
-    /// Also write the figures to this file.
+    /// Also write the results to this file.
     #[arg(long, value_name = "FILE", global = true)]
     pub json: Option<PathBuf>,
 }
 
-/// The sub-verbs of `bench`.
+/// The subcommands of `bench`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum Benchmark {
-    /// Measure all tables of the performance page, and write it; takes no option.
+    /// Run every benchmark on the performance pages and update them; takes no options.
     #[command(after_help = cost(
-        "Linux, root, Go, curl, micromamba, OpenSSL's headers, 24 GB of disk, and a commit without changes",
+        "Linux, root, Go, curl, micromamba, OpenSSL's headers, 24 GB of disk, and a clean work tree",
         "more than an hour"
     ))]
     All {
         /// Measure only the tables whose commands contain this text.
         text: Option<String>,
     },
-    /// Puts and ranges of one key over TLS.
+    /// Single-key puts and ranges over TLS.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Tls,
     /// Puts and ranges from etcd's own load generator.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Generator,
-    /// Three members under a real API server; takes no --case.
+    /// Three members behind a real Kubernetes API server; does not support --case.
     #[command(after_help = cost(KUBERNETES, "10 minutes"))]
     Kubernetes,
-    /// Renewals of the leases of 130 000 Kubernetes nodes, and of a million.
+    /// Lease renewals from 130 000 and from a million Kubernetes nodes.
     #[command(after_help = cost("Linux, Go, and 10 GB of disk", "15 minutes"))]
     Nodes,
-    /// CPU time, writes and memory of a cluster that does little.
+    /// CPU time, disk writes and memory of a mostly idle cluster.
     #[command(after_help = cost("Linux and Go; for the writes, root and mkfs.ext4", "5 minutes"))]
     Quiet,
-    /// Puts with a continuous backup and without; takes neither --case nor --against.
+    /// Puts with and without continuous backup; does not support --case or --against.
     #[command(after_help = cost("Linux", "5 minutes"))]
     Backup,
     /// Messages between two transports; takes only --json.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Transport,
-    /// Catching up and puts over slow links.
+    /// Follower catch-up and puts over slow links.
     #[command(after_help = cost(KUBERNETES, "30 minutes"))]
     Links,
-    /// Commands of raft-node-replica, compared with other Raft libraries; takes only --json.
+    /// raft-node-replica compared with other Raft libraries; takes only --json.
     #[command(after_help = cost("Linux, Go, pkg-config and OpenSSL's headers", "5 minutes"))]
     Replica,
-    /// Puts during reads of all keys.
+    /// Puts during full keyspace scans.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Ranges,
     /// Failed requests, waits and duplicates under etcd's Go client, during 30 graceful restarts.
-    #[command(after_help = cost("Linux and Go", "10 minutes; two with --only-ours"))]
+    #[command(after_help = cost("Linux and Go", "10 minutes; two with --no-baseline"))]
     Restarts {
-        /// Leave out the other server.
-        #[arg(long)]
+        /// Benchmark only node-bin, without the baseline.
+        #[arg(long = "no-baseline", alias = "only-ours")]
         only_ours: bool,
     },
     /// Watches.
@@ -81,20 +81,20 @@ pub enum Benchmark {
     /// Leases.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Lease,
-    /// Commands of etcdctl and etcdutl; takes only --json.
+    /// etcdctl and etcdutl commands; takes only --json.
     #[command(after_help = cost("Linux and Go", "2 minutes"))]
     Tools,
-    /// The cost of `du` and of the counting for `top`; --against names a build without that counting.
+    /// The overhead of `du` and of accounting for `top`; pass a build without accounting to --against.
     #[command(after_help = cost("Linux and 2 GB of disk; valgrind for --against", "5 minutes"))]
     Usage {
         /// The number of keys for `du`, which is also measured with a tenth of them.
         #[arg(long, value_name = "N", default_value_t = 10_000_000)]
         keys: u64,
     },
-    /// Time and peak memory of each step in the life of one large member; takes no --case.
+    /// Time and peak memory of each stage in a large member's lifecycle; does not support --case.
     #[command(after_help = cost("Linux, Go, and free disk space of three times the data", "10 minutes"))]
     Store(Store),
-    /// Busy clients that ask a member for more than it can give.
+    /// Clients that overload a member.
     #[command(after_help = cost("Linux and Go", "25 minutes; two with --short"))]
     Storms(Storms),
 }
@@ -102,14 +102,14 @@ pub enum Benchmark {
 /// The options of `bench store`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Store {
-    /// The number of keys; more than the default implies --only-ours.
+    /// The number of keys; more than the default implies --no-baseline.
     #[arg(long, value_name = "N", default_value_t = Store::KEYS)]
     pub keys: u64,
-    /// The size of a value.
+    /// The size of each value.
     #[arg(long, value_name = "N", default_value_t = Store::VALUE_BYTES)]
     pub value_bytes: usize,
-    /// Leave out the other server.
-    #[arg(long)]
+    /// Benchmark only node-bin, without the baseline.
+    #[arg(long = "no-baseline", alias = "only-ours")]
     pub only_ours: bool,
 }
 
@@ -127,19 +127,19 @@ impl Store {
 /// The options of `bench storms`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Storms {
-    /// Run each storm once for 3 s, with a tenth of the data and the clients, and only our server.
+    /// Run each storm once for 3 s, with a tenth of the data and clients, and no baseline.
     #[arg(long)]
     pub short: bool,
-    /// The length of a storm; by default 20.
+    /// The duration of each storm (default: 20).
     #[arg(long, value_name = "N")]
     pub seconds: Option<u64>,
-    /// Give our server this many threads for clients, by `TOKIO_WORKER_THREADS`.
+    /// The number of node-bin threads that serve clients (`TOKIO_WORKER_THREADS`).
     #[arg(long, value_name = "N")]
     pub workers: Option<usize>,
-    /// Limit each member to 512 MiB, in a new cgroup below the workflow's own; skipped if the system allows none.
+    /// Limit each member to 512 MiB in a child cgroup; skipped if none can be created.
     #[arg(long)]
     pub container: bool,
-    /// Leave out the other server.
-    #[arg(long)]
+    /// Benchmark only node-bin, without the baseline.
+    #[arg(long = "no-baseline", alias = "only-ours")]
     pub only_ours: bool,
 }

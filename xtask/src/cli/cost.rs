@@ -8,5 +8,5 @@ pub(super) const KUBERNETES: &str =
     "Linux, Go, curl, and micromamba for conda-forge's kubernetes-server";
 
 pub(super) fn cost(needs: &str, time: &str) -> String {
-    format!("Needs: {needs}.\nTakes, roughly, on two cores and once it is built: {time}.")
+    format!("Needs: {needs}.\nTakes (roughly, on two cores, after the build): {time}.")
 }

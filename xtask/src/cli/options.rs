@@ -1,4 +1,4 @@
-//! The options of verbs that have no sub-verbs.
+//! The options of verbs that have no subcommands.
 
 use std::{ops::Range, path::PathBuf};
 
@@ -7,16 +7,16 @@ use clap::Args;
 /// The options of `up`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Up {
-    /// Run clients.
+    /// Generate client traffic.
     #[arg(long)]
     pub load: bool,
-    /// Back the members up to a folder.
+    /// Enable continuous backup to a local directory.
     #[arg(long)]
     pub backup: bool,
-    /// Test the members, and exit.
+    /// Run a smoke test and exit.
     #[arg(long)]
     pub check: bool,
-    /// Optimise the server.
+    /// Use an optimised build of the server.
     #[arg(long)]
     pub release: bool,
 }
@@ -24,38 +24,38 @@ pub struct Up {
 /// The options of `test`.
 #[derive(Args, Debug, Default, PartialEq)]
 pub struct Test {
-    /// The name or the folder of a package, such as node-tools or node-bin/tools; any other word is the filter.
+    /// A package name or directory, such as node-tools or node-bin/tools; anything else is used as the filter.
     #[arg(value_name = "CRATE")]
     pub package: Option<String>,
     /// Run only the tests whose names contain this text.
     pub filter: Option<String>,
-    /// Leave out the folders tests/, the simulated crashes and the examples in the documentation.
+    /// Skip integration tests, crash simulations and doctests.
     #[arg(long)]
     pub fast: bool,
     /// Also run the tests that are marked `#[ignore = "needs …"]`.
     #[arg(long)]
     pub all: bool,
-    /// Run only those tests.
+    /// Run only the ignored tests.
     #[arg(long, conflicts_with = "all")]
     pub ignored: bool,
-    /// How many run at the same time; by default six for each core.
+    /// The number of tests to run in parallel (default: six per core).
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
 }
 
-/// The options of `alone`.
+/// The options of `check-crates`.
 #[derive(Args, Debug, PartialEq)]
-pub struct Alone {
-    /// Check only these; by default all published crates.
+pub struct CheckCrates {
+    /// The crates to check (default: all published crates).
     #[arg(value_name = "CRATE")]
     pub crates: Vec<String>,
-    /// Switch their default features off.
+    /// Disable default features.
     #[arg(long)]
     pub minimal: bool,
     /// Check instead that raft-node-replica and node-client with `tls-light` build from at most 140 crates.
     #[arg(long, exclusive = true)]
     pub light: bool,
-    /// Check instead that a replica built with `panic = "abort"` prints why it ends.
+    /// Check instead that a replica built with `panic = "abort"` reports why it exits.
     #[arg(long, exclusive = true)]
     pub abort: bool,
     /// Check instead that the library crates work with the oldest dependency versions that they allow.
@@ -66,9 +66,9 @@ pub struct Alone {
 /// The options of `nightly`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Nightly {
-    /// Run only the workflows whose command lines contain this text, also if they have passed.
+    /// Run only the workflows whose command lines contain this text, even if they have already passed.
     pub text: Option<String>,
-    /// Run them at their full lengths, as before a release.
+    /// Run the full-length checks required for a release.
     #[arg(long)]
     pub long: bool,
 }
@@ -76,25 +76,25 @@ pub struct Nightly {
 /// The options of `simulate`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Simulate {
-    /// Run this seed; by default a new one.
+    /// Run this seed (default: a new one).
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
     /// Run these seeds on all processors, and print a line for each.
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     pub seeds: Option<Range<u64>>,
-    /// Begin no run after this time; without seeds, run new ones until then.
+    /// Do not start new runs after this time; without seeds, keep trying new ones until then.
     #[arg(long, value_name = "N")]
     pub seconds: Option<u64>,
-    /// Run replicas in place of the server.
+    /// Simulate raft-node-replica instead of the server.
     #[arg(long, group = "kind")]
     pub replica: bool,
-    /// Run members that heal.
+    /// Enable self-healing.
     #[arg(long, group = "kind")]
     pub heal: bool,
-    /// Run members that heal, and operators' mistakes.
+    /// Enable self-healing and inject operator mistakes.
     #[arg(long, group = "kind")]
     pub mistakes: bool,
-    /// Let each member send a continuous backup.
+    /// Enable continuous backup on every member.
     #[arg(long, group = "kind")]
     pub backup: bool,
     /// Restart members gracefully under load; no request may fail.
@@ -103,7 +103,7 @@ pub struct Simulate {
     /// Edit a members file, with a different delay for each member.
     #[arg(long, group = "kind")]
     pub members_file: bool,
-    /// Run a saved plan; with seeds, in other orders of threads.
+    /// Replay a saved plan; seeds vary the thread schedule.
     #[arg(long, value_name = "FILE")]
     pub plan: Option<PathBuf>,
     /// Run each seed twice, and show the first step that differs.
@@ -115,7 +115,7 @@ pub struct Simulate {
     /// Run a server with this planted bug.
     #[arg(long, value_name = "NAME")]
     pub bug: Option<String>,
-    /// Look for each planted bug, by default in the seeds 0..1000.
+    /// Check that every planted bug is found (default seeds: 0..1000).
     #[arg(long, conflicts_with_all = ["kind", "seconds", "plan", "twice", "log", "bug"])]
     pub planted: bool,
     /// Be the process of one run: read the plan from stdin, and print its `log`, its `steps` or `none`.
@@ -126,13 +126,13 @@ pub struct Simulate {
 /// The options of `dist`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Dist {
-    /// Make the packages, and try none.
+    /// Build the packages without testing them.
     #[arg(long)]
     pub only_make: bool,
-    /// Try the packages of an earlier run.
+    /// Test the packages from an earlier run.
     #[arg(long)]
     pub only_try: bool,
-    /// Optimise for this record of `pgo`.
+    /// Optimise with this profile from `pgo`.
     #[arg(long, value_name = "FILE")]
     pub profile: Option<PathBuf>,
 }
@@ -145,6 +145,6 @@ pub fn chosen_seeds(seed: Option<u64>, seeds: Option<Range<u64>>) -> Option<Rang
 pub(super) fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
     match text.split_once("..").map(|(a, b)| (a.parse(), b.parse())) {
         Some((Ok(first), Ok(end))) if first < end => Ok(first..end),
-        _ => Err("this is no range like 0..100"),
+        _ => Err("expected a range such as 0..100"),
     }
 }

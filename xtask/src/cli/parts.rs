@@ -20,24 +20,25 @@ pub struct Filter {
 /// The options of `soak`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Soak {
-    /// The sub-verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub part: Option<SoakPart>,
-    /// The length of `ours` and of `mixed`.
+    /// The duration of `uniform` and `mixed`.
     #[arg(long, value_name = "N", global = true, default_value_t = 30)]
     pub minutes: u32,
-    /// The seed of `ours`, `mixed` and `healing --short`; by default from the clock.
+    /// The seed for `uniform`, `mixed` and `healing --short` (default: based on the time).
     #[arg(long, value_name = "N", global = true)]
     pub seed: Option<u64>,
 }
 
-/// The sub-verbs of `soak`.
+/// The subcommands of `soak`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum SoakPart {
-    /// Three of ours; twelve times a member is killed, wiped or damaged.
+    /// Kill, wipe or corrupt one of three node-bin members, twelve times.
     #[command(after_help = cost("Linux", "30 minutes"))]
+    #[command(name = "uniform", alias = "ours")]
     Ours,
-    /// The same with two of ours beside one of Go.
+    /// Like `uniform`, with two node-bin members and one etcd member.
     #[command(after_help = cost("Linux and Go", "30 minutes"))]
     Mixed,
     /// Fill a quota of 256 MiB with history and with live data.
@@ -47,10 +48,10 @@ pub enum SoakPart {
         #[arg(long)]
         short: bool,
     },
-    /// Each damage once, with 100 MB: beside two of ours, and two of Go 3.5, 3.6 and 3.7.
+    /// Inject each kind of corruption into 100 MB of data, with peers running node-bin and etcd 3.5, 3.6 and 3.7.
     #[command(after_help = cost("Linux and Go", "15 minutes"))]
     Healing {
-        /// Run only beside the servers that --seed picks.
+        /// Use only the peers that --seed selects.
         #[arg(long)]
         short: bool,
     },
@@ -66,31 +67,31 @@ pub enum SoakPart {
 /// The options of `compare`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Compare {
-    /// The sub-verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub part: Option<ComparePart>,
-    /// The seed of the random calls, of the random chains, or of one mix of `clients`.
+    /// The seed for the random requests, the certificate chains, or one `clients` mix.
     #[arg(long, value_name = "N", global = true)]
     pub seed: Option<u64>,
-    /// The number of sequences of random calls.
+    /// The number of random request sequences.
     #[arg(long, value_name = "N", global = true, default_value_t = 10_000)]
     pub sequences: u64,
 }
 
-/// The sub-verbs of `compare`.
+/// The subcommands of `compare`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum ComparePart {
-    /// 30 real invocations and the manual's commands, with their real paths; then 630 command lines, environments and files.
+    /// Compare 30 real deployments, the manual's commands, and 630 command lines, environments and configuration files.
     #[command(after_help = cost(NAMESPACES, "5 minutes"))]
     Settings(Filter),
-    /// 20 000 random chains at both verifiers; then 213 kinds of certificates and 7 revocation lists, from clients and members of both servers.
+    /// Compare how both servers verify 20 000 random chains, 213 kinds of certificate and 7 revocation lists.
     #[command(after_help = cost("Go", "6 minutes"))]
     Certificates,
-    /// A fault at one of three members.
+    /// Inject a fault into one of three members.
     #[command(after_help = cost(FAULTS, "10 minutes; two with --short"))]
     Faults(CompareFaults),
-    /// Mixes of slow, far, frozen and healthy clients.
-    #[command(after_help = cost("Linux and Go", "7 seconds for each mix"))]
+    /// Run mixes of slow, distant, frozen and healthy clients.
+    #[command(after_help = cost("Linux and Go", "7 seconds per mix"))]
     Clients(CompareClients),
 }
 
@@ -99,13 +100,13 @@ pub enum ComparePart {
 pub struct CompareFaults {
     /// Run only the rows whose names contain this text, such as "hang leader".
     pub text: Option<String>,
-    /// Run one row of each fault.
+    /// Run one row per fault.
     #[arg(long)]
     pub short: bool,
-    /// Judge only lost writes and leases, wrong answers and recovery; Go's server runs only where ours has such a loss.
+    /// Check only for lost writes and leases, wrong responses and recovery; run etcd only where node-bin fails.
     #[arg(long)]
     pub no_timings: bool,
-    /// Use a server that is already built.
+    /// Use this prebuilt server.
     #[arg(long, value_name = "PROGRAM")]
     pub server: Option<PathBuf>,
 }
@@ -113,19 +114,19 @@ pub struct CompareFaults {
 /// The options of `compare clients`.
 #[derive(Args, Debug, PartialEq)]
 pub struct CompareClients {
-    /// Run the mixes of these seeds; by default 0..200.
+    /// Run the mixes of these seeds (default: 0..200).
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     pub seeds: Option<Range<u64>>,
     /// Run four mixes with smaller loads and wider limits.
     #[arg(long)]
     pub short: bool,
-    /// Judge errors, but not the lengths of waits.
+    /// Check for errors, but ignore latency.
     #[arg(long)]
     pub no_timings: bool,
-    /// How many mixes run at the same time.
+    /// The number of mixes to run in parallel.
     #[arg(long, value_name = "N", default_value_t = 2)]
     pub jobs: usize,
-    /// Use a server that is already built.
+    /// Use this prebuilt server.
     #[arg(long, value_name = "PROGRAM")]
     pub server: Option<String>,
 }
@@ -133,7 +134,7 @@ pub struct CompareClients {
 /// The options of `clients`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Clients {
-    /// The sub-verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub part: Option<ClientsPart>,
     /// Run only the quick clients; `faults` ignores it.
@@ -144,10 +145,10 @@ pub struct Clients {
     pub sample: Option<u64>,
 }
 
-/// The sub-verbs of `clients`.
+/// The subcommands of `clients`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum ClientsPart {
-    /// Run only Go's etcdctl and ours while the first member has a fault, in all layouts.
+    /// Compare both etcdctl implementations while the first member is faulty, in every layout.
     #[command(after_help = cost("Go and nginx", "20 minutes; one with --sample"))]
     Faults(Filter),
 }
@@ -155,86 +156,86 @@ pub enum ClientsPart {
 /// The parts of `interop`.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub enum InteropPart {
-    /// Our transport with Go's `rafthttp`, and our member beside servers from 3.4 to 3.7, plain and over TLS.
+    /// The transport against etcd's `rafthttp`, and node-bin with etcd 3.4 to 3.7, with and without TLS.
     Transport,
-    /// A cluster with Go members over TLS whose certificates change.
+    /// Certificate rotation in a mixed cluster.
     Tls,
-    /// Plain clusters, and WAL files exchanged with Go's server.
+    /// Mixed clusters without TLS, and WAL files exchanged with etcd.
     Members,
-    /// A cluster of this server, Go's and our last release, which is built from the history; snapshots between all.
+    /// Snapshots between this build, etcd and the last node-bin release, which is built from git history.
     Earlier,
-    /// Clusters of two, mixed and not, whose leader removes itself.
+    /// Two-member clusters, mixed or not, whose leader removes itself.
     Pairs,
     /// Mixed clusters with nginx and haproxy between the members, with and without keep-alive. It needs both programs.
     Proxies,
     /// A mixed cluster whose members and clients use Unix sockets.
     Sockets,
-    /// A mixed cluster that is found through a discovery service, which Go's server and ours provide in turn.
+    /// A mixed cluster bootstrapped from a discovery service, hosted by etcd and by node-bin in turn.
     Discovery,
-    /// A mixed cluster that is found in the SRV records of a domain.
+    /// A mixed cluster bootstrapped from DNS SRV records.
     Dns,
-    /// One database file, changed by Go's engine and ours in turn.
+    /// One database file, modified alternately by etcd's and node-bin's storage engines.
     Database,
-    /// A data directory used by Go's server and ours in turn; members of a cluster replaced one by one under load.
+    /// A data directory used alternately by etcd and node-bin, and rolling replacement under load.
     Swap,
-    /// Clusters of 3.4.23, 3.5.4 and 3.5.35 with promoted learners, users, leases and an alarm; ours replace their members one by one under load.
+    /// Rolling upgrades under load from etcd 3.4.23, 3.5.4 and 3.5.35, with promoted learners, users, leases and an alarm.
     Upgrade,
-    /// Mixed clusters that go back from 3.6 to 3.5 and forward again, led by ours and by Go's.
+    /// Downgrading a mixed cluster from 3.6 to 3.5 and upgrading it again, with either server as the leader.
     Downgrade,
-    /// The same watches at Go's server and ours; watchers at members of both kinds.
+    /// The same watches on etcd and node-bin, separately and in a mixed cluster.
     Watch,
-    /// Leases through members of both kinds, while each leads in turn.
+    /// Leases in a mixed cluster, with either server as the leader.
     Lease,
-    /// Users, tokens and permissions at members of both kinds.
+    /// Users, tokens and permissions in a mixed cluster.
     Auth,
-    /// Backups that both servers save, restore and start from; a continuous backup beside two Go members that go from 3.5 to 3.7.
+    /// Snapshots saved and restored by both servers, and continuous backup while etcd peers upgrade from 3.5 to 3.7.
     Backup,
-    /// Damaged directories of Go's server; our `etcdutl repair` saves them, and Go's tool and server restore the files.
+    /// Corrupt etcd data directories, salvaged by `etcdutl repair` and restored with etcd.
     Repair,
-    /// A member with different data, found by a member of the other kind.
+    /// Each server detecting that the other's data has diverged.
     Corruption,
 }
 
 /// The options of `suites`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Suites {
-    /// The sub-verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub part: Option<Suite>,
     /// Run only the tests whose names contain this text.
     #[arg(global = true)]
     pub test: Option<String>,
-    /// Take the tests of this release, such as 3.7.3; by default 3.6.14. Not with `kubernetes`.
+    /// Use the tests from this etcd release, such as 3.7.3 (default: 3.6.14); not with `kubernetes`.
     #[arg(long, value_name = "VERSION", global = true)]
     pub release: Option<String>,
     /// Run half of the tests, without the two that take minutes; not with `robustness`.
     #[arg(long, value_name = "SEED", global = true)]
     pub sample: Option<u64>,
-    /// Test Go's server.
+    /// Test etcd instead of node-bin.
     #[arg(long, global = true)]
     pub go: bool,
-    /// Use our etcdctl and etcdutl; not with `robustness` or `kubernetes`.
+    /// Use node-bin's etcdctl and etcdutl; not with `robustness` or `kubernetes`.
     #[arg(long, global = true)]
     pub tools: bool,
 }
 
-/// The sub-verbs of `suites`.
+/// The subcommands of `suites`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum Suite {
-    /// The suite `common`.
+    /// etcd's `common` suite.
     #[command(after_help = cost(NAMESPACES, "8 minutes; two with --sample"))]
     Common,
-    /// The suite `e2e`.
+    /// etcd's `e2e` suite.
     #[command(after_help = cost(NAMESPACES, "6 minutes"))]
     E2e,
-    /// The suite `e2e` with a gRPC proxy before each member.
+    /// etcd's `e2e` suite, with a gRPC proxy in front of each member.
     #[command(after_help = cost(NAMESPACES, "4 minutes"))]
     Proxy,
     /// The storage tests of Kubernetes' API server (`k8s.io/apiserver`), unmodified.
     #[command(after_help = cost(NAMESPACES, "3 minutes"))]
     Kubernetes,
-    /// End, delay, cut off, replace and downgrade members under load, some of them Go's.
-    #[command(after_help = cost(NAMESPACES, "10 minutes for each round"))]
+    /// Kill, delay, partition, replace and downgrade members under load, including in mixed clusters.
+    #[command(after_help = cost(NAMESPACES, "10 minutes per round"))]
     Robustness {
         /// Repeat the scenarios.
         #[arg(long, value_name = "N")]
@@ -245,10 +246,10 @@ pub enum Suite {
 /// The options of `monitoring`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Monitoring {
-    /// The sub-verb.
+    /// The subcommand.
     #[command(subcommand)]
     pub part: Option<MonitoringPart>,
-    /// Use a server that is already built.
+    /// Use this prebuilt server.
     #[arg(long, value_name = "PROGRAM", global = true)]
     pub server: Option<PathBuf>,
     /// Run `layouts` in the one layout that this seed picks.
@@ -256,16 +257,16 @@ pub struct Monitoring {
     pub sample: Option<u64>,
 }
 
-/// The sub-verbs of `monitoring`.
+/// The subcommands of `monitoring`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum MonitoringPart {
-    /// Provoke each alert, and query each panel.
+    /// Trigger each alert and query each dashboard panel.
     #[command(after_help = cost(PROMETHEUS, "3 minutes"))]
     Alerts(Filter),
-    /// Show `doctor` each fault of `compare faults`, and follow its advice.
+    /// Run `doctor` during each fault from `compare faults`, and follow its advice.
     #[command(after_help = cost(FAULTS, "10 minutes"))]
     Doctor(Filter),
-    /// Make nine faults of operation in each layout, and follow the advice of `doctor`.
+    /// Inject nine operational faults in each layout, and follow `doctor`'s advice.
     #[command(after_help = cost(NAMESPACES, "20 minutes; two with --sample"))]
     Layouts(Filter),
     /// Test the console in a browser.
@@ -274,10 +275,10 @@ pub enum MonitoringPart {
     /// Run ESLint and TypeScript on the console's scripts.
     #[command(after_help = cost("npm", "20 seconds"))]
     Lint,
-    /// Measure what the console costs while nobody looks.
+    /// Measure the console's overhead when it is not in use.
     #[command(after_help = cost("Linux", "5 minutes"))]
     Idle,
-    /// Make the picture of the README.
+    /// Take the screenshot for the README.
     #[command(after_help = cost("chromium, npm and strace", "5 minutes"))]
     Screenshot,
 }

@@ -5,6 +5,7 @@ const LINES: &str = "
     up; up --load --backup --check --release; fix; go; macos; failover; verify --no-tests; codegen --check
     test; test kvstore --fast; test node-bin/tools lease --all --jobs 8; test --ignored; nightly; nightly soak --long
     alone; alone transport-http raft-node --minimal; alone --light; alone --abort; alone --oldest
+    check-crates --light; sbom folder; build-go-tools; soak uniform; bench restarts --no-baseline
     deny; deny --no-advisories; contents folder; tutorial; book
     layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short
     simulate; simulate --seeds 0..500 --twice; simulate --seconds 3600; simulate --planted --seeds 0..9
@@ -76,6 +77,14 @@ fn a_verb_sees_its_arguments_after_a_sub_verb() {
         soak,
         Verb::Workflow(Workflow::Soak(Soak { minutes: 2, .. }))
     ));
+}
+
+#[test]
+fn the_help_lists_every_command_in_exactly_one_group() {
+    let help = parsed("--help").unwrap_err().to_string();
+    for name in Verb::command().get_subcommands().map(Command::get_name) {
+        assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "{name}");
+    }
 }
 
 #[test]

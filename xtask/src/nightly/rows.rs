@@ -30,7 +30,7 @@ const WITH_GO_MEMBERS: Lane = &[
     "interop corruption",
     "interop earlier",
     "crash --seed SEED",
-    "soak ours|mixed --minutes 6 --seed SEED",
+    "soak uniform|mixed --minutes 6 --seed SEED",
     "soak healing --short --seed SEED",
     "soak kubernetes",
     "compare faults --no-timings",
@@ -63,10 +63,10 @@ pub const COMPUTING: Lane = &[
     "deny",
     "macos",
     "fuzz --seconds 5",
-    "alone",
-    "alone --minimal",
-    "alone --light",
-    "alone --abort",
+    "check-crates",
+    "check-crates --minimal",
+    "check-crates --light",
+    "check-crates --abort",
 ];
 
 /// These rows fail beside other load. `robustness` also replaces the built server.
@@ -74,7 +74,7 @@ const ALONE: Lane = &[
     "compare clients --no-timings --seeds SEED+12",
     "monitoring doctor",
     "soak space --short",
-    "alone --oldest",
+    "check-crates --oldest",
     "suites robustness Exploratory|Regression --release 3.6.14|3.7.3",
 ];
 
@@ -117,14 +117,14 @@ pub const LONG: &[Stage] = &[&[&[
     "monitoring lint",
     "monitoring idle",
     "failover",
-    "bench restarts --only-ours",
+    "bench restarts --no-baseline",
     "api",
     "deny",
     "tutorial",
-    "alone",
-    "alone --minimal",
-    "alone --light",
-    "alone --abort",
-    "alone --oldest",
+    "check-crates",
+    "check-crates --minimal",
+    "check-crates --light",
+    "check-crates --abort",
+    "check-crates --oldest",
     "fuzz --seconds 20",
 ]]];

@@ -1,4 +1,4 @@
-//! A member whose commands cannot be read when they are applied. `cargo xtask alone --abort` builds it with
+//! A member whose commands cannot be read when they are applied. `cargo xtask check-crates --abort` builds it with
 //! `panic = "abort"`, and expects the cause in its output. It has no subscriber for logs.
 
 use std::{

@@ -39,7 +39,7 @@ const PARTS: [(&str, Layout); 18] = [
     ("bench storms", Grid),
     ("bench links", Grid),
     (
-        "bench store --keys 800000 --value-bytes 10000 --only-ours",
+        "bench store --keys 800000 --value-bytes 10000 --no-baseline",
         Grid,
     ),
 ];
