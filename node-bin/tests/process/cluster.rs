@@ -1,11 +1,6 @@
 //! Tests with clusters of several members.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Deref, path::Path, process::Command, time::Duration};
 
 use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use rustix::process::Signal;
@@ -25,6 +20,14 @@ pub(crate) struct Cluster {
     pub ports: Vec<Ports>,
 }
 
+impl Deref for Cluster {
+    type Target = cluster::Cluster;
+
+    fn deref(&self) -> &cluster::Cluster {
+        &self.launcher
+    }
+}
+
 impl Cluster {
     pub(crate) fn new(members: usize, flags: &[&str]) -> Cluster {
         let mut launcher = cluster::Cluster::empty(tempfile::tempdir().unwrap().keep());
@@ -37,19 +40,12 @@ impl Cluster {
         Cluster { launcher, ports }
     }
 
-    pub(crate) fn path(&self, at: usize) -> PathBuf {
-        self.launcher.members[at].data_dir.clone()
-    }
-
-    /// The value of `--initial-cluster`.
-    pub(crate) fn list(&self) -> String {
-        self.launcher.list()
-    }
-
-    pub(crate) fn command(&self, at: usize) -> Command {
-        let mut command = self.launcher.command(at);
-        command.stdout(Stdio::null()).stderr(Stdio::piped());
-        command
+    /// Replaces the scheme and host in all peer URLs.
+    pub(crate) fn with_peers_at(mut self, origin: &str) -> Cluster {
+        for member in &mut self.launcher.members {
+            member.peer_url = member.peer_url.replace("http://127.0.0.1", origin);
+        }
+        self
     }
 
     /// The index of the member with these ports.

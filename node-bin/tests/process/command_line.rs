@@ -1,9 +1,6 @@
 //! Tests of the command line: output, exit codes, and which arguments take effect.
 
-use std::{
-    path::Path,
-    process::{Output, Stdio},
-};
+use std::{path::Path, process::Output};
 
 use serde_json::Value;
 
@@ -142,7 +139,6 @@ fn start_in(dir: &Path, first: &[&str]) -> MemberProcess {
     flags.retain(|flag| flag != "--data-dir" && !flag.is_empty());
     let mut command = program("");
     command.args(first).args(flags).current_dir(dir);
-    command.stdout(Stdio::null()).stderr(Stdio::piped());
     MemberProcess::spawn(command, ports)
 }
 

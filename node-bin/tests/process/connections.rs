@@ -4,7 +4,7 @@ use std::{
     io::{Read, Write},
     net::TcpStream,
     path::Path,
-    process::{Command, Stdio},
+    process::Command,
     time::Duration,
 };
 
@@ -17,7 +17,6 @@ fn with_files(data: &Path, soft: u32, hard: u32, ports: Ports) -> Command {
     let limits = format!("ulimit -Sn {soft} && ulimit -Hn {hard} && exec \"$0\" \"$@\"");
     command.args(["-c", &limits]);
     command.arg(member.get_program()).args(member.get_args());
-    command.stdout(Stdio::null()).stderr(Stdio::piped());
     command
 }
 

@@ -28,6 +28,7 @@ use crate::{
         MemberProcess, Ports, SERVING, command, eventually, patiently, program, refusal, try_get,
         url,
     },
+    tool::{output, try_output},
 };
 
 /// A segment goes every 10 ms, and a base after 1.2 s at the earliest.
@@ -91,11 +92,7 @@ impl Backup {
         if !verb.ends_with("list") {
             tool.arg("--identity=key");
         }
-        let output = tool.output().unwrap();
-        match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap()),
-            false => Err(String::from_utf8(output.stderr).unwrap()),
-        }
+        try_output(&mut tool)
     }
 
     /// The histories that have a base, the oldest first.
@@ -114,12 +111,8 @@ impl Backup {
             .unwrap();
         let words = printed.lines().last().unwrap().split_whitespace();
         let mut restore = program("");
-        let restored = restore.current_dir(&self.dir).args(words).arg("--name=m");
-        let restored = restored
-            .arg("--initial-cluster=m=http://localhost:2380")
-            .output()
-            .unwrap();
-        assert!(restored.status.success(), "{restored:?}");
+        restore.current_dir(&self.dir).args(words).arg("--name=m");
+        output(restore.arg("--initial-cluster=m=http://localhost:2380"));
         MemberProcess::alone(&self.dir.path().join("NEW_DIR"), &[])
     }
 }
@@ -327,9 +320,7 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     let mut verify = program("");
     verify.current_dir(root);
     verify.args(["backup", "verify", "--identity=key"]);
-    let ended = verify.arg(&backup.url).output().unwrap();
-    assert!(ended.status.success(), "{ended:?}");
-    let report = String::from_utf8(ended.stdout).unwrap();
+    let report = output(verify.arg(&backup.url));
     assert!(
         report.contains("is intact") && !report.contains(" not "),
         "{report}"

@@ -69,10 +69,7 @@ fn a_sole_member_does_not_wait_for_a_healing_and_creates_nothing_in_the_way_of_i
     let (data, flags) = (tempfile::tempdir().unwrap(), ["--self-heal"]);
     let (files, aside) = (data.path().join("member"), data.path().join("aside"));
     let (revision, _) = end_after(data.path(), &flags, || fs::rename(&files, &aside).unwrap());
-    let ports = Ports::free();
-    let mut healing = command("m", data.path(), ports);
-    healing.args(flags);
-    let mut member = MemberProcess::spawn(healing, ports);
+    let mut member = MemberProcess::spawn_alone(data.path(), &flags);
     waits_for(&member, "If there are no others");
     assert!(!files.exists());
     fs::rename(&aside, &files).unwrap();

@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     sync::Arc,
 };
 
@@ -167,8 +167,7 @@ fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
                 .args([format!("--trace={calls}"), format!("--inject={fault}")])
                 .arg(env!("CARGO_BIN_EXE_node-bin"))
                 .args(arguments("m", &data.path().join("m"), ports))
-                .arg("--unsafe-wal-segment-bytes=65536")
-                .stderr(Stdio::piped());
+                .arg("--unsafe-wal-segment-bytes=65536");
             let mut member = MemberProcess::serving(traced, ports);
             for _ in 0..4 {
                 member.put("key", &"v".repeat(30_000)).unwrap();
@@ -203,9 +202,7 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
     limited
         .args(["-c", &script, env!("CARGO_BIN_EXE_node-bin")])
         .args(arguments("m", &path, ports))
-        .arg("--unsafe-wal-segment-bytes=65536")
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped());
+        .arg("--unsafe-wal-segment-bytes=65536");
     let mut member = MemberProcess::serving(limited, ports);
     let value = "v".repeat(512 * 1024);
     let acknowledged = (0..100)

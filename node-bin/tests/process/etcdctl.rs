@@ -17,7 +17,7 @@ use transport_core::raftpb::HardState;
 use crate::{
     cluster::Cluster,
     member::{DEADLINE, MemberProcess, Ports, command, eventually, program, url},
-    tool::{self, error_of, output_of},
+    tool::{self, error_of, output_of, try_output},
 };
 
 #[test]
@@ -110,13 +110,7 @@ fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
 
 #[test]
 fn an_unknown_or_missing_command_fails_in_every_tool() {
-    let status = |line: &str| {
-        let ended = program(line).output().unwrap();
-        (
-            ended.status.success(),
-            String::from_utf8(ended.stderr).unwrap(),
-        )
-    };
+    let status = |line: &str| try_output(&mut program(line));
     let groups = "snapshot lease member endpoint alarm downgrade auth user role check";
     let groups = groups.split(' ').map(|group| format!("etcdctl {group}"));
     let others = ["etcdctl", "etcdutl", "etcdutl snapshot"].map(String::from);
@@ -127,19 +121,21 @@ fn an_unknown_or_missing_command_fails_in_every_tool() {
             "-w json nonsense",
             "nonsense --help",
         ] {
-            let (is_done, errors) = status(&format!("{group} {wrong}"));
-            let is_named = errors.contains("nonsense");
-            assert!(!is_done && is_named, "{group} {wrong}: {errors}");
+            let errors = status(&format!("{group} {wrong}")).expect_err(&group);
+            assert!(errors.contains("nonsense"), "{group} {wrong}: {errors}");
         }
-        assert!(!status(&format!("{group} --nonsense")).0, "{group}");
+        assert!(status(&format!("{group} --nonsense")).is_err(), "{group}");
         for help in ["", "--help", "-w json", "-w json -h"] {
-            assert!(status(&format!("{group} {help}")).0, "{group} {help}");
+            assert!(status(&format!("{group} {help}")).is_ok(), "{group} {help}");
         }
     }
-    assert!(!status("etcdctl auth --user enable").0);
+    assert!(status("etcdctl auth --user enable").is_err());
     for group in ["snapshot", "gateway", "grpc-proxy"] {
         for wrong in ["", "nonsense", "nonsense --data-dir d", "-w json nonsense"] {
-            assert!(!status(&format!("{group} {wrong}")).0, "{group} {wrong}");
+            assert!(
+                status(&format!("{group} {wrong}")).is_err(),
+                "{group} {wrong}"
+            );
         }
     }
 }

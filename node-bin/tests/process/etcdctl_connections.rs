@@ -16,6 +16,7 @@ use crate::{
     client::wait_for_retries,
     cluster::Cluster,
     member::{DEADLINE, MemberProcess, eventually, program, url},
+    tool::try_output,
 };
 
 fn etcdctl(endpoint: &str, words: &str) -> Command {
@@ -138,8 +139,6 @@ fn endpoints_may_be_quoted_in_the_flag_and_in_the_variable() {
         assert_eq!(text.matches(" is healthy").count(), 2, "{text}");
         assert!(!text.contains('"'), "{text}");
     }
-    let unclosed = etcdctl(&format!("\"{endpoint}"), "get k").output().unwrap();
-    let error = String::from_utf8(unclosed.stderr).unwrap();
-    assert!(!unclosed.status.success(), "{error}");
+    let error = try_output(&mut etcdctl(&format!("\"{endpoint}"), "get k")).unwrap_err();
     assert!(error.contains(&format!("\"{endpoint}")), "{error}");
 }

@@ -134,10 +134,10 @@ fn a_member_without_its_log_is_told_of_the_flag_for_its_directory() {
 #[test]
 fn a_signal_ends_a_member_that_waits_for_dns() {
     let data = tempfile::tempdir().unwrap();
-    let ports = Ports::free();
-    let mut unknown = command("m", &data.path().join("m"), ports);
-    unknown.args(["--initial-cluster", "m=http://a.name.invalid:2380"]);
-    let mut member = MemberProcess::spawn(unknown, ports);
+    let mut member = MemberProcess::spawn_alone(
+        &data.path().join("m"),
+        &["--initial-cluster", "m=http://a.name.invalid:2380"],
+    );
     member.until("failed to resolve URL host");
     assert_eq!(member.terminate().code(), Some(0));
 }
@@ -293,10 +293,9 @@ fn slow_requests_are_named_without_their_values() {
 #[test]
 fn a_password_in_the_name_of_a_user_is_not_logged() {
     let data = tempfile::tempdir().unwrap();
-    let ports = Ports::free();
-    let mut server = command("m", &data.path().join("m"), ports);
-    server.arg("--discovery-user=root:sesame");
-    let lines = MemberProcess::spawn(server, ports).until(SERVING);
+    let lines =
+        MemberProcess::spawn_alone(&data.path().join("m"), &["--discovery-user=root:sesame"])
+            .until(SERVING);
     let text = String::from_iter(lines.iter().map(ToString::to_string));
     assert!(
         text.contains("discovery-user") && !text.contains("sesame"),

@@ -123,7 +123,6 @@ pub(crate) fn program(line: &str) -> Command {
 pub(crate) fn command(name: &str, data: &Path, ports: Ports) -> Command {
     let mut command = program("");
     command.args(arguments(name, data, ports));
-    command.stdout(Stdio::null()).stderr(Stdio::piped());
     command
 }
 
@@ -149,6 +148,7 @@ pub(crate) struct MemberProcess {
 
 impl MemberProcess {
     pub(crate) fn spawn(mut command: Command, ports: Ports) -> MemberProcess {
+        command.stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = Process::start(&mut command).unwrap();
         let pid = process.child.id();
         let stderr = BufReader::new(process.child.stderr.take().unwrap());
@@ -187,10 +187,17 @@ impl MemberProcess {
 
     /// Starts the only member of a cluster and waits until it serves clients.
     pub(crate) fn alone(data: &Path, flags: &[&str]) -> MemberProcess {
+        let mut member = MemberProcess::spawn_alone(data, flags);
+        member.until(SERVING);
+        member
+    }
+
+    /// Like [`Self::alone`], but does not wait.
+    pub(crate) fn spawn_alone(data: &Path, flags: &[&str]) -> MemberProcess {
         let ports = Ports::free();
         let mut command = command("m", data, ports);
         command.args(flags);
-        MemberProcess::serving(command, ports)
+        MemberProcess::spawn(command, ports)
     }
 
     /// Reads log lines up to one with this message. Panics at the deadline.

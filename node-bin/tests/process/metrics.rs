@@ -18,7 +18,7 @@ use testkit::{http_client, request, scrape::Scrape};
 use crate::{
     cluster::{Cluster, leader_first},
     member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, send, try_get, url},
-    tool::etcdctl,
+    tool::{etcdctl, try_output},
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
@@ -167,13 +167,8 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     get(ports.metrics, "/health");
     get(ports.metrics, "/livez");
     waiting.look_at(leader);
-    patiently("without an alarm", || {
-        etcdctl(ports, "alarm disarm")
-            .output()
-            .unwrap()
-            .status
-            .success()
-    });
+    let mut disarm = etcdctl(ports, "alarm disarm");
+    patiently("without an alarm", || try_output(&mut disarm).is_ok());
 
     let learner = request::add_learner(url(Ports::free().peer));
     if let Ok(MemberAddResponse {

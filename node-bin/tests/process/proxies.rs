@@ -1,6 +1,6 @@
 //! The two proxies in front of a member.
 
-use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, process::Stdio, thread};
+use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, thread};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
 use testkit::{
@@ -13,7 +13,7 @@ use crate::{
     cluster::Cluster,
     member::{MemberProcess, Ports, eventually, get, program},
     real_clients::Curl,
-    tool::error_of,
+    tool::{error_of, try_output},
 };
 
 /// Starts a proxy in front of these ports.
@@ -28,9 +28,7 @@ pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProces
         .args([kind, "start"])
         .arg(format!("--listen-addr=127.0.0.1:{}", ports.client))
         .arg(format!("--endpoints={}", endpoints.join(",")))
-        .args(flags)
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped());
+        .args(flags);
     MemberProcess::spawn(command, ports)
 }
 
@@ -229,12 +227,8 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
     ] {
         let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
         let mut command = program(&format!("{kind} start {listen} {flag}"));
-        let output = command.output().unwrap();
-        let text = String::from_utf8(output.stderr).unwrap();
-        assert!(
-            !output.status.success() && text.contains(reason),
-            "{flag}: {text}"
-        );
+        let text = try_output(&mut command).expect_err(flag);
+        assert!(text.contains(reason), "{flag}: {text}");
     }
 }
 

@@ -1,12 +1,10 @@
 //! Real clients for the tests: curl and etcdctl.
 
-use std::{
-    path::PathBuf,
-    process::{Command, Output},
-    sync::OnceLock,
-};
+use std::{path::PathBuf, process::Command, sync::OnceLock};
 
 use testkit::{go_etcd, workspace};
+
+use crate::tool::try_output;
 
 /// A response to curl.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,15 +29,7 @@ impl Curl {
         let mut command = Command::new("curl");
         command.args(["--silent", "--show-error", "--max-time", "30"]);
         command.args(["--write-out", "\n%{http_code} %{http_version}"]);
-        let Output {
-            status,
-            stdout,
-            stderr,
-        } = command.args(arguments).arg(url).output().unwrap();
-        if !status.success() {
-            return Err(String::from_utf8(stderr).unwrap());
-        }
-        let text = String::from_utf8(stdout).unwrap();
+        let text = try_output(command.args(arguments).arg(url))?;
         let (body, info) = text.rsplit_once('\n').unwrap();
         let (status, version) = info.split_once(' ').unwrap();
         Ok(CurlResponse {
@@ -62,12 +52,6 @@ impl Etcdctl {
 
     /// Runs a command. Returns its output, or its error.
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<String, String> {
-        let output = Command::new(&self.0).args(arguments).output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        if output.status.success() {
-            Ok(text(output.stdout))
-        } else {
-            Err(text(output.stderr))
-        }
+        try_output(Command::new(&self.0).args(arguments))
     }
 }

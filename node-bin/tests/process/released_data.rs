@@ -6,17 +6,13 @@ use serde_json::Value;
 
 use crate::{
     member::{MemberProcess, Ports, SERVING, command, eventually},
-    tool::etcdctl,
+    tool::{etcdctl, try_output},
 };
 
 /// Runs `etcdctl` as `root`, and retries until it succeeds, because the cluster may be electing a leader.
 fn as_root(member: &MemberProcess, line: &str) -> String {
-    let printed = eventually(line, || {
-        let mut tool = etcdctl(member.ports, &format!("--user=root:secret {line}"));
-        let output = tool.output().unwrap();
-        output.status.success().then_some(output.stdout)
-    });
-    String::from_utf8(printed).unwrap()
+    let mut tool = etcdctl(member.ports, &format!("--user=root:secret {line}"));
+    eventually(line, || try_output(&mut tool).ok())
 }
 
 /// In the fixture, `n1` and `n2` bootstrapped a cluster with a root password, `n3` joined, and `n2` healed after losing

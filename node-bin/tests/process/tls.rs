@@ -1,59 +1,37 @@
 //! Tests of TLS between members.
 
-use std::{io::Write, net::TcpStream, path::Path, process::Command};
+use std::{io::Write, net::TcpStream};
 
 use testkit::{
     authority::{Authority, Files, LEAF, Leaf},
     request,
 };
 
-use crate::member::{MemberProcess, Ports, SERVING, command, refusal};
+use crate::{
+    cluster::Cluster,
+    member::{MemberProcess, SERVING, refusal},
+};
 
-fn secure_url(ports: Ports) -> String {
-    format!("https://127.0.0.1:{}", ports.peer)
-}
-
-/// The value of `--initial-cluster` for members `n0`, `n1`, …
-fn listed(ports: &[Ports]) -> String {
-    let members = ports.iter().enumerate();
-    let members: Vec<String> = members
-        .map(|(at, ports)| format!("n{at}={}", secure_url(*ports)))
-        .collect();
-    members.join(",")
-}
-
-/// The command for member `at` of `ports`, with TLS on its peer port.
-fn secure(data: &Path, ports: &[Ports], at: usize, flags: &[String]) -> Command {
-    let name = format!("n{at}");
-    let mut command = command(&name, &data.join(&name), ports[at]);
-    let url = secure_url(ports[at]);
-    command
-        .args([
-            "--listen-peer-urls",
-            &url,
-            "--initial-advertise-peer-urls",
-            &url,
-        ])
-        .args(["--initial-cluster", &listed(ports)])
-        // Allows adding a member before all others have been connected for five seconds.
-        .arg("--strict-reconfig-check=false")
-        .args(flags);
-    command
+fn secure(members: usize, flags: &[&str]) -> Cluster {
+    Cluster::new(members, flags).with_peers_at("https://127.0.0.1")
 }
 
 /// Two members bootstrap a cluster and a third one joins it. Then all three must agree.
-fn found_and_join(data: &Path, flags: &[String]) {
-    let ports: Vec<Ports> = (0..3).map(|_| Ports::free()).collect();
-    let start = |ports: &[Ports], at: usize, flags: &[String]| {
-        MemberProcess::spawn(secure(data, ports, at, flags), ports[at])
+fn found_and_join(flags: &[&str]) -> Cluster {
+    let cluster = secure(3, flags);
+    let start = |at: usize, flag: &str| {
+        let mut command = cluster.command(at);
+        // Allows adding a member before all others have been connected for five seconds.
+        command.args(["--strict-reconfig-check=false", flag]);
+        MemberProcess::spawn(command, cluster.ports[at])
     };
-    let mut members: Vec<MemberProcess> = (0..2).map(|at| start(&ports[..2], at, flags)).collect();
+    let list = cluster.list();
+    let first_two = format!("--initial-cluster={}", list.rsplit_once(',').unwrap().0);
+    let mut members = vec![start(0, &first_two), start(1, &first_two)];
     members.iter().for_each(MemberProcess::wait_healthy);
-    let request = request::add_voter(secure_url(ports[2]));
+    let request = request::add_voter(cluster.members[2].peer_url.clone());
     members[0].call(request).unwrap();
-    let mut joining = flags.to_vec();
-    joining.push("--initial-cluster-state=existing".into());
-    members.push(start(&ports, 2, &joining));
+    members.push(start(2, "--initial-cluster-state=existing"));
     members[2].until(SERVING);
     for (at, member) in members.iter().enumerate() {
         member.put(&format!("key{at}"), "value").unwrap();
@@ -65,11 +43,11 @@ fn found_and_join(data: &Path, flags: &[String]) {
     for member in &mut members {
         assert_eq!(member.terminate().code(), Some(0));
     }
+    cluster
 }
 
 #[test]
 fn members_with_certificate_files_bootstrap_and_join_a_cluster() {
-    let data = tempfile::tempdir().unwrap();
     let common_name = "peer";
     let files = Files::new(
         &Authority::new("ca"),
@@ -79,32 +57,25 @@ fn members_with_certificate_files_bootstrap_and_join_a_cluster() {
         },
     );
     let file = |flag: &str, name| format!("--peer-{flag}={}", files.path(name).display());
-    found_and_join(
-        data.path(),
-        &[
-            file("trusted-ca-file", "ca.pem"),
-            file("cert-file", "cert.pem"),
-            file("key-file", "key.pem"),
-            "--peer-client-cert-auth".into(),
-            "--peer-cert-allowed-cn=other,peer".into(),
-        ],
-    );
+    found_and_join(&[
+        &file("trusted-ca-file", "ca.pem"),
+        &file("cert-file", "cert.pem"),
+        &file("key-file", "key.pem"),
+        "--peer-client-cert-auth",
+        "--peer-cert-allowed-cn=other,peer",
+    ]);
 }
 
 #[test]
 fn members_with_auto_tls_bootstrap_and_join_a_cluster() {
-    let data = tempfile::tempdir().unwrap();
-    found_and_join(data.path(), &["--peer-auto-tls".into()]);
-    assert!(data.path().join("n2/fixtures/peer/cert.pem").exists());
+    let cluster = found_and_join(&["--peer-auto-tls"]);
+    assert!(cluster.path(2).join("fixtures/peer/cert.pem").exists());
 }
 
 #[test]
 fn peers_with_the_wrong_scheme_are_logged() {
-    let data = tempfile::tempdir().unwrap();
-    let ports = Ports::free();
-    let flags = ["--peer-auto-tls".to_string()];
-    let secure = MemberProcess::spawn(secure(data.path(), &[ports], 0, &flags), ports);
-    let plain = MemberProcess::alone(&data.path().join("plain"), &[]);
+    let cluster = secure(1, &["--peer-auto-tls"]);
+    let (secure, plain) = (cluster.spawn(0), MemberProcess::fresh(&[]));
     let cases = [
         (secure, &b"GET / HTTP/1.1\r\n\r\n"[..], "http"),
         (plain, &[0x16, 3, 1, 2, 0, 1, 0], "https"),
@@ -130,16 +101,14 @@ fn peers_with_the_wrong_scheme_are_logged() {
 
 #[test]
 fn unusable_tls_files_prevent_the_start() {
-    let data = tempfile::tempdir().unwrap();
-    let ports = Ports::free();
     let flags = [
         "--peer-cert-file=/nonexistent/c",
         "--peer-key-file=/nonexistent/k",
     ];
-    let reason = refusal(secure(data.path(), &[ports], 0, &flags.map(Into::into)));
+    let cluster = secure(1, &flags);
     assert_eq!(
-        reason,
+        refusal(cluster.command(0)),
         "open /nonexistent/c: No such file or directory (os error 2)"
     );
-    assert!(!data.path().join("n0").exists());
+    assert!(!cluster.path(0).exists());
 }

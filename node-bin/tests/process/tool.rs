@@ -4,12 +4,18 @@ use std::process::Command;
 
 use crate::member::{MemberProcess, Ports, program, url};
 
-/// Runs a tool that must succeed, and returns its output.
-fn output(tool: &mut Command) -> String {
+/// Runs a tool. Returns its stdout if it succeeds, and its stderr if it fails.
+pub(crate) fn try_output(tool: &mut Command) -> Result<String, String> {
     let output = tool.output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{tool:?}: {errors}");
-    String::from_utf8(output.stdout).unwrap()
+    if !output.status.success() {
+        return Err(String::from_utf8(output.stderr).unwrap());
+    }
+    Ok(String::from_utf8(output.stdout).unwrap())
+}
+
+/// Runs a tool that must succeed, and returns its output.
+pub(crate) fn output(tool: &mut Command) -> String {
+    try_output(tool).unwrap_or_else(|errors| panic!("{tool:?}: {errors}"))
 }
 
 /// The output of the tool with these arguments. It must succeed.

@@ -7,7 +7,11 @@ use node_config::version::ANNOUNCED;
 use rustix::process::Signal;
 use testkit::http_client::exchange;
 
-use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, program};
+use crate::{
+    cluster::Cluster,
+    member::{DEADLINE, MemberProcess, Ports, SERVING, program},
+    tool::{output, try_output},
+};
 
 /// Sends a request without a body to a socket. Returns the response body.
 fn get(socket: &Path, path: &str) -> String {
@@ -23,14 +27,14 @@ fn clients_connect_through_unix_sockets() {
     let path = |name: &str| dir.path().join(name);
     let flag = |flag: &str, name: &str| format!("--{flag}=unix://{}", path(name).display());
     let start = || {
-        let ports = Ports::free();
-        let mut command = command("m", &path("m"), ports);
-        command.args([
-            flag("listen-client-urls", "client.sock"),
-            flag("advertise-client-urls", "client.sock"),
-            flag("listen-metrics-urls", "metrics.sock"),
-        ]);
-        let mut member = MemberProcess::spawn(command, ports);
+        let mut member = MemberProcess::spawn_alone(
+            &path("m"),
+            &[
+                &flag("listen-client-urls", "client.sock"),
+                &flag("advertise-client-urls", "client.sock"),
+                &flag("listen-metrics-urls", "metrics.sock"),
+            ],
+        );
         let serving = member.until(SERVING).pop().unwrap();
         assert_eq!(serving["address"], path("client.sock").to_str().unwrap());
         member
@@ -46,10 +50,8 @@ fn clients_connect_through_unix_sockets() {
     let mut member = start();
     let mut save = program("");
     let endpoint = flag("endpoints", "client.sock");
-    let saved = save
-        .args(["snapshot", "save", &endpoint])
-        .arg(path("backup"));
-    assert!(saved.output().unwrap().status.success());
+    save.args(["snapshot", "save", &endpoint]);
+    output(save.arg(path("backup")));
     assert!(fs::metadata(path("backup")).unwrap().len() > 0);
     assert_eq!(member.terminate().code(), Some(0));
     assert!(!path("client.sock").exists() && !path("metrics.sock").exists());
@@ -59,20 +61,15 @@ fn clients_connect_through_unix_sockets() {
 fn clients_use_tls_on_unix_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let url = format!("unixs://{}", dir.path().join("client.sock").display());
-    let ports = Ports::free();
-    let mut command = command("m", &dir.path().join("m"), ports);
-    command.args(["--auto-tls", "--listen-client-urls", &url]);
-    let mut member = MemberProcess::spawn(command, ports);
+    let mut member = MemberProcess::spawn_alone(
+        &dir.path().join("m"),
+        &["--auto-tls", "--listen-client-urls", &url],
+    );
     member.until("serving client traffic securely");
     let mut save = program("snapshot save --endpoints");
-    save.args([&url]);
-    let saved = save.arg(dir.path().join("backup")).output().unwrap();
-    assert!(
-        !saved.status.success(),
-        "an unknown certificate is accepted"
-    );
-    let saved = save.arg("--insecure-skip-tls-verify").output().unwrap();
-    assert!(saved.status.success(), "{saved:?}");
+    save.arg(&url).arg(dir.path().join("backup"));
+    try_output(&mut save).expect_err("an unknown certificate is accepted");
+    output(save.arg("--insecure-skip-tls-verify"));
 }
 
 #[test]
@@ -87,21 +84,12 @@ fn members_use_tls_on_unix_sockets() {
 
 fn members_connect(scheme: &str, flags: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
-    let ports = [0; 3].map(|_| Ports::free());
+    let cluster = Cluster::new(3, flags).with_peers_at(&format!("{scheme}://localhost"));
+    let ports = &cluster.ports;
     let url = |ports: &Ports| format!("{scheme}://localhost:{}", ports.peer);
-    let names = ["n0", "n1", "n2"];
-    let list = names.iter().zip(&ports);
-    let list: Vec<String> = list
-        .map(|(name, ports)| format!("{name}={}", url(ports)))
-        .collect();
     let start = |at: usize| {
-        let mut command = command(names[at], &dir.path().join(names[at]), ports[at]);
-        command.current_dir(&dir).args([
-            format!("--listen-peer-urls={}", url(&ports[at])),
-            format!("--initial-advertise-peer-urls={}", url(&ports[at])),
-            format!("--initial-cluster={}", list.join(",")),
-        ]);
-        command.args(flags);
+        let mut command = cluster.command(at);
+        command.current_dir(&dir);
         MemberProcess::spawn(command, ports[at])
     };
     let mut members = [0, 1, 2].map(start);

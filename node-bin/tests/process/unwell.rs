@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     io::Write,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     thread,
 };
 
@@ -34,10 +34,7 @@ fn on_volume(server: &Command, dir: &Path, megabytes: u32) -> Command {
         let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && exec \"$@\"");
         let mut command = Command::new("unshare");
         command.args(["--mount", "--map-root-user", "sh", "-c", &script]);
-        command
-            .arg(dir)
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped());
+        command.arg(dir);
         command
     };
     workspace::output_of(mounted().arg("true")).expect("this user may mount in a namespace");

@@ -2,20 +2,19 @@
 
 use std::process::Command;
 
-use crate::member::{MemberProcess, Ports, SERVING, command, program};
+use crate::{
+    member::{MemberProcess, Ports, SERVING, command, program},
+    tool::output,
+};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const COMMIT: &str = env!("NODE_BIN_COMMIT");
-
-fn printed(command: &mut Command) -> String {
-    String::from_utf8(command.output().unwrap().stdout).unwrap()
-}
 
 #[test]
 fn program_log_and_metrics_name_version_and_commit() {
     let build = format!("node-bin-{VERSION}+{COMMIT}");
     let build = build.trim_end_matches('+');
-    let version = printed(&mut program("--version"));
+    let version = output(&mut program("--version"));
     assert!(
         version.contains(&format!("\nGit SHA: {build}\n")),
         "{version}"
@@ -32,6 +31,6 @@ fn program_log_and_metrics_name_version_and_commit() {
 #[test]
 #[ignore = "needs git, and a clone"]
 fn the_commit_is_that_of_the_clone() {
-    let head = printed(Command::new("git").args(["rev-parse", "HEAD"]));
+    let head = output(Command::new("git").args(["rev-parse", "HEAD"]));
     assert_eq!(head.get(..10), Some(COMMIT));
 }

@@ -98,7 +98,7 @@ impl Cluster {
             secure_url: None,
             http_url: None,
             peer_url: url(peer_port),
-            data_dir: self.dir.join(format!("{name}.etcd")),
+            data_dir: self.path(self.members.len()),
             log: self.dir.join(format!("{name}.log")),
             extra: extra.iter().map(ToString::to_string).collect(),
             launcher: Vec::new(),
@@ -135,6 +135,11 @@ impl Cluster {
             }
         }
         self.wait_healthy()
+    }
+
+    /// Returns the default data directory for the member at this position.
+    pub fn path(&self, at: usize) -> PathBuf {
+        self.dir.join(format!("n{at}.etcd"))
     }
 
     /// Returns the value of `--initial-cluster`.
