@@ -1,7 +1,7 @@
 //! Tests that client requests do not delay raft. They measure the gaps between the leader's messages to a follower
 //! while clients send the most expensive requests of each type. They need the cores for themselves.
 
-#[allow(dead_code, reason = "each test uses its part")]
+#[allow(unused, reason = "each test uses its part")]
 #[path = "process/member.rs"]
 mod member;
 

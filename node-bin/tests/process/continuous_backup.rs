@@ -320,7 +320,9 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     let mut verify = program("");
     verify.current_dir(root);
     verify.args(["backup", "verify", "--identity=key"]);
-    let report = output(verify.arg(&backup.url));
+    let ended = verify.arg(&backup.url).output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    let report = String::from_utf8(ended.stdout).unwrap();
     assert!(
         report.contains("is intact") && !report.contains(" not "),
         "{report}"

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    io::Write,
     net::TcpStream,
     thread,
     time::{Duration, Instant},

@@ -7,7 +7,7 @@ use testkit::authority::{Authority, Files, LEAF, Leaf};
 
 use crate::{
     member::{MemberProcess, Ports, command, patiently, program, url},
-    tool::{error_of, etcdctl, try_output},
+    tool::{error_of, etcdctl},
 };
 
 /// Checks the tools' errors for an endpoint. On a busy machine, an attempt can time out before it finds the cause.
@@ -82,7 +82,10 @@ fn skipping_the_hash_check_is_not_advised_for_a_truncated_or_compressed_snapshot
 
 #[test]
 fn undelete_suggests_the_prefix_option() {
-    let error = try_output(&mut etcdctl(Ports::free(), "undelete /config/")).unwrap_err();
+    let output = etcdctl(Ports::free(), "undelete /config/")
+        .output()
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
     assert!(
         error.contains("did you mean `--prefix /config/`?"),
         "{error}"
