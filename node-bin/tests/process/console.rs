@@ -48,7 +48,7 @@ fn only_its_own_page_reads_the_data_and_with_auth_names_need_a_token() {
     let data = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(
         data.path(),
-        &["--host-whitelist=localhost", "--bcrypt-cost=4"],
+        &["--host-whitelist=localhost,127.0.0.1", "--bcrypt-cost=4"],
     );
     let ports = member.ports;
     for port in [ports.client, ports.metrics] {
