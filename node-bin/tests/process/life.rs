@@ -72,7 +72,12 @@ fn a_member_serves_health_and_metrics_and_stops_cleanly() {
     assert_eq!(response.header.unwrap().revision, 2);
     let expected = parse_families(include_str!("../fixtures/metrics-3.6.16.txt")).unwrap();
     let expected: Vec<Family> = expected.into_iter().filter(is_expected).collect();
-    let scrape = Scrape::parse(&get(ports.metrics, "/metrics").1).unwrap();
+    // A member can serve requests before it reports the cluster version.
+    let scrape = eventually("with a cluster version", || {
+        let scrape = Scrape::parse(&get(ports.metrics, "/metrics").1).unwrap();
+        let has_version = scrape.families.contains_key("etcd_cluster_version");
+        has_version.then_some(scrape)
+    });
     assert_eq!(scrape.differences(&expected), [""; 0]);
     let value = |name: &str| scrape.values(name).next().unwrap().value;
     assert_eq!(

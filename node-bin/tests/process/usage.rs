@@ -20,7 +20,7 @@ use tokio::{
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, eventually, get, send},
-    tool::{error_of, etcdctl, output_of, try_output},
+    tool::{error_of, etcdctl, output_of},
 };
 
 const TOP: &str = "top --last=15m --command-timeout=60s";
@@ -99,8 +99,10 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
 
     member.etcdctl(&format!("snapshot save {file}"));
     assert!(error_of(&["etcdutl", "du", &data]).contains("use `etcdctl du`"));
-    let mistaken = try_output(&mut etcdctl(member.ports, &format!("du {file}")));
-    assert!(mistaken.unwrap_err().contains("etcdutl du"));
+    let mistaken = etcdctl(member.ports, &format!("du {file}"))
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&mistaken.stderr).contains("etcdutl du"));
     let compressed = format!("{file}.gz");
     std::fs::write(&compressed, [0x1f, 0x8b, 8, 0]).unwrap();
     assert!(error_of(&["etcdutl", "du", &compressed]).contains("decompress"));
