@@ -119,9 +119,8 @@ const ORDERS: &[(&str, &str)] = &[
         "verify
         api book deny layers macos nightly oldest test up
         traffic
-        cli cluster contents gateway go_etcd series
-        conclusion http_client ports process scrape
-        workspace",
+        cli contents gateway series
+        conclusion",
     ),
     (
         "xtask/simulator/src",
@@ -158,8 +157,9 @@ const ORDERS: &[(&str, &str)] = &[
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "tokio transport-core"),
+    ("test-harness", "clap tokio transport-core"),
     // The tests of these crates use the kit, and its model must share no code with the store.
-    ("testkit", "kvstore raft transport-http"),
+    ("testkit", "kvstore raft transport-http xtask"),
     ("node-client", "kvstore kvstore-bolt raft raft-node"),
     // The server uses neither the facade nor the replica library.
     ("node-proxy", "node-member raft-node-replica"),
@@ -168,7 +168,7 @@ const NEVER: &[(&str, &str)] = &[
     ("node-backup", "node-member-core reqwest aws-lc-rs openssl"),
     ("node-checks", "tokio transport-core"),
     // The tools reach a member only through its API or its files.
-    ("node-tools", "node-member node-grpc"),
+    ("node-tools", "node-member-core node-grpc"),
     ("node-etcdutl", "node-doctor node-undelete"),
     ("node-doctor", "node-backup node-undelete"),
     ("node-undelete", "node-backup node-checks"),

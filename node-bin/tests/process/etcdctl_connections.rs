@@ -13,8 +13,10 @@ use kvstore::pb::etcdserverpb::LeaseGrantRequest;
 use testkit::{background::Background, process::Process};
 
 use crate::{
+    client::wait_for_retries,
     cluster::Cluster,
     member::{DEADLINE, MemberProcess, eventually, program, url},
+    tool::try_output,
 };
 
 fn etcdctl(endpoint: &str, words: &str) -> Command {
@@ -87,8 +89,7 @@ fn a_lease_is_kept_alive_over_an_outage_that_is_longer_than_the_command_timeout(
     let mut tool = Background::start(&mut tool).unwrap();
     let first = tool.line_within(DEADLINE).ok();
     drop(members);
-    // The next renewal is due after 9 s.
-    thread::sleep(Duration::from_millis(12_500));
+    wait_for_retries(cluster.ports[0].client, Duration::from_millis(3500));
     let _member = cluster.restart(0);
     let renewals = [first, tool.line_within(DEADLINE).ok()];
     let renewed = Some("lease 0000000000000010 keepalived with TTL(27)".to_owned());
@@ -138,8 +139,6 @@ fn endpoints_may_be_quoted_in_the_flag_and_in_the_variable() {
         assert_eq!(text.matches(" is healthy").count(), 2, "{text}");
         assert!(!text.contains('"'), "{text}");
     }
-    let unclosed = etcdctl(&format!("\"{endpoint}"), "get k").output().unwrap();
-    let error = String::from_utf8(unclosed.stderr).unwrap();
-    assert!(!unclosed.status.success(), "{error}");
+    let error = try_output(&mut etcdctl(&format!("\"{endpoint}"), "get k")).unwrap_err();
     assert!(error.contains(&format!("\"{endpoint}")), "{error}");
 }
