@@ -22,7 +22,7 @@ use node_member::{
     },
 };
 use node_telemetry::metrics::Metrics;
-use raft_node::FatalError;
+use raft_node::{FatalError, MemberId};
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
@@ -57,16 +57,35 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
     });
 }
 
+/// Returns another member that leads before this one is ready. If this member bootstrapped its cluster alone, no client
+/// can have added that leader yet. This catches an old cluster that replicates its member list faster than
+/// [`founder::old_member`] polls for strangers.
+async fn early_leader(
+    member: &RunningMember,
+    mut ready: watch::Receiver<bool>,
+) -> Option<MemberId> {
+    let mut leadership = member.node.leadership();
+    tokio::select! {
+        biased;
+        _ = ready.wait_for(|ready| *ready) => None,
+        other = leadership.wait_for(|now| now.leader.is_some() && !now.is_self) => other.ok()?.leader,
+    }
+}
+
 /// Waits until the Raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
 async fn failure_or_removal(
     member: &RunningMember,
     gate: &ReadinessGate,
     founded_alone: bool,
+    ready: watch::Receiver<bool>,
 ) -> Ended {
     let old_member = async {
         // A member that is known to be outdated serves nobody, and may still catch up.
         gate.unblocked().await;
-        founder::old_member(member).await
+        tokio::select! {
+            old = founder::old_member(member) => old,
+            Some(old) = early_leader(member, ready), if !member.config.has_members_file() => old,
+        }
     };
     // A members file never bootstraps the same cluster ID twice.
     let cause = if member.config.has_members_file() {
@@ -140,8 +159,9 @@ impl Running {
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
         let (watched, stop_watching) = (member.clone(), stop.clone());
         let (gate, founded_alone) = (self.gate.clone(), clients.founded_alone);
+        let ready = clients.ready.subscribe();
         self.ends_with(async move {
-            let end = failure_or_removal(&watched, &gate, founded_alone);
+            let end = failure_or_removal(&watched, &gate, founded_alone, ready);
             Some(match stop_watching.run_until_cancelled(end).await? {
                 Ended::Fatal(reason) => Ended::Fatal(files::rescue(&watched, reason).await),
                 removed => removed,

@@ -74,6 +74,22 @@ fn a_wiped_first_member_notices_a_cluster_without_a_leader() {
 }
 
 #[test]
+fn a_new_leader_does_not_refill_a_wiped_first_member() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = grow(&cluster);
+    // The outcome of a wrong implementation depends on timing, so try several times.
+    for _ in 0..3 {
+        members.clear();
+        fs::remove_dir_all(cluster.path(0)).unwrap();
+        // A new leader does not know what the member had acknowledged, and sends it the whole log.
+        members
+            .extend([1, 2].map(|at| MemberProcess::spawn(grown(&cluster, at), cluster.ports[at])));
+        members[0].until(SERVING);
+        assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+    }
+}
+
+#[test]
 fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
     let cluster = Cluster::new(2, &[]);
     drop(grow(&cluster));
