@@ -108,10 +108,8 @@ pub fn examine_in(
         report.checks += 1;
         report.fine += usize::from(notes.findings.is_empty() && notes.not_possible.is_empty());
         report.findings.append(&mut notes.findings);
-        notes.not_possible.sort();
-        notes.not_possible.dedup();
         if !notes.not_possible.is_empty() {
-            let why = notes.not_possible.join("; ");
+            let why = notes.why_incomplete();
             report.not_possible.push(NotPossible { id, why });
         }
     }

@@ -6,7 +6,7 @@ use crate::{
     cluster::{Cluster, Member},
     details::Context,
     histogram::Tail,
-    text::time,
+    text::{list, time},
 };
 
 /// The checks that determine whether a cluster is working. They need no client load and also work on upstream etcd.
@@ -133,6 +133,8 @@ impl Finding {
     }
 }
 
+const TOO_LITTLE_DATA: &str = "too little activity or too few metrics to evaluate ";
+
 /// Collects the results of one check.
 pub(crate) struct Notes<'a> {
     id: &'static str,
@@ -205,8 +207,21 @@ impl<'a> Notes<'a> {
             (Some(_), _) => format!("{name} does not respond"),
             (_, Some(_)) if member.now.is_none() => format!("{name} cannot be reached from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
-            _ => format!("too little activity or too few metrics to evaluate {name}"),
+            _ => format!("{TOO_LITTLE_DATA}{name}"),
         });
+    }
+
+    /// Explains why the check is incomplete. Members that lack data are named together.
+    pub(crate) fn why_incomplete(mut self) -> String {
+        self.not_possible.sort();
+        self.not_possible.dedup();
+        let (quiet, mut reasons): (Vec<_>, Vec<_>) =
+            (self.not_possible.into_iter()).partition(|reason| reason.starts_with(TOO_LITTLE_DATA));
+        if !quiet.is_empty() {
+            let names = list(quiet.iter().map(|reason| &reason[TOO_LITTLE_DATA.len()..]));
+            reasons.push(format!("{TOO_LITTLE_DATA}{names}"));
+        }
+        reasons.join("; ")
     }
 
     /// Evaluates each started member. `judge` returns `None` if it does not have enough data.

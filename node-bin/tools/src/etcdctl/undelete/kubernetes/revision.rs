@@ -167,8 +167,8 @@ pub(in super::super) fn nothing_missing(
     revision: i64,
 ) -> String {
     format!(
-        "Warning: nothing was restored. Unless an earlier run has already restored namespace {}, it may have been \
-         deleted and recreated before revision {revision}, and its old objects are still missing. {}",
+        "Warning: nothing was restored. Every object that namespace {} had at revision {revision} exists now. If \
+         objects are still missing, the namespace was probably deleted and recreated before that revision. {}",
         namespace.name,
         export_advice(cx, namespace, Export::BeforeRemoval)
     )
