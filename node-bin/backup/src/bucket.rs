@@ -46,6 +46,11 @@ pub(crate) trait Sink: Send + Sync {
     ///
     /// `content` may be called again, and must then write the whole object again.
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool>;
+
+    /// Like [`create`](Self::create), for an object that can be about as large as `bytes`.
+    fn create_large(&self, name: Name, _bytes: u64, content: Content<'_>) -> io::Result<bool> {
+        self.create(name, content)
+    }
 }
 
 /// The full bucket interface that the `backup` commands use.

@@ -34,7 +34,7 @@ use super::{
 
 /// Maximum number of ranges and comparisons in a read-only transaction that is served directly on a network I/O thread.
 const READS_AT_ONCE: usize = 4;
-/// Maximum time that a client waits for a physical compaction to finish.
+/// Maximum time that a client waits for a physical compaction to finish, per GiB of the database.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
 
 impl<B: ServerBackend> Call<'_, B> {
@@ -215,7 +215,8 @@ impl<B: ServerBackend> Call<'_, B> {
         if request.physical {
             let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);
             let done = self.until_stored(SPACE_TIMEOUT, is_done);
-            tokio::time::timeout(COMPACTION_DEADLINE, done)
+            let gibibytes = 1 + (self.backend.reader().size() >> 30) as u32;
+            tokio::time::timeout(COMPACTION_DEADLINE * gibibytes, done)
                 .await
                 .map_err(|_| ServerError::Timeout)??;
         }

@@ -120,7 +120,13 @@ impl S3 {
         })
     }
 
-    fn create_with(&self, headers: Headers, name: Name, content: Content<'_>) -> io::Result<bool> {
+    fn create_with(
+        &self,
+        headers: Headers,
+        name: Name,
+        bytes: u64,
+        content: Content<'_>,
+    ) -> io::Result<bool> {
         let is_info = matches!(name, Name::Info(_));
         let stores = match is_info {
             true => &self.without_retries,
@@ -135,7 +141,7 @@ impl S3 {
             false => PutMode::Overwrite,
         };
         let path = below(&self.root, name);
-        let mut attempt = || upload(&self.runtime, store, &path, mode.clone(), content);
+        let mut attempt = || upload(&self.runtime, store, &path, mode.clone(), bytes, content);
         for _ in 0..RETRIES_MAX {
             match attempt() {
                 // This response guarantees that nothing was stored, so retrying is safe.
@@ -181,13 +187,17 @@ fn below(root: &Path, name: impl ToString) -> Path {
 
 impl Sink for S3 {
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool> {
+        self.create_large(name, 0, content)
+    }
+
+    fn create_large(&self, name: Name, bytes: u64, content: Content<'_>) -> io::Result<bool> {
         let taken = self.taken.load(Relaxed);
-        let refusal = match self.create_with(HEADERS[taken], name, content) {
+        let refusal = match self.create_with(HEADERS[taken], name, bytes, content) {
             Err(error) if error.kind() == ErrorKind::Unsupported => error,
             outcome => return outcome,
         };
         for (at, headers) in HEADERS.into_iter().enumerate().skip(taken + 1) {
-            let is_new = match self.create_with(headers, name, content) {
+            let is_new = match self.create_with(headers, name, bytes, content) {
                 Err(error) if error.kind() == ErrorKind::Unsupported => continue,
                 outcome => outcome?,
             };

@@ -11,8 +11,15 @@ use object_store::{
 
 use super::{Content, runtime::Runtime};
 
-/// Larger objects are uploaded in parts of this size. S3 allows 10 000 parts, which limits an object to about 78 GiB.
-const PART_BYTES: usize = 8 << 20;
+/// Objects up to this size are uploaded in a single request.
+const PART_BYTES_MIN: usize = 8 << 20;
+/// S3 allows 10 000 parts. The rest is a margin for incompressible data, which grows slightly when it is sealed.
+const PARTS_MAX: u64 = 9000;
+
+/// The part size for an object of about this size.
+fn part_bytes(expected_bytes: u64) -> usize {
+    (expected_bytes.div_ceil(PARTS_MAX) as usize).max(PART_BYTES_MIN)
+}
 
 /// Uploads an object and returns whether it is new. `mode` does not apply to multipart uploads.
 pub(super) fn upload(
@@ -20,12 +27,14 @@ pub(super) fn upload(
     store: &AmazonS3,
     path: &Path,
     mode: PutMode,
+    expected_bytes: u64,
     content: Content<'_>,
 ) -> io::Result<bool> {
     let mut upload = Upload {
         runtime,
         store,
         path,
+        part_bytes: part_bytes(expected_bytes),
         buffer: Vec::new(),
         parts: None,
         has_failed: false,
@@ -43,6 +52,7 @@ struct Upload<'a> {
     runtime: &'a Runtime,
     store: &'a AmazonS3,
     path: &'a Path,
+    part_bytes: usize,
     buffer: Vec<u8>,
     parts: Option<Box<dyn MultipartUpload>>,
     /// Whether a write has failed. Later writes are then rejected, because some encoders write again when they are
@@ -83,16 +93,30 @@ impl Upload<'_> {
 
 impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.buffer.len() == PART_BYTES && !bytes.is_empty() {
+        if self.buffer.len() == self.part_bytes && !bytes.is_empty() {
             self.send_part()?;
         }
         // Some services require parts of equal size.
-        let taken = bytes.len().min(PART_BYTES - self.buffer.len());
+        let taken = bytes.len().min(self.part_bytes - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..taken]);
         Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_grow_only_when_an_object_would_have_too_many() {
+        assert_eq!(part_bytes(64 << 30), PART_BYTES_MIN);
+        for bytes in [0, 70 << 30, 78 << 30, 79 << 30, 1 << 40] {
+            let sealed: u64 = bytes + bytes / 20;
+            assert!(sealed.div_ceil(part_bytes(bytes) as u64) <= 10_000);
+        }
     }
 }

@@ -349,7 +349,7 @@ impl Sender {
             let info = self.info(sent.began_ms);
             let uploaded = self.blocking(move || {
                 to.confirm(sent.history, &info)?;
-                to.sink.create(name, &mut |object| {
+                to.sink.create_large(name, local.bytes, &mut |object| {
                     to.recipients.seal(name, &mut local.content(), object)
                 })
             });

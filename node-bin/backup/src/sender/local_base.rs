@@ -22,6 +22,8 @@ const SYNC_BYTES: u64 = 16 << 20;
 #[derive(Clone)]
 pub(super) struct LocalBase {
     pub name: BaseName,
+    /// The size of the database, before compression.
+    pub bytes: u64,
     file: Scratch,
     checksum: Checksum,
 }
@@ -44,7 +46,7 @@ impl LocalBase {
                 file.write_back()?;
             }
         }
-        let index = image.index();
+        let (index, bytes) = (image.index(), image.bytes());
         drop(image);
         let revision = check_copy(file.clone());
         let revision = revision.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
@@ -57,6 +59,7 @@ impl LocalBase {
                 time_ms,
                 parent: None,
             },
+            bytes,
             file,
             checksum,
         })

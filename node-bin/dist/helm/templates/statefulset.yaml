@@ -113,12 +113,13 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Allows ten minutes for loading a large database.
+          # The probe port does not respond while the database is opening, and a restart would only begin that work
+          # again. Six hours are enough to read 200 GB at 10 MB/s.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
-            failureThreshold: 300
+            failureThreshold: 10800
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
@@ -135,6 +136,11 @@ spec:
             failureThreshold: 3
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
+          {{- if semverCompare ">=1.33.0-0" .Capabilities.KubeVersion.Version }}
+          # The member reads its memory limit only at startup.
+          resizePolicy:
+            - {resourceName: memory, restartPolicy: RestartContainer}
+          {{- end }}
           securityContext:
             {{- toYaml .Values.securityContext | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError

@@ -17,8 +17,6 @@ const STABLE: Duration = Duration::from_secs(10);
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 /// Timeout for hashing an empty database.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The hashing rate by which the timeout grows. It allows for random reads from a slow disk.
-const HASH_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// Waits until the learner has kept up with the leader for a while, and has the same hash as the voters. Returns
 /// false if an operator has promoted it first.
@@ -35,13 +33,11 @@ pub(super) async fn catch_up(cx: &Context, member: &RunningMember) -> bool {
         sleep(pause / speed).await;
     }
     while member.is_learner() {
-        let within =
-            HASH_TIMEOUT + Duration::from_secs(member.reader.size() / HASH_BYTES_PER_SECOND);
         cx.set_status(
             "learning",
             "comparing this learner's hash with those of the other members",
         );
-        let reason = match verify(member, within).await {
+        let reason = match verify(member, HASH_TIMEOUT).await {
             Verification::Equal => return true,
             // If the members' data has diverged, another voter on one side would obscure which side is correct.
             Verification::Different => {

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use kvstore::{Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::AlarmType};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use transport_core::MemberId;
 
 pub(crate) use self::rules::Verification;
@@ -28,6 +28,14 @@ use crate::{
     },
     server::RunningMember,
 };
+
+/// The hashing rate by which timeouts grow. It allows for random reads from a slow disk.
+const HASH_BYTES_PER_SECOND: u64 = 2 << 20;
+
+/// The time that another member may need to hash its copy of this database.
+fn hashing_time(reader: &Reader) -> Duration {
+    Duration::from_secs(reader.size() / HASH_BYTES_PER_SECOND)
+}
 
 /// Requests the hash at `revision` from all members but `local`, in parallel.
 async fn peer_hashes(
@@ -107,11 +115,13 @@ pub(crate) async fn differing(
     local: MemberId,
     within: Duration,
 ) -> Result<usize, Inconsistent> {
-    let hashing = reader.clone();
+    let (hashing, start) = (reader.clone(), Instant::now());
     let hashed = blocking(move || hashing.hash_kv(0)).await;
     let (own, _) = hashed
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?;
+    // A silent member delays startup by the whole timeout, so use the measured time instead of the worst case.
+    let within = within + hashing_time(reader).min(2 * start.elapsed());
     let peers = peer_hashes(client, reader.members(), local, own.revision, within).await;
     Ok(differing_at_start(local, &own, &peers))
 }
@@ -125,6 +135,7 @@ pub(crate) async fn verify(member: &RunningMember, within: Duration) -> Verifica
     let revision = Some(reader.revision())
         .filter(|it| *it > reader.compact_revision())
         .unwrap_or(0);
+    let within = within + hashing_time(&reader);
     let (own, peers) = tokio::join!(
         blocking(move || reader.hash_kv(revision)),
         peer_hashes(
@@ -181,7 +192,7 @@ async fn hash_now(member: &RunningMember) -> Result<(KeyValueHash, i64)> {
 
 async fn hashes_of_others(member: &RunningMember, revision: i64) -> Vec<PeerHash> {
     let members = member.reader.members();
-    let within = member.config.request_timeout();
+    let within = member.config.request_timeout() + hashing_time(&member.reader);
     peer_hashes(&member.peers, members, member.id(), revision, within).await
 }
 
@@ -242,7 +253,7 @@ async fn raise_corrupt(member: &RunningMember, corrupt: MemberId) {
 
 /// Ticks at `interval`; the first tick comes after one interval.
 fn ticks(interval: Duration) -> tokio::time::Interval {
-    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + interval, interval);
+    let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }

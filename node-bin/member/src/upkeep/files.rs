@@ -35,7 +35,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Number of consecutive checks that must find the database missing before the member stops. New writes are safe in the
 /// WAL, so no harm is done if the file is quickly moved back.
 const MISSES_MAX: u32 = 5;
-/// Timeout for writing the rescued copy.
+/// Timeout for writing the rescued copy, per GiB of the database.
 const RESCUE_MAX: Duration = Duration::from_secs(600);
 /// Buffer size for copying.
 const COPY_BYTES: usize = 256 << 10;
@@ -74,7 +74,8 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
         member.node.stop().await;
         spawn_blocking(move || reader.file_is_gone().then(|| save(&config, &reader))).await
     };
-    let failure = match timeout(RESCUE_MAX, saving).await {
+    let gibibytes = 1 + (member.reader.size() >> 30) as u32;
+    let failure = match timeout(RESCUE_MAX * gibibytes, saving).await {
         Ok(Ok(None)) => return reason,
         Ok(Ok(Some(Ok(path)))) => {
             return format!(
