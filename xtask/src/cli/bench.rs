@@ -97,6 +97,14 @@ pub enum Benchmark {
     /// Busy clients that ask a member for more than it can give.
     #[command(after_help = cost("Linux and Go", "25 minutes; two with --short"))]
     Storms(Storms),
+    /// Restart, list, compact and replace members whose database is much larger than their memory.
+    #[command(after_help = cost("Linux, permission to create cgroups, and 37 GB of free disk space", "25 minutes"))]
+    Large {
+        /// The number of keys, each with a value of 1200 bytes.
+        #[arg(long, value_name = "N", default_value_t = 10_000_000)]
+        #[arg(value_parser = clap::value_parser!(u64).range(1000..100_000_000))]
+        keys: u64,
+    },
 }
 
 /// The options of `bench store`.

@@ -14,6 +14,7 @@ mod du;
 mod figure;
 mod generator;
 mod kubernetes;
+mod large;
 mod lease;
 mod links;
 mod nodes;
@@ -85,6 +86,9 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         Some(Benchmark::Store(options)) if case.is_none() => {
             store::bench(&options, &programs, &mut report)
         }
+        Some(Benchmark::Large { keys }) if programs.against.is_none() => {
+            large::bench(keys, part, &programs, &mut report)
+        }
         Some(Benchmark::Usage { keys }) => du::bench(keys, part, &programs, &mut report)
             .and_then(|()| top::bench(part, &programs, &mut report)),
         None => measure(calls::CASES, false, &mut report),
@@ -129,6 +133,7 @@ fn name(benchmark: &Benchmark) -> &'static str {
         Benchmark::Ranges => "ranges",
         Benchmark::Restarts { .. } => "restarts",
         Benchmark::Watch => "watch",
+        Benchmark::Large { .. } => "large",
         Benchmark::Lease => "lease",
         Benchmark::Tools => "tools",
         Benchmark::Usage { .. } => "usage",

@@ -16,6 +16,17 @@ pub fn cpu_seconds(member: &Member) -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
+/// Bytes read from the disk so far, including readahead.
+pub fn bytes_read(member: &Member) -> Result<f64> {
+    let io = workspace::read(&proc_file(member.process()?, "io"))?;
+    let bytes = io
+        .lines()
+        .find_map(|line| line.strip_prefix("read_bytes: "));
+    Ok(bytes
+        .context("the kernel does not count disk reads")?
+        .parse()?)
+}
+
 /// Memory in use, in bytes.
 pub fn resident_bytes(member: &Member) -> Result<f64> {
     status_bytes(member.process()?, "VmRSS:")

@@ -24,13 +24,18 @@ const WRITE_TRIES: usize = 4;
 /// Size of a single value.
 const VALUE_BYTES: usize = 256;
 
+/// The name under which [`load`] puts the key with this number.
+pub fn key_name(number: u64) -> String {
+    format!("bench/{number:08}")
+}
+
 /// Puts the keys with these numbers.
 pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Result<()> {
     let clients = vec![Client::lazy(endpoint)?; LOADERS];
     let per_txn = (TXN_BYTES_MAX / value_bytes.max(1) as u64).clamp(1, TXN_KEYS_MAX);
     let (end, firsts) = (keys.end, keys.step_by(per_txn as usize));
     let write = move |client: Client, first: u64| async move {
-        let put = |key: u64| put(format!("bench/{key:08}"), vec![b'v'; value_bytes]);
+        let put = |key: u64| put(key_name(key), vec![b'v'; value_bytes]);
         let txn = request::txn((first..end.min(first + per_txn)).map(put));
         persistently(|| client.call(txn.clone())).await?;
         Ok(())
