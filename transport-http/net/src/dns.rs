@@ -1,190 +1,137 @@
-//! A DNS stub resolver that follows the rules of resolv.conf(5), as Go's resolver and glibc's do.
+//! A DNS stub resolver that behaves like Go's (net/dnsclient_unix.go).
 //!
-//! The `domain` crate performs the exchange with each server. Its server selection is not used, because it prefers the
-//! fastest server, which may be a public one that cannot resolve private names.
+//! Invariants: a server is queried only after the one before it has failed or timed out, and a response that denies a
+//! name is final. A name is reported as missing only after every search domain has been tried, regardless of how many
+//! dots the name contains.
 //!
-//! Invariants: a server is queried only after the servers listed before it have failed to respond. A name is reported
-//! as missing only after every search domain has been tried, regardless of how many dots the name contains.
+//! The `domain` crate only encodes and decodes messages. Its resolver prefers the fastest server, which may be a public
+//! one that cannot resolve private names. `hickory-resolver` 0.26 does not fit either:
+//!
+//! - All servers share one deadline, so when they are queried in order, a silent server uses up the time of the next.
+//! - It does not try the next server after REFUSED, and its unconnected UDP sockets miss "port unreachable".
+//! - It ignores `single-request`, `use-vc`, `rotate` and `nsswitch.conf`, and does not sort addresses by RFC 6724.
+//! - It rejects a hosts file that is not UTF-8, and a `resolv.conf` without a name server.
 
+mod exchange;
+mod name;
 mod resolv_conf;
+mod response;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::{
     io,
     net::{IpAddr, SocketAddr},
+    sync::atomic::{AtomicUsize, Ordering},
 };
 
-use domain::{
-    base::{Name, Rtype, iana::Rcode},
-    rdata::{A, Aaaa, Ptr, Srv},
-    resolv::{
-        StubResolver,
-        stub::{
-            Answer,
-            conf::{ResolvConf, ResolvOptions, ServerConf, Transport},
-        },
-    },
-};
+use domain::base::{Name, Rtype};
 
 pub use self::resolv_conf::system_settings;
+pub(crate) use self::{exchange::connect_udp, name::is_domain_name};
+use self::{resolv_conf::Settings, response::Answer};
 
-/// Maximum number of name servers (`MAXNS` in the C library).
-const SERVERS_MAX: usize = 3;
-/// Maximum number of rounds through the name servers (`RES_MAXRETRY`).
-const ATTEMPTS_MAX: usize = 5;
+/// Counts the process's queries for `options rotate`.
+static ROTATION: AtomicUsize = AtomicUsize::new(0);
 
 /// A DNS client. It caches nothing, so create one per lookup to pick up changed settings.
 #[derive(Debug)]
 pub struct Dns {
-    servers: Vec<StubResolver>,
-    options: ResolvOptions,
+    settings: Settings,
 }
 
 impl Dns {
     /// Uses the settings in `/etc/resolv.conf`. Blocks.
     pub fn system() -> Dns {
-        Dns::new(system_settings())
+        let settings = Settings::system();
+        Dns { settings }
     }
 
     /// Uses only this server, and no search domains.
     pub fn with_server(address: SocketAddr) -> Dns {
-        let mut settings = ResolvConf::new();
-        let server = ServerConf::new(address, Transport::UdpTcp);
-        settings.servers.push(server);
-        Dns::new(settings)
-    }
-
-    fn new(ResolvConf { servers, options }: ResolvConf) -> Dns {
-        let servers = servers.into_iter().take(SERVERS_MAX).map(|server| {
-            let (servers, options) = (vec![server], options.clone());
-            StubResolver::from_conf(ResolvConf { servers, options })
-        });
-        Dns {
-            servers: servers.collect(),
-            options,
-        }
+        let mut settings = Settings::parse("", "");
+        settings.servers = vec![address];
+        Dns { settings }
     }
 
     /// Resolves a host's addresses, IPv4 first. The lookup succeeds if either address family does, because some servers
     /// mishandle the other.
     pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         self.search(host, |name| async move {
-            let (v4, v6) =
-                tokio::join!(self.query(&name, Rtype::A), self.query(&name, Rtype::AAAA));
-            let mut found = Vec::new();
-            // The answer section holds the CNAME chain, followed by the addresses of the canonical name.
-            for section in [&v4, &v6]
-                .into_iter()
-                .flatten()
-                .flat_map(|answer| answer.answer())
-            {
-                let v4 = section.limit_to_in::<A>().flatten();
-                found.extend(v4.map(|record| IpAddr::from(record.data().addr())));
-                let v6 = section.limit_to_in::<Aaaa>().flatten();
-                found.extend(v6.map(|record| IpAddr::from(record.data().addr())));
+            let family = async |kind| self.query(&name, kind).await?.addresses();
+            let families = if self.settings.single_request {
+                (family(Rtype::A).await, family(Rtype::AAAA).await)
+            } else {
+                tokio::join!(family(Rtype::A), family(Rtype::AAAA))
+            };
+            match families {
+                (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
+                (v4, v6) => v6.or(v4),
             }
-            if found.is_empty() {
-                v4.and(v6)?;
-            }
-            Ok(found)
         })
         .await
     }
 
     /// The host and port of each SRV record.
     pub async fn services(&self, service: &str) -> io::Result<Vec<(String, u16)>> {
-        self.search(service, |name| async move {
-            let answer = self.query(&name, Rtype::SRV).await?;
-            let section = answer.answer().map_err(io::Error::other)?;
-            let records = section.limit_to_in::<Srv<_>>().map(|record| {
-                let record = record.map_err(io::Error::other)?.into_data();
-                Ok((record.target().to_string(), record.port()))
-            });
-            records.collect()
-        })
-        .await
+        let query = |name| async move { self.query(&name, Rtype::SRV).await };
+        self.search(service, query).await?.services()
     }
 
     /// Performs a reverse lookup. Returns an empty list if the address has no names.
     pub async fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
-        let name = Name::reverse_from_addr(address).map_err(io::Error::other)?;
-        let answer = match self.query(&name, Rtype::PTR).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            answer => answer?,
-        };
-        let section = answer.answer().map_err(io::Error::other)?;
-        let records = section.limit_to_in::<Ptr<_>>().flatten();
-        let names = records.map(|record| record.data().ptrdname().to_string());
-        Ok(names.collect())
+        let name = Name::reverse_from_addr(address.to_canonical()).map_err(io::Error::other)?;
+        match self.query(&name, Rtype::PTR).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            answer => answer?.names(),
+        }
     }
 
-    /// Looks up `name` with and without each search domain, until a lookup returns records. If none does, returns the
-    /// error from the lookup of the unmodified name.
-    async fn search<T, F>(
-        &self,
-        name: &str,
-        records: impl Fn(Name<Vec<u8>>) -> F,
-    ) -> io::Result<Vec<T>>
+    /// Looks up `name` with and without each search domain, until a lookup succeeds. If none does, returns the error for
+    /// the unmodified name.
+    async fn search<T, F>(&self, name: &str, lookup: impl Fn(Name<Vec<u8>>) -> F) -> io::Result<T>
     where
-        F: Future<Output = io::Result<Vec<T>>>,
+        F: Future<Output = io::Result<T>>,
     {
-        let mut failure = not_found("no such host");
-        for candidate in self.candidates(name) {
-            // Appending a search domain can make the name too long for DNS. Skip such names.
-            let Ok(parsed) = Name::vec_from_str(&candidate) else {
+        let mut failure = no_such_host();
+        for candidate in name::candidates(name, &self.settings) {
+            // A search domain can make the name invalid, for example too long.
+            let Some(encoded) = name::encode(&candidate) else {
                 continue;
             };
-            let error = match records(parsed).await {
-                Ok(found) if found.is_empty() => not_found("DNS has no such records"),
+            match lookup(encoded).await {
                 Ok(found) => return Ok(found),
-                Err(error) => error,
-            };
-            if candidate == name {
-                failure = error;
+                Err(error) if candidate == name => failure = error,
+                Err(_) => {}
             }
         }
         Err(failure)
     }
 
-    /// The names to try, in order. `ndots` only decides whether the name itself comes first or last.
-    fn candidates(&self, name: &str) -> Vec<String> {
-        let domains = self.options.search.as_slice().iter();
-        let domains = domains.filter(|domain| !domain.is_root() && !name.ends_with('.'));
-        let mut names: Vec<_> = domains.map(|domain| format!("{name}.{domain}")).collect();
-        let is_first = name.matches('.').count() >= self.options.ndots;
-        names.insert(if is_first { 0 } else { names.len() }, name.to_owned());
-        names
-    }
-
-    /// Asks the servers in turn until one gives a definite response. The error is `NotFound` if the name does not exist.
+    /// Asks the servers in turn until one gives a definite response. The error is `NotFound` if the name does not exist
+    /// or has no records of this type.
     async fn query(&self, name: &Name<Vec<u8>>, kind: Rtype) -> io::Result<Answer> {
-        let mut failure = io::Error::other("no name server is configured");
-        for _ in 0..self.options.attempts.clamp(1, ATTEMPTS_MAX) {
-            for server in &self.servers {
-                failure = match server.query((name, kind)).await {
-                    Ok(answer) => match answer.header().rcode() {
-                        Rcode::NXDOMAIN => return Err(not_found("no such host")),
-                        Rcode::NOERROR if is_referral(&answer) => {
-                            io::Error::other("the name server does not offer recursion")
-                        }
-                        Rcode::NOERROR => return Ok(answer),
-                        code => io::Error::other(format!("the name server responded with {code}")),
-                    },
-                    Err(error) => error,
-                };
+        let (settings, count) = (&self.settings, self.settings.servers.len());
+        let first = if settings.rotate {
+            ROTATION.fetch_add(1, Ordering::Relaxed) % count
+        } else {
+            0
+        };
+        let servers = settings.servers.iter().cycle().skip(first);
+        let mut failure = no_such_host();
+        for &server in servers.take(count * settings.attempts) {
+            let response = exchange::exchange(server, name, kind, settings).await;
+            match response.and_then(|response| Answer::from_response(response, kind)) {
+                Ok(answer) => return answer.ok_or_else(no_such_host),
+                Err(error) => {
+                    failure = io::Error::new(error.kind(), format!("name server {server}: {error}"))
+                }
             }
         }
         Err(failure)
     }
 }
 
-/// Whether an empty response comes from a server that is neither authoritative nor recursive, and is therefore
-/// inconclusive.
-fn is_referral(answer: &Answer) -> bool {
-    answer.header_counts().ancount() == 0 && !answer.header().aa() && !answer.header().ra()
-}
-
-fn not_found(reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, reason)
+pub(crate) fn no_such_host() -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, "no such host")
 }

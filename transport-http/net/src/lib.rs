@@ -18,6 +18,7 @@ mod log_gate;
 mod lookup;
 mod race;
 mod resolver;
+mod system_files;
 mod tcp;
 #[cfg(unix)]
 mod unix;
@@ -35,12 +36,15 @@ pub use url::PeerUrl;
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "dns")]
-    pub use crate::dns::{Dns, system_settings};
+    pub use crate::{
+        dns::{Dns, system_settings},
+        lookup::builtin::addresses as builtin_lookup,
+    };
     pub use crate::{
         handshakes::{FAILURES, METRICS, Side},
         introduction::Introduction,
         log_gate::LogGate,
-        lookup::lookup,
+        lookup::{lookup, reverse_lookup},
         race::race,
         resolver::Resolver,
     };

@@ -1,34 +1,51 @@
-//! Host name lookup for everything that dials or binds a socket.
+//! Forward and reverse host name lookups, for everything that dials, binds or checks a connection.
 //!
-//! Lookups normally go through the C library. Static builds use musl, which fails to resolve some names that etcd
-//! resolves: it skips the search list for names with at least `ndots` dots, and it accepts "no such host" from
-//! whichever server responds first. Builds with musl and the `dns` feature therefore use this crate's DNS client, and
-//! use musl only as a fallback.
+//! Forward lookups normally go through the C library, which supports NSS modules. Static builds use musl, whose results
+//! differ from etcd's: it skips the search list for names with at least `ndots` dots, and it queries all name servers at
+//! once and accepts the first response. Builds with musl and the `dns` feature therefore use only the built-in resolver.
 
 #[cfg(feature = "dns")]
-mod builtin;
+mod address_order;
+#[cfg(feature = "dns")]
+pub(crate) mod builtin;
+mod hosts;
+#[cfg(feature = "dns")]
+mod nsswitch;
 
 use std::{
     io,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
 };
 
 /// Resolves a host name to socket addresses. This call blocks.
 pub(crate) fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let system = || (host, port).to_socket_addrs().map(Iterator::collect);
     #[cfg(feature = "dns")]
-    if cfg!(target_env = "musl") && builtin::is_name(host) {
-        return builtin::lookup(host, port, system);
+    if cfg!(target_env = "musl") {
+        return builtin::addresses(host, port);
     }
-    system()
+    (host, port).to_socket_addrs().map(Iterator::collect)
 }
 
 /// Resolves a `host:port` string to socket addresses. This call blocks.
 pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
-    let parts = address.rsplit_once(':');
-    match parts.map(|(host, port)| (host, port.parse())) {
-        Some((host, Ok(port))) if !host.starts_with('[') => lookup_host(host, port),
-        // Leave IPv6 addresses to the standard library, which also produces the error for invalid input.
-        _ => address.to_socket_addrs().map(Iterator::collect),
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
     }
+    let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
+    let (host, port) = address
+        .rsplit_once(':')
+        .ok_or_else(|| invalid("invalid socket address"))?;
+    let port = port.parse().map_err(|_| invalid("invalid port value"))?;
+    let bracketed = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
+    lookup_host(bracketed.unwrap_or(host), port)
+}
+
+/// Returns the names of an address, if it has any. Without the `dns` feature, only `/etc/hosts` is consulted.
+pub async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
+    #[cfg(feature = "dns")]
+    return builtin::names(address).await;
+    #[cfg(not(feature = "dns"))]
+    hosts::names(address).await
 }

@@ -1,54 +1,152 @@
-//! Reads `/etc/resolv.conf`.
+//! The resolver configuration file, resolv.conf(5) (Go: net/dnsconfig_unix.go).
 //!
-//! The `domain` crate's parser stops at the first unknown line, and would miss any name servers after it.
-//!
-//! Invariant: an unknown line or option does not affect the others, as in Go and the C library.
+//! Invariant: an unknown line or option does not affect the others.
 
-use std::{fs, net::IpAddr, time::Duration};
+use std::{
+    env,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::OnceLock,
+    time::Duration,
+};
 
-use domain::resolv::stub::conf::ResolvConf;
+use domain::resolv::stub::conf::{ResolvConf, ServerConf, Transport};
 
-/// The system's DNS settings. Blocks.
-pub fn system_settings() -> ResolvConf {
-    // If the file is missing, the name server defaults to localhost.
-    let file = fs::read("/etc/resolv.conf").unwrap_or_default();
-    let host_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    settings(&String::from_utf8_lossy(&file), host_name.trim())
+use crate::system_files::{self, parse_address};
+
+const PORT: u16 = 53;
+/// Maximum number of name servers (`MAXNS` in the C library).
+const SERVERS_MAX: usize = 3;
+const NDOTS_MAX: usize = 15;
+/// Larger option values are reduced to this one.
+const NUMBER_MAX: usize = 0xff_ffff;
+
+/// The settings of the DNS client.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Settings {
+    /// Never empty after parsing.
+    pub(super) servers: Vec<SocketAddr>,
+    pub(super) search: Vec<String>,
+    pub(super) ndots: usize,
+    /// Timeout for one query to one server.
+    pub(super) timeout: Duration,
+    /// Number of rounds through the servers.
+    pub(super) attempts: usize,
+    /// Whether each query starts with the next server.
+    pub(super) rotate: bool,
+    /// Whether the AAAA query waits until the A query has finished.
+    pub(super) single_request: bool,
+    pub(super) tcp_only: bool,
+    pub(super) trust_ad: bool,
+    pub(super) edns: bool,
+    no_reload: bool,
 }
 
-/// Parses the file. If it has no search list, the domain of `host_name` is searched, as resolv.conf(5) specifies.
-pub(super) fn settings(file: &str, host_name: &str) -> ResolvConf {
-    let mut settings = ResolvConf::new();
-    let mut add = |keyword: &str, value: &str| {
-        // An invalid setting is left out.
-        let _ = settings.parse(&mut format!("{keyword} {value}").as_bytes());
-    };
-    for line in file.lines() {
-        let line = line.split(['#', ';']).next().unwrap_or_default();
-        let words: Vec<&str> = line.split_whitespace().collect();
-        match &words[..] {
-            // Accept only IP addresses, because the parser would try to resolve a host name.
-            ["nameserver", server, ..] if is_address(server) => add("nameserver", server),
-            ["domain", name, ..] => add("domain", name),
-            ["search", names @ ..] => add("search", &names.join(" ")),
-            ["options", options @ ..] => options.iter().for_each(|option| add("options", option)),
-            _ => {}
+impl Settings {
+    /// Reads the system's settings. Blocks.
+    pub(super) fn system() -> Settings {
+        static NOT_RELOADED: OnceLock<Settings> = OnceLock::new();
+        if let Some(settings) = NOT_RELOADED.get() {
+            return settings.clone();
+        }
+        let read = |path| system_files::read(path).unwrap_or_default();
+        let host_name = read("/proc/sys/kernel/hostname");
+        let mut settings = Settings::parse(&read("/etc/resolv.conf"), host_name.trim());
+        // etcd deployments need this setting if their name server mishandles EDNS.
+        let debug = env::var("GODEBUG").unwrap_or_default();
+        settings.edns = debug
+            .rsplit(',')
+            .find_map(|pair| pair.strip_prefix("netedns0="))
+            != Some("0");
+        if settings.no_reload {
+            NOT_RELOADED.get_or_init(|| settings.clone());
+        }
+        settings
+    }
+
+    /// Parses the file. The name server defaults to localhost, and the search list to the domain of `host_name`.
+    pub(super) fn parse(file: &str, host_name: &str) -> Settings {
+        let mut settings = Settings {
+            ndots: 1,
+            timeout: Duration::from_secs(5),
+            attempts: 2,
+            edns: true,
+            ..Settings::default()
+        };
+        // Only an entire line can be a comment, and it is skipped like any other unknown line.
+        for line in file.lines() {
+            let words: Vec<&str> = line.split_ascii_whitespace().collect();
+            match &words[..] {
+                ["nameserver", server, ..] if settings.servers.len() < SERVERS_MAX => {
+                    settings.servers.extend(parse_address(server, PORT));
+                }
+                ["domain", name, ..] => settings.search = vec![name.to_string()],
+                ["search", names @ ..] => {
+                    let names = names.iter().filter(|name| **name != ".");
+                    settings.search = names.map(ToString::to_string).collect();
+                }
+                ["options", options @ ..] => options.iter().for_each(|option| settings.set(option)),
+                _ => {}
+            }
+        }
+        if settings.servers.is_empty() {
+            settings.servers = vec![
+                (Ipv4Addr::LOCALHOST, PORT).into(),
+                (Ipv6Addr::LOCALHOST, PORT).into(),
+            ];
+        }
+        if settings.search.is_empty()
+            && let Some((_, domain)) = host_name.split_once('.')
+            && !domain.is_empty()
+        {
+            settings.search.push(domain.to_owned());
+        }
+        settings
+    }
+
+    fn set(&mut self, option: &str) {
+        match option.split_once(':') {
+            Some(("ndots", value)) => self.ndots = number(value).min(NDOTS_MAX),
+            Some(("timeout", value)) => {
+                self.timeout = Duration::from_secs(number(value).max(1) as u64)
+            }
+            Some(("attempts", value)) => self.attempts = number(value).max(1),
+            _ => match option {
+                "rotate" => self.rotate = true,
+                "single-request" | "single-request-reopen" => self.single_request = true,
+                "use-vc" | "usevc" | "tcp" => self.tcp_only = true,
+                "trust-ad" => self.trust_ad = true,
+                "no-reload" => self.no_reload = true,
+                _ => {}
+            },
         }
     }
-    let search = settings.options.search.as_slice();
-    if search.iter().all(|domain| domain.is_root())
-        && let Some((_, domain)) = host_name.split_once('.')
-    {
-        let _ = settings.parse(&mut format!("domain {domain}").as_bytes());
-    }
-    settings.options.timeout = settings.options.timeout.max(Duration::from_secs(1));
-    settings.finalize();
-    settings
 }
 
-fn is_address(server: &str) -> bool {
-    let without_zone = server.split('%').next().unwrap_or_default();
-    without_zone.parse::<IpAddr>().is_ok()
+/// The value of the leading digits, or zero if there are none.
+fn number(text: &str) -> usize {
+    let digits = text.chars().map_while(|c| c.to_digit(10));
+    digits.fold(0, |number, digit| {
+        (number * 10 + digit as usize).min(NUMBER_MAX)
+    })
+}
+
+/// The system's settings for the `domain` crate's resolver, which earlier releases exposed. Blocks.
+pub fn system_settings() -> ResolvConf {
+    let (settings, mut converted) = (Settings::system(), ResolvConf::new());
+    let server = |address| ServerConf::new(address, Transport::UdpTcp);
+    converted.servers = settings.servers.into_iter().map(server).collect();
+    let options = &mut converted.options;
+    for domain in settings.search.iter().flat_map(|domain| domain.parse()) {
+        options.search.push(domain);
+    }
+    options.search.push_root();
+    options.ndots = settings.ndots;
+    options.timeout = settings.timeout;
+    options.attempts = settings.attempts;
+    options.rotate = settings.rotate;
+    options.use_vc = settings.tcp_only;
+    converted.finalize();
+    converted
 }
 
 #[cfg(test)]
@@ -57,28 +155,25 @@ mod tests {
 
     #[test]
     fn comments_and_unknown_lines_hide_no_setting() {
-        let settings = settings(
+        let settings = Settings::parse(
             "  # indented\n\t; too\nlookup file bind\nnameserver\nnameserver no.address\n\
              nameserver 192.0.2.1 # first\n  nameserver 192.0.2.2 more\n\
-             options ndots:x timeout:3\nsearch a.example # b.example\n",
+             options ndots:x unknown timeout:3 single-request-reopen\nsearch a.example\n#search b.example\n",
             "n1.other.example",
         );
-        let servers = settings.servers.iter();
-        let servers: Vec<_> = servers.map(|server| server.addr.to_string()).collect();
-        assert_eq!(servers, ["192.0.2.1:53", "192.0.2.2:53"]);
-        assert_eq!(settings.options.timeout, Duration::from_secs(3));
-        let search = settings.options.search.as_slice().iter();
-        let search: Vec<_> = search
-            .filter(|name| !name.is_root())
-            .map(ToString::to_string)
-            .collect();
-        assert_eq!(search, ["a.example"]);
+        assert_eq!(
+            format!("{:?}", settings.servers),
+            "[192.0.2.1:53, 192.0.2.2:53]"
+        );
+        assert_eq!(settings.timeout, Duration::from_secs(3));
+        assert_eq!(settings.search, ["a.example"]);
+        assert!(settings.single_request);
     }
 
     #[test]
     fn the_domain_of_the_host_is_the_default_search_list() {
-        let search = |host_name| settings("", host_name).options.search[0].to_string();
-        assert_eq!(search("n1.corp.example"), "corp.example");
-        assert_eq!(search("n1"), ".");
+        let search = |host_name| Settings::parse("", host_name).search;
+        assert_eq!(search("n1.corp.example"), ["corp.example"]);
+        assert!(search("n1").is_empty());
     }
 }

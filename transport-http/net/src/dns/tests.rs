@@ -1,11 +1,14 @@
-use domain::base::{Message, MessageBuilder};
+use domain::{
+    base::{Message, MessageBuilder, iana::Rcode},
+    rdata::{A, Ptr, Srv},
+};
 use tokio::{net::UdpSocket, task::JoinSet};
 
 use super::*;
 
 /// How a name server behaves.
 #[derive(Clone, Copy)]
-pub(crate) enum Server {
+enum Server {
     /// Owns these names, each with an IPv4 address. Like some appliances, it answers NXDOMAIN to AAAA queries.
     Knows(&'static [(&'static str, &'static str)]),
     /// Responds with this code, no records, and no recursion.
@@ -14,16 +17,16 @@ pub(crate) enum Server {
 }
 
 /// Starts servers on loopback, and returns a client for them with these further lines of `resolv.conf`.
-pub(crate) async fn network(servers: &[Server], lines: &str) -> (Dns, JoinSet<()>) {
-    let (mut settings, mut tasks) = (resolv_conf::settings(lines, ""), JoinSet::new());
+async fn network(servers: &[Server], lines: &str) -> (Dns, JoinSet<()>) {
+    let (mut settings, mut tasks) = (Settings::parse(lines, ""), JoinSet::new());
     settings.servers.clear();
     for server in servers {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        (settings.servers).push(ServerConf::new(address, Transport::UdpTcp));
+        settings.servers.push(address);
         tasks.spawn(serve(socket, *server));
     }
-    (Dns::new(settings), tasks)
+    (Dns { settings }, tasks)
 }
 
 async fn serve(socket: UdpSocket, server: Server) {
@@ -119,4 +122,47 @@ async fn a_reverse_lookup_returns_all_names_of_an_address() {
         ["both.test", "alias.test"]
     );
     assert!(names("10.9.9.9").await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn port_unreachable_fails_a_query_without_a_timeout() {
+    // A socket that is connected to itself reserves the port, but the kernel rejects datagrams from anyone else.
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap();
+    socket.connect(address).await.unwrap();
+    let error = Dns::with_server(address)
+        .addresses("a.test")
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused, "{error}");
+}
+
+#[test]
+fn a_corrupted_response_never_panics_or_yields_an_invalid_host() {
+    let name = Name::vec_from_str("a.test").unwrap();
+    let mut response = MessageBuilder::new_vec().answer();
+    response
+        .push((&name, 60, A::from_octets(10, 0, 0, 1)))
+        .unwrap();
+    response.push((&name, 60, Ptr::new(&name))).unwrap();
+    response
+        .push((&name, 60, Srv::new(0, 0, 1, &name)))
+        .unwrap();
+    let (intact, mut accepted) = (response.finish(), 0);
+    for (at, byte) in (0..intact.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+        let mut bytes = intact.clone();
+        bytes[at] = byte;
+        let response = Message::from_octets(bytes).unwrap();
+        if let Ok(Some(answer)) = Answer::from_response(response, Rtype::A) {
+            assert!(!answer.addresses().is_ok_and(|found| found.is_empty()));
+            let services = answer.services().unwrap_or_default();
+            assert!(
+                !services
+                    .iter()
+                    .any(|(host, _)| host.contains([',', '=', '/']))
+            );
+            accepted += usize::from(answer.names().is_ok());
+        }
+    }
+    assert!(accepted >= intact.len());
 }

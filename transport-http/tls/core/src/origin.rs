@@ -2,11 +2,13 @@
 //!
 //! etcd: client/pkg/transport/listener_tls.go, `checkCertSAN`.
 
-use std::{fs, io, net::IpAddr};
+use std::{io, net::IpAddr};
 
 use futures_util::{StreamExt, stream};
-use tokio::task::spawn_blocking;
-use transport_http_net::{BoxFuture, HandshakeCause, HandshakeError, internal::Resolver};
+use transport_http_net::{
+    BoxFuture, HandshakeCause, HandshakeError,
+    internal::{Resolver, reverse_lookup},
+};
 
 use super::{certificate::CertificateNames, error::NEEDS_FEATURE};
 
@@ -23,24 +25,11 @@ pub(super) struct OriginChecker {
 }
 
 impl OriginChecker {
-    /// Creates a checker that resolves addresses as Go does: from `/etc/hosts` first, and from DNS if the address is
-    /// not listed there.
+    /// Creates a checker that follows the system's name resolution settings.
     pub(super) fn system() -> OriginChecker {
         OriginChecker {
             forward: Resolver::default(),
-            reverse: Box::new(|address| {
-                Box::pin(async move {
-                    // The files are read each time, because they may change.
-                    let hosts = spawn_blocking(|| fs::read_to_string("/etc/hosts")).await?;
-                    let names = names_in(&hosts.unwrap_or_default(), address);
-                    #[cfg(feature = "reverse-dns")]
-                    if names.is_empty() {
-                        let dns = spawn_blocking(transport_http_net::internal::Dns::system).await?;
-                        return dns.names(address).await;
-                    }
-                    Ok(names)
-                })
-            }),
+            reverse: Box::new(|address| Box::pin(reverse_lookup(address))),
         }
     }
 
@@ -99,21 +88,6 @@ impl OriginChecker {
         }
         outcome
     }
-}
-
-/// Returns all names for an address from the contents of a hosts file.
-fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
-    let lines = hosts
-        .lines()
-        .map(|line| line.split('#').next().unwrap_or_default());
-    let mut names = Vec::new();
-    for line in lines {
-        let mut words = line.split_whitespace();
-        if words.next().and_then(|word| word.parse().ok()) == Some(address) {
-            names.extend(words.map(str::to_owned));
-        }
-    }
-    names
 }
 
 /// A wildcard matches any number of labels, as in etcd.
@@ -226,13 +200,5 @@ mod tests {
             reverse: Box::new(|_| Box::pin(pending())),
         };
         assert_eq!(silent.check(&names("m7.example"), remote).await, Ok(()));
-    }
-
-    #[test]
-    fn all_names_in_a_hosts_file_are_found() {
-        let hosts =
-            "10.0.0.7 m7 m7.example # the seventh\n10.0.0.8 m8\n#10.0.0.7 old\n10.0.0.7\tdb\n";
-        let names = names_in(hosts, REMOTE.parse().unwrap());
-        assert_eq!(names, ["m7", "m7.example", "db"]);
     }
 }
