@@ -80,7 +80,10 @@ impl Dns {
 
     /// Performs a reverse lookup. Returns an empty list if the address has no names.
     pub async fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
-        let name = Name::reverse_from_addr(address.to_canonical()).map_err(io::Error::other)?;
+        let mut name =
+            Name::<Vec<u8>>::reverse_from_addr(address.to_canonical()).map_err(io::Error::other)?;
+        // Other resolvers send hexadecimal digits in lower case, and simple servers may rely on that.
+        name.make_canonical();
         match self.query(&name, Rtype::PTR).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             answer => answer?.names(),

@@ -171,7 +171,7 @@ pub enum InteropPart {
     Sockets,
     /// A mixed cluster that is found through a discovery service, which Go's server and ours provide in turn.
     Discovery,
-    /// A mixed cluster that is found in the SRV records of a domain.
+    /// The built-in resolver against Go's, and a mixed cluster that is found in the SRV records of a domain.
     Dns,
     /// One database file, changed by Go's engine and ours in turn.
     Database,

@@ -126,7 +126,7 @@ const SCENARIOS: &[Scenario] = &[
         &[COMPARED],
         discovery::discovery,
     ),
-    scenario(Part::Dns, "a mixed cluster from DNS", &[COMPARED], dns::dns),
+    scenario(Part::Dns, "name resolution", &[COMPARED], dns::dns),
     scenario(
         Part::Database,
         "one database file, in turn",

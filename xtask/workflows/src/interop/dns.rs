@@ -1,52 +1,77 @@
-//! A mixed cluster whose members find each other in DNS.
+//! Name resolution: a differential test of the built-in resolver against Go's, and a mixed cluster whose members find
+//! each other in DNS.
+
+mod cases;
+mod differential;
+mod servers;
 
 use std::{
     env,
-    net::{Ipv4Addr, UdpSocket},
-    path::Path,
-    thread,
+    path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result};
-use domain::{
-    base::{Message, MessageBuilder, Name, Rtype, iana::Rcode},
-    rdata::{A, Srv},
-};
+use anyhow::{Context, Result, ensure};
 
+use self::servers::{NameServers, Server, resolv_conf};
 use super::{FLAGS, mixed_cluster};
 use crate::{
-    go_etcd::GoEtcd,
+    go_etcd::{self, GoEtcd},
     steps::{put_many, same_everywhere},
     workspace,
 };
 
-/// Set for the run with its own network.
-const ALONE: &str = "INTEROP_DNS_ALONE";
-/// Go's server asks the name servers of the system, and always on port 53.
-const NAME_SERVER: &str = "127.0.0.1:53";
-/// Switches loopback on, replaces the list of name servers, and becomes the program.
-const START: &str =
-    "ip link set lo up && mount --bind \"$0\" /etc/resolv.conf && exec \"$@\" interop dns";
-/// The name with the records.
-const RECORDS: &str = "_etcd-server._tcp.cluster.test";
+/// Set only inside the namespaces, to the paths of the two lookup tools.
+const TOOLS: [&str; 2] = ["INTEROP_DNS_BUILTIN", "INTEROP_DNS_GO"];
+/// Sets up the namespaces and reruns the workflow in them. The addresses and routes exercise each rule of RFC 6724.
+const START: &str = r#"
+    ip link set lo up
+    ip link add v0 type veth peer name v1
+    for link in v0 v1; do ip link set $link addrgenmode none; ip link set $link up; done
+    for address in 10.0.0.1/8 169.254.1.1/24; do ip address add $address dev v0; done
+    for address in 2001:db8::1/32 2002::1/16 fd00::1/8 fec0::1/10 fe80::1/64; do ip address add $address dev v0 nodad; done
+    for network in 2001::/32 3ffe::/16; do ip route add $network dev v0; done
+    ip route add 198.51.100.0/24 dev v0 src 169.254.1.1
+    ip route add 2001:db8:f::/48 dev v0 src fd00::1
+    for file in resolv.conf hosts nsswitch.conf; do mount --bind "$0/$file" /etc/$file; done
+    exec "$1" interop dns"#;
 /// Number of puts in the new cluster.
 const PUTS: usize = 100;
 
-/// Two members of ours and one of Go form a cluster only if all read the same records, and compute the same ids. To have
-/// a name server of its own, the scenario runs again in a network and with a list of files of its own.
+/// Resolvers read fixed paths and always use port 53, so the scenario reruns itself in network and mount namespaces.
 pub fn dns(server: &Path, go: &GoEtcd) -> Result<()> {
-    if env::var_os(ALONE).is_some() {
-        return form_cluster(server, go);
+    if let [Some(builtin), Some(oracle)] = TOOLS.map(env::var_os) {
+        let servers = NameServers::start()?;
+        differential::compare(builtin.as_ref(), oracle.as_ref(), &servers)?;
+        return form_cluster(server, go, &servers);
     }
+    let tools = [build_lookup_tool()?, go_etcd::build_peer("resolver")?];
     let dir = crate::tempdir()?;
-    let list = dir.path().join("resolv.conf");
-    workspace::write(&list, "nameserver 127.0.0.1\n")?;
+    let write = |name, text: &str| workspace::write(&dir.path().join(name), text);
+    write(
+        "resolv.conf",
+        &resolv_conf(&[Server::Down, Server::Private, Server::Public]),
+    )?;
+    write("hosts", "192.0.2.9 localhost\n")?;
+    write("nsswitch.conf", "hosts: dns files\n")?;
     let program = env::current_exe().context("cannot run again")?;
-    let mut alone = workspace::command("unshare --net --mount --map-root-user sh -c");
-    workspace::run(alone.arg(START).arg(list).arg(program).env(ALONE, "1"))
+    let mut isolated = workspace::command("unshare --net --mount --map-root-user sh -ec");
+    isolated.arg(START).arg(dir.path()).arg(program);
+    workspace::run(isolated.envs(TOOLS.into_iter().zip(tools)))
 }
 
-fn form_cluster(server: &Path, go: &GoEtcd) -> Result<()> {
+fn build_lookup_tool() -> Result<PathBuf> {
+    let built = workspace::target().join("debug/examples/resolve");
+    // The tool is taken as it is only if the server is, too.
+    if workspace::uses_test_builds() && env::var_os("XTASK_BUILT").is_some() && built.is_file() {
+        return Ok(built);
+    }
+    let build = "build --package transport-http-net --features dns --example resolve";
+    workspace::executable(&mut workspace::cargo(build), "resolve")
+}
+
+/// Two node-bin members and an etcd member form a cluster only if all read the same records and compute the same IDs.
+/// The hosts file is stale, the first name server is down, and the third must never be asked.
+fn form_cluster(server: &Path, go: &GoEtcd, servers: &NameServers) -> Result<()> {
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     for member in &mut cluster.members {
         // The host is that of the records.
@@ -56,40 +81,17 @@ fn form_cluster(server: &Path, go: &GoEtcd) -> Result<()> {
         let (_, port) = member.peer_url.rsplit_once(':')?;
         port.parse().ok()
     });
-    let (ports, socket) = (ports.collect(), UdpSocket::bind(NAME_SERVER));
-    let socket = socket.with_context(|| format!("cannot listen at {NAME_SERVER}"))?;
-    thread::spawn(move || answer(&socket, ports));
+    servers.publish_members(ports.collect());
     cluster.discovery = vec!["--discovery-srv=cluster.test".into()];
     cluster.run(|cluster| {
         put_many(&cluster.members[0].client_url, "found", PUTS)?;
         same_everywhere(cluster)
-    })
-}
-
-/// Answers questions until this process ends: the records have a member for each port, and every host is this machine.
-fn answer(socket: &UdpSocket, ports: Vec<u16>) -> Option<()> {
-    const SECONDS: u32 = 60;
-    let mut bytes = [0; 512];
-    loop {
-        let (length, asker) = socket.recv_from(&mut bytes).ok()?;
-        let question = Message::from_octets(&bytes[..length]).ok()?;
-        let asked = question.sole_question().ok()?;
-        let (name, kind) = (asked.qname(), asked.qtype());
-        let code = match kind == Rtype::SRV && name.to_string() != RECORDS {
-            true => Rcode::NXDOMAIN,
-            false => Rcode::NOERROR,
-        };
-        let answer = MessageBuilder::new_vec().start_answer(&question, code);
-        let mut answer = answer.ok()?;
-        if kind == Rtype::A {
-            let address = A::new(Ipv4Addr::LOCALHOST);
-            answer.push((name, SECONDS, address)).ok()?;
-        }
-        for port in ports.iter().filter(|_| name.to_string() == RECORDS) {
-            let host = Name::vec_from_str("localhost").ok()?;
-            let member = Srv::new(0, 0, *port, host);
-            answer.push((name, SECONDS, member)).ok()?;
-        }
-        socket.send_to(&answer.finish(), asker).ok()?;
-    }
+    })?;
+    let mut leaked = servers.take_queries();
+    leaked.retain(|query| query.server == Server::Public);
+    ensure!(
+        leaked.is_empty(),
+        "the public name server was queried: {leaked:?}"
+    );
+    Ok(())
 }

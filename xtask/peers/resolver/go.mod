@@ -1,0 +1,3 @@
+module peers/resolver
+
+go 1.26.0
