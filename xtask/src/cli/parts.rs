@@ -172,7 +172,7 @@ pub enum InteropPart {
     Sockets,
     /// A mixed cluster bootstrapped from a discovery service, hosted by etcd and by node-bin in turn.
     Discovery,
-    /// A mixed cluster bootstrapped from DNS SRV records.
+    /// The built-in resolver compared with etcd's, and a mixed cluster bootstrapped from DNS SRV records.
     Dns,
     /// One database file, modified alternately by etcd's and node-bin's storage engines.
     Database,
