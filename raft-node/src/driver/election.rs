@@ -28,13 +28,17 @@ pub(crate) struct Election {
     pub may_campaign_alone: Box<dyn Fn() -> bool + Send>,
 }
 
-/// A leader's request to campaign (`MsgTimeoutNow`) that is waiting for the local log to become durable.
+/// A leader's request to campaign (`MsgTimeoutNow`) that is waiting for the local log to become durable, or for a
+/// membership change to be applied. raft-rs ignores the request while a committed change is unapplied, or while this member
+/// has yet to apply its own promotion, and the leader does not repeat it.
 ///
 /// It expires with the leadership transfer: after an election timeout, or when the leader appends entries again.
 struct DeferredTimeoutNow {
     message: eraftpb::Message,
     last_index: u64,
     until: Duration,
+    /// The applied index at which raft last ignored the request.
+    ignored_at: Option<u64>,
 }
 
 impl Election {
@@ -82,29 +86,48 @@ impl Election {
         }
     }
 
-    /// Postpones a `MsgTimeoutNow` until [`resume`](Self::resume) finds everything durable.
-    pub(super) fn defer(&mut self, cx: &Context, now: Duration, message: eraftpb::Message) {
+    /// Handles a `MsgTimeoutNow`. If this member cannot campaign yet, [`resume`](Self::resume) retries it.
+    pub(super) fn timeout_now(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        message: eraftpb::Message,
+        persistence: &Persistence,
+    ) {
         self.deferred = Some(DeferredTimeoutNow {
             message,
             last_index: cx.log().last_index(),
             until: now + cx.config.election_timeout(),
+            ignored_at: None,
         });
+        self.step_deferred(cx, persistence);
     }
 
     pub(super) fn is_deferred(&self) -> bool {
         self.deferred.is_some()
     }
 
-    /// Steps a deferred `MsgTimeoutNow` if everything is durable, or drops it if it has expired.
+    /// Retries a deferred `MsgTimeoutNow`, or drops it if it has expired.
     pub(super) fn resume(&mut self, cx: &mut Context, now: Duration, persistence: &Persistence) {
         self.deferred.take_if(|request| {
             now >= request.until
                 || cx.term() != request.message.term
                 || cx.log().last_index() != request.last_index
         });
-        if let Some(request) = self.deferred.take_if(|_| persistence.is_all_durable(cx)) {
+        self.step_deferred(cx, persistence);
+    }
+
+    fn step_deferred(&mut self, cx: &mut Context, persistence: &Persistence) {
+        if let Some(request) = &mut self.deferred
+            && request.ignored_at != Some(cx.log().applied)
+            && persistence.is_all_durable(cx)
+        {
+            request.ignored_at = Some(cx.log().applied);
             // raft returns no error for a message that was admitted.
-            let _ = cx.raw.step(request.message);
+            let _ = cx.raw.step(request.message.clone());
+            if cx.raw.raft.state != StateRole::Follower {
+                self.deferred = None;
+            }
             self.restore_timeout(&mut cx.raw.raft);
         }
     }

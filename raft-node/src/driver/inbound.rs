@@ -91,8 +91,10 @@ impl Driver {
             return cx.metrics.message_dropped(DropReason::UnknownType);
         };
         let stepped = match kind {
-            MessageType::TimeoutNow if !self.persistence.is_all_durable(cx) => {
-                return self.election.defer(cx, now, message);
+            MessageType::TimeoutNow => {
+                return self
+                    .election
+                    .timeout_now(cx, now, message, &self.persistence);
             }
             MessageType::Propose if cx.is_leader() => {
                 let entries = message.take_entries().into_vec();

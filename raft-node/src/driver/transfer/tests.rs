@@ -1,13 +1,13 @@
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use transport_core::{
     MemberId,
-    raftpb::{Entry, MessageType as T},
+    raftpb::{ConfChangeType, ConfState, Entry, EntryType, MessageType as T},
 };
 
 use super::*;
 use crate::{
     ProposeError,
-    driver::harness::{Harness, append, from},
+    driver::harness::{Harness, append, change, from},
     exchange::Event,
 };
 
@@ -220,5 +220,57 @@ fn a_new_leader_is_expected_for_one_election_timeout() {
         assert!(harness.driver.expects_leader());
         (0..10).for_each(|_| harness.tick());
         assert!(!harness.driver.expects_leader());
+    }
+}
+
+/// Asks a follower to campaign before it has applied a membership change, runs `meanwhile`, and applies the change. Returns
+/// whether the follower then campaigns for the transfer.
+fn campaigns_after(
+    mut harness: Harness,
+    (kind, member): (ConfChangeType, u64),
+    meanwhile: fn(&mut Harness),
+) -> bool {
+    let (change, mut message) = (change(kind as i32, member), append(TERM, 1, 1, 1));
+    message.entries[0].entry_type = EntryType::ConfChange as i32;
+    (message.entries[0].data, message.commit) = (change.encode_gogo(), 2);
+    harness.receive(message);
+    harness.persist();
+    harness.receive(from(2, T::TimeoutNow, TERM));
+    meanwhile(&mut harness);
+    harness.persist();
+    assert_eq!(harness.sent(T::RequestVote), []);
+    harness.event(Event::ConfChange(change));
+    harness.apply();
+    harness.persist();
+    let votes = harness.sent(T::RequestVote);
+    votes.iter().any(|vote| vote.context == "CampaignTransfer")
+}
+
+#[test]
+fn a_successor_campaigns_once_it_has_applied_a_membership_change() {
+    use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+    for change in [(AddLearnerNode, 4), (AddNode, 4), (RemoveNode, 3)] {
+        assert!(campaigns_after(Harness::new(3), change, |_| {}));
+    }
+    assert!(!campaigns_after(Harness::new(3), (RemoveNode, 1), |_| {}));
+    let state = ConfState {
+        voters: vec![2, 3],
+        learners: vec![1],
+        ..ConfState::default()
+    };
+    let learner = Harness::of(state, |_| {});
+    assert!(campaigns_after(learner, (AddNode, 1), |_| {}));
+}
+
+#[test]
+fn a_successor_does_not_campaign_for_a_transfer_that_has_ended() {
+    let endings: [fn(&mut Harness); 3] = [
+        |harness| harness.now += harness.driver.cx.config.election_timeout(),
+        |harness| harness.receive(append(TERM, 2, TERM, 1)),
+        |harness| harness.receive(from(3, T::Heartbeat, TERM + 1)),
+    ];
+    for ending in endings {
+        let change = (ConfChangeType::AddLearnerNode, 4);
+        assert!(!campaigns_after(Harness::new(3), change, ending));
     }
 }
