@@ -330,6 +330,17 @@ impl WatchStream {
             .with(|registry, _, wakers| registry.report_progress(self.key, wakers));
     }
 
+    /// Prepares the client for resuming its watches elsewhere. Queues a progress notification for each synced watcher
+    /// that enabled `progress_notify` or would resume from a compacted revision, and removes all watchers. Drain the
+    /// stream with [`try_next`](Self::try_next) afterwards.
+    #[doc(hidden)]
+    pub fn finish(&self) {
+        self.hub.with(|registry, keyspace, wakers| {
+            registry.report_final_progress(self.key, keyspace.compacted(), wakers);
+            registry.remove_watchers(self.key);
+        });
+    }
+
     /// Returns whether the queue is full. While it is, stop reading requests from the client.
     pub fn is_full(&self) -> bool {
         self.queue.is_full()

@@ -77,6 +77,7 @@ impl Delivery<'_> {
                     break;
                 }
                 watcher.next = batch.last_revision() + 1;
+                watcher.resumes_from = watcher.next;
                 watcher.quiet = false;
                 self.queued += batch.events().len();
             }

@@ -63,6 +63,25 @@ impl Registry {
             watcher.quiet = true;
         }
     }
+
+    /// Queues a last progress notification for the synced watchers on `stream`. An application may not expect a response
+    /// without events, so a watcher gets one only if it enabled `progress_notify` or could not resume otherwise.
+    pub(super) fn report_final_progress(
+        &self,
+        stream: u32,
+        compacted: i64,
+        wakers: &mut Vec<Waker>,
+    ) {
+        let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
+        let entry = &self.streams[stream as usize];
+        for (id, key) in &entry.watchers {
+            let watcher = &self.watchers[*key as usize];
+            let is_wanted = watcher.options.progress_notify || watcher.resumes_from < compacted;
+            if is_wanted && watcher.is_up_to(delivered) {
+                entry.queue.push(progress(*id, delivered), wakers);
+            }
+        }
+    }
 }
 
 fn progress(watch_id: i64, revision: i64) -> Notification {

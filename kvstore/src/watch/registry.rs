@@ -52,6 +52,9 @@ pub(super) struct Watcher {
     start: i64,
     /// The next revision to send.
     pub next: i64,
+    /// The revision from which the client would resume, judging by the events queued for it. Unlike `next`, it does not
+    /// move past revisions without events.
+    pub resumes_from: i64,
     pub sync_state: SyncState,
     pub options: Options,
     /// Whether nothing was sent since the last progress interval.
@@ -225,6 +228,8 @@ impl Registry {
             slot: group_entry.members.len() as u32,
             start,
             next,
+            // clientv3 resumes from the revision in the creation response, not from the one after it.
+            resumes_from: if start == 0 { present } else { start },
             sync_state: SyncState::Unsynced,
             options,
             quiet: true,
@@ -271,14 +276,20 @@ impl Registry {
         self.streams[stream as usize].end_compacted(id, compacted, wakers);
     }
 
-    /// Removes a stream with its watchers.
-    pub(super) fn remove_stream(&mut self, stream: u32) -> Stream {
+    /// Removes all watchers of a stream without notifying the client.
+    pub(super) fn remove_watchers(&mut self, stream: u32) {
         let watchers = std::mem::take(&mut self.streams[stream as usize].watchers);
         for key in watchers.into_values() {
             self.remove(key);
         }
         self.progress_requested
             .retain(|(_, requester)| *requester != stream);
+        self.streams[stream as usize].progress_requested = false;
+    }
+
+    /// Removes a stream with its watchers.
+    pub(super) fn remove_stream(&mut self, stream: u32) -> Stream {
+        self.remove_watchers(stream);
         self.streams.remove(stream as usize)
     }
 }

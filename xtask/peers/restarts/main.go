@@ -1,8 +1,8 @@
 // Command restarts keeps a cluster busy through etcd's Go client, and counts what goes wrong while members restart.
 //
 // Its arguments are the comma-separated client URLs and, optionally, a CA file. With a CA file, it also enables
-// authentication. It prints a line once the load is running, stops when it reads a line, and prints the results as JSON.
-// It never retries a request itself.
+// authentication. It prints a line once the load is running. When it reads the line "compact", it compacts the history and
+// prints a line. Any other line makes it stop and print the results as JSON. It never retries a request itself.
 package main
 
 import (
@@ -64,9 +64,14 @@ func main() {
 	for number, task := range append(tasks, tasks...) {
 		client := must(clientv3.New(config))
 		running.Go(func() { task(client, fmt.Sprint("key/", number)) })
+		running.Go(func() { watchQuietKey(client, fmt.Sprint("quiet/", number)) })
 	}
+	compact := compactor(must(clientv3.New(config)))
 	fmt.Println("running")
-	bufio.NewScanner(os.Stdin).Scan()
+	for input := bufio.NewScanner(os.Stdin); input.Scan() && input.Text() == "compact"; {
+		request("compact", compact)
+		fmt.Println("compacted")
+	}
 	stopped.Store(true)
 	running.Wait()
 	fmt.Println(string(must(json.Marshal(&seen))))
@@ -116,6 +121,45 @@ func write(client *clientv3.Client, key string) {
 		time.Sleep(pause)
 	}
 	seen.add("watch", ctx.Err())
+}
+
+// watchQuietKey watches a key that changes only after the last restart, long after the watch's start revision has been
+// compacted.
+func watchQuietKey(client *clientv3.Client, key string) {
+	watching, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	responses := client.Watch(watching, key)
+	for !stopped.Load() {
+		time.Sleep(100 * time.Millisecond)
+	}
+	request("quiet watch", func(ctx context.Context) (any, error) {
+		context.AfterFunc(ctx, cancel)
+		if _, err := client.Put(ctx, key, ""); err != nil {
+			return nil, err
+		}
+		for response := range responses {
+			if response.Err() != nil || len(response.Events) > 0 {
+				return nil, response.Err()
+			}
+		}
+		return nil, errors.New("the event is missing")
+	})
+}
+
+// compactor returns a function that compacts up to the revision that it saw on its previous call, as Kubernetes does.
+func compactor(client *clientv3.Client) func(context.Context) (any, error) {
+	var previous int64
+	return func(ctx context.Context) (any, error) {
+		current, err := client.Get(ctx, "key/0")
+		if err != nil || current.Header.Revision == previous {
+			return nil, err
+		}
+		if previous > 0 {
+			_, err = client.Compact(ctx, previous)
+		}
+		previous = current.Header.Revision
+		return nil, err
+	}
 }
 
 func read(client *clientv3.Client, _ string) {

@@ -323,6 +323,57 @@ fn progress_is_answered_once_every_watcher_of_the_stream_is_up_to_date() {
 }
 
 #[test]
+fn final_progress_goes_to_watchers_that_asked_for_it_or_could_not_resume() {
+    let mut watched = Watched::new();
+    watched.put("x", "2");
+    let old = watched.watch(watch("quiet", "", 0));
+    let caught_up = watched.watch(watch("quiet", "", 1));
+    let active = watched.watch(watch("x", "", 0));
+    watched.put("x", "3");
+    let recent = watched.watch(watch("quiet", "", 0));
+    let [asking, future] = [0, 100].map(|start| {
+        watched.watch(WatchCreateRequest {
+            progress_notify: true,
+            ..watch("quiet", "", start)
+        })
+    });
+    watched.put("y", "4");
+    watched.settle();
+    watched.compact(3);
+    for stream in [old, caught_up, asking] {
+        watched.sent(&stream);
+        stream.finish();
+        assert_eq!(watched.sent(&stream), ["0@4 progress"]);
+    }
+    for stream in [active, recent, future] {
+        watched.sent(&stream);
+        stream.finish();
+        assert!(stream.is_idle());
+    }
+}
+
+#[test]
+fn final_progress_never_gets_ahead_of_an_event() {
+    let mut watched = Watched::new();
+    let request = WatchCreateRequest {
+        progress_notify: true,
+        ..watch("a", "", 2)
+    };
+    let synced = watched.watch(request.clone());
+    watched.put("a", "2");
+    watched.settle();
+    watched.put("a", "3");
+    let unsynced = watched.watch(request);
+    unsynced.finish();
+    synced.finish();
+    assert_eq!(
+        watched.sent(&synced),
+        ["0@1 created", "0@2 a=2", "0@2 progress"]
+    );
+    assert_eq!(watched.sent(&unsynced), ["0@3 created"]);
+}
+
+#[test]
 fn a_canceled_watcher_receives_nothing() {
     let mut watched = Watched::new();
     let stream = watched.watch(watch("a", "", 0));

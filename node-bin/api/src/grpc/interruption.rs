@@ -93,6 +93,8 @@ impl Interruptions {
                 _ if error != ServerError::Stopped => {}
                 "/etcdserverpb.KV/RangeStream" => pending().await,
                 "/etcdserverpb.Lease/LeaseKeepAlive" => tokio::time::sleep(election_timeout).await,
+                // The handler closes the stream itself, once it has sent the last progress notifications.
+                "/etcdserverpb.Watch/Watch" => tokio::time::sleep(election_timeout).await,
                 _ => {}
             }
             error

@@ -5,7 +5,7 @@
 //!
 //! Invariant: requests are read only while the stream's queue has room for their responses.
 
-use std::iter;
+use std::{iter, pin::pin};
 
 use bytes::{Bytes, BytesMut};
 use kvstore::{
@@ -33,6 +33,7 @@ const PROGRESS_SPREAD: f64 = 0.1;
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Serves one watch stream. After the client half-closes it, the stream stays open as long as it has watchers.
+    /// At shutdown, the client receives the queued events and the progress notifications that it needs to resume.
     pub async fn watch(
         &self,
         mut requests: Requests<WatchRequest>,
@@ -41,9 +42,18 @@ impl<B: ServerBackend> Call<'_, B> {
         let stream = self.backend.watch_hub().open();
         let mut progress = self.progress_ticks();
         let mut listening = true;
+        // Polling a token takes its lock, so each stream uses its own child token.
+        let mut stopping = pin!(self.services.stop.child_token().cancelled_owned());
         while listening || !stream.is_idle() {
             tokio::select! {
                 biased;
+                () = &mut stopping => {
+                    stream.finish();
+                    while let Some(notification) = stream.try_next() {
+                        self.send_events(&stream, notification, &responses).await?;
+                    }
+                    return Err(ServerError::Stopped);
+                }
                 request = requests.next(), if listening && !stream.is_full() => match self.on_stream("receive", "watch", request)? {
                     Some(request) => self.watch_request(responses.method(), &stream, request).await,
                     None => listening = false,

@@ -308,3 +308,21 @@ fn enable_auth(server: &Server) {
         server.member.apply(request).unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_stop_moves_a_quiet_watcher_past_the_compaction() {
+    let (server, client) = Server::with_client().await;
+    let mut watching = Watching::open(&client).await;
+    let quiet = watching.create(watch("quiet", "")).await.watch_id;
+    watching.create(watch("busy", "")).await;
+    client.put("busy", "1").await.unwrap();
+    let revision = watching.next().await.header.unwrap().revision;
+    client.call(request::compaction(revision)).await.unwrap();
+    server.stop.cancel();
+    let progress = watching.next().await;
+    assert_eq!((progress.watch_id, progress.events.len()), (quiet, 0));
+    assert_eq!(progress.header.unwrap().revision, revision);
+    let closed = watching.message().await.unwrap_err();
+    assert_eq!(closed.message(), "etcdserver: server stopped");
+    server.stop().await;
+}

@@ -1,7 +1,8 @@
 //! `cargo xtask bench restarts`: what planned restarts cost the users of etcd's Go client.
 //!
 //! The 16 clients in `peers/restarts` put, watch, read, renew leases, take a lock and log in. Meanwhile, one member at a
-//! time gets SIGTERM and is started again. The run fails if `node-bin` fails a request or applies a put twice.
+//! time gets SIGTERM and is started again, and the history is compacted between restarts. The run fails if `node-bin`
+//! fails a request or applies a put twice.
 
 use std::{path::Path, thread, time::Duration};
 
@@ -73,7 +74,11 @@ fn run(server: &Path, clients: &Path, is_secure: bool) -> Result<Value> {
         load.line_within(CLIENTS_TIMEOUT)?;
         eprint!("restarting {} ", server.display());
         for restart in 0..RESTARTS {
-            thread::sleep(PAUSE);
+            // A compaction can cancel a watch that is reconnecting, so keep it apart from the restarts.
+            thread::sleep(PAUSE / 2);
+            load.say("compact")?;
+            load.line_within(CLIENTS_TIMEOUT)?;
+            thread::sleep(PAUSE / 2);
             // Two of three restarts hit the leader.
             let member = (cluster.leader()? + usize::from(restart % 3 == 2)) % 3;
             cluster.members[member].terminate()?;
