@@ -42,6 +42,7 @@ impl Config {
         let member_dir = self.member_dir();
         // etcd prints this path without a leading `./`.
         let member_dir = member_dir.strip_prefix(".").unwrap_or(&member_dir);
+        let local_address = self.peer_local_address().map(|ip| ip.to_string());
         let mut fields = json!({
             "etcd-version": self.server_version.to_string(),
             "git-sha": version::build_with_commit(),
@@ -61,7 +62,7 @@ impl Config {
             "advertise-client-urls": url::strings(&self.advertise_client_urls),
             "listen-client-urls": url::strings(&self.listen_client_urls),
             "listen-metrics-urls": url::strings(&self.listen_metrics_urls),
-            "experimental-local-address": "",
+            "experimental-local-address": local_address.unwrap_or_default(),
             "quota-backend-bytes": quota,
             "initial-corrupt-check": self.features.enabled("InitialCorruptCheck"),
             "feature-gates": self.features.to_string(),

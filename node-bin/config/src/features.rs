@@ -39,7 +39,7 @@ pub const GATES: [Gate; 9] = [
     gate("InitialCorruptCheck", ALPHA, false, true),
     gate("LeaseCheckpoint", ALPHA, false, true),
     gate("LeaseCheckpointPersist", ALPHA, false, true),
-    gate("SetMemberLocalAddr", ALPHA, false, false),
+    gate("SetMemberLocalAddr", ALPHA, false, true),
     gate("StopGRPCServiceOnDefrag", ALPHA, false, false),
     gate("TxnModeWriteWithSharedBuffer", BETA, true, false),
 ];
@@ -151,11 +151,11 @@ mod tests {
 
     #[test]
     fn a_gate_without_effect_is_reported() {
-        let gates = FeatureGates::parse("AllBeta=false,SetMemberLocalAddr=true").unwrap();
+        let gates = FeatureGates::parse("AllBeta=false,StopGRPCServiceOnDefrag=true").unwrap();
         let names: Vec<_> = gates.without_effect().collect();
         assert_eq!(
             names,
-            ["SetMemberLocalAddr", "TxnModeWriteWithSharedBuffer"]
+            ["StopGRPCServiceOnDefrag", "TxnModeWriteWithSharedBuffer"]
         );
         for gate in GATES.iter().filter(|gate| !gate.has_effect) {
             assert_eq!(gates.in_effect(gate), gate.default, "{}", gate.name);
@@ -165,7 +165,7 @@ mod tests {
         assert!(of_3_7.without_effect().eq(["FastLeaseKeepAlive"]));
         assert_eq!(
             gates.to_string(),
-            "AllBeta=false,SetMemberLocalAddr=true,TxnModeWriteWithSharedBuffer=false"
+            "AllBeta=false,StopGRPCServiceOnDefrag=true,TxnModeWriteWithSharedBuffer=false"
         );
     }
 

@@ -43,7 +43,7 @@ mod value;
 pub mod version;
 mod yaml;
 
-use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
 pub use node_go::{duration, url, url::Url};
 
@@ -313,6 +313,19 @@ impl Config {
     /// Timeout for connecting to another member.
     pub fn peer_dial_timeout(&self) -> Duration {
         Duration::from_secs(1) + self.election_timeout()
+    }
+
+    /// The source address for peer connections. With the `SetMemberLocalAddr` feature gate, this is the first IP address
+    /// in the advertised peer URLs that is neither loopback nor unspecified (etcd: embed/config.go, `InferLocalAddr`).
+    #[doc(hidden)]
+    pub fn peer_local_address(&self) -> Option<IpAddr> {
+        if !self.features.enabled("SetMemberLocalAddr") {
+            return None;
+        }
+        self.advertise_peer_urls
+            .iter()
+            .filter_map(|url| url.host_port()?.0.parse().ok())
+            .find(|ip: &IpAddr| !ip.to_canonical().is_loopback() && !ip.is_unspecified())
     }
 
     /// The `member` directory in the data directory.

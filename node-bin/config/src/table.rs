@@ -108,7 +108,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("raft-write-timeout", Duration, "5s", Used,
             "Timeout for each write to a peer connection. The minimum is 5s."),
         flag("feature-gates", Gates, "", Used,
-            "Comma-separated list of Name=true|false pairs that enable or disable features. These gates are disabled by default:\nAllAlpha, AllBeta, CompactHashCheck, InitialCorruptCheck, LeaseCheckpoint, LeaseCheckpointPersist.\nThese are accepted but have no effect: FastLeaseKeepAlive, PriorityRequest, SetMemberLocalAddr,\nStopGRPCServiceOnDefrag, TxnModeWriteWithSharedBuffer."),
+            "Comma-separated list of Name=true|false pairs that enable or disable features. These gates are disabled by default:\nAllAlpha, AllBeta, CompactHashCheck, InitialCorruptCheck, LeaseCheckpoint, LeaseCheckpointPersist,\nSetMemberLocalAddr.\nThese are accepted but have no effect: FastLeaseKeepAlive, PriorityRequest,\nStopGRPCServiceOnDefrag, TxnModeWriteWithSharedBuffer."),
         flag("config-file", Text, "", Used,
             "Path to a configuration file. If set, other flags and environment variables are ignored."),
         flag("version", Bool, "", Used,

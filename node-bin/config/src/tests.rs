@@ -364,8 +364,8 @@ fn log_outputs_and_rotation() {
 #[test]
 fn settings_without_effect_and_risky_ones_are_logged() {
     let Loaded { notes, .. } =
-        loaded("--feature-gates=SetMemberLocalAddr=true --quota-backend-bytes=8589934593");
-    assert!(notes.contains(&Note::GateWithoutEffect("SetMemberLocalAddr")));
+        loaded("--feature-gates=StopGRPCServiceOnDefrag=true --quota-backend-bytes=8589934593");
+    assert!(notes.contains(&Note::GateWithoutEffect("StopGRPCServiceOnDefrag")));
     assert!(notes.contains(&Note::LargeQuota {
         bytes: 8_589_934_593,
         recommended: 8 << 30
@@ -376,4 +376,21 @@ fn settings_without_effect_and_risky_ones_are_logged() {
             .iter()
             .any(|note| matches!(note, Note::LargeQuota { .. }))
     );
+}
+
+#[test]
+fn the_local_address_is_the_first_advertised_ip_that_is_not_loopback() {
+    for (gate, urls, expected) in [
+        (false, "http://10.0.0.1:1", ""),
+        (true, "http://10.0.0.2:1,http://10.0.0.1:1", "10.0.0.1"),
+        (true, "http://0.0.0.0:1,http://192.0.2.1:1", "192.0.2.1"),
+        (true, "http://[::1]:1,http://[fd00::1]:1", "fd00::1"),
+        (true, "http://127.0.0.2:1,http://localhost:1", ""),
+    ] {
+        let gate = format!("--feature-gates=SetMemberLocalAddr={gate}");
+        let urls = format!("--initial-advertise-peer-urls={urls}");
+        let config = Config::from_flags(&[&gate, &urls]).unwrap();
+        assert_eq!(config.peer_local_address(), expected.parse().ok(), "{urls}");
+        assert_eq!(config.logged(false)["experimental-local-address"], expected);
+    }
 }

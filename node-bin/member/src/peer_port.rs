@@ -50,13 +50,15 @@ pub struct PeerSecurity {
 }
 
 impl PeerSecurity {
-    /// Reads the certificate files.
+    /// Reads the certificate files, and applies the `SetMemberLocalAddr` feature gate to `network`.
     pub fn load(
         config: &Config,
         recorder: &SharedRecorder,
         network: Arc<dyn Connector>,
     ) -> Result<Self, TlsError> {
         let tls = tls::load(config, Audience::Peers, recorder)?;
+        let local = config.peer_local_address();
+        let network = local.and_then(|ip| network.bound_to(ip)).unwrap_or(network);
         Ok(PeerSecurity { tls, network })
     }
 

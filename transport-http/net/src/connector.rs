@@ -1,6 +1,13 @@
 //! Traits for opening and accepting the transport's connections, which are plain byte streams.
 
-use std::{future::Future, io, net::SocketAddr, pin::Pin, time::Duration};
+use std::{
+    future::Future,
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -46,6 +53,13 @@ pub trait Connector: Send + Sync + 'static {
     /// Whether connections need a runtime with an I/O driver, which simulations do not have. Defaults to true.
     fn uses_sockets(&self) -> bool {
         true
+    }
+
+    /// Returns a connector whose connections originate from the given local address, or `None` if this connector cannot
+    /// choose its address.
+    #[doc(hidden)]
+    fn bound_to(&self, _local: IpAddr) -> Option<Arc<dyn Connector>> {
+        None
     }
 }
 

@@ -3,11 +3,16 @@
 //! Invariant: every TCP socket has `TCP_NODELAY`, keepalive and, where supported, `TCP_USER_TIMEOUT` set, so that a
 //! silent network failure cannot stall a connection for minutes.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     time::timeout,
 };
 
@@ -29,6 +34,31 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default)]
 pub struct TcpConnector {
     resolver: Arc<Resolver>,
+    /// The source address of TCP connections. By default, the kernel chooses one.
+    local: Option<IpAddr>,
+}
+
+impl TcpConnector {
+    /// Whether `remote` has the same address family as the source address, if there is one.
+    fn can_reach(&self, remote: IpAddr) -> bool {
+        self.local
+            .is_none_or(|local| local.is_ipv4() == remote.to_canonical().is_ipv4())
+    }
+
+    async fn open(&self, remote: IpAddr, port: u16) -> io::Result<TcpStream> {
+        let Some(local) = self.local else {
+            return TcpStream::connect((remote, port)).await;
+        };
+        let socket = match local {
+            IpAddr::V4(_) => TcpSocket::new_v4()?,
+            IpAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        socket.bind((local, 0).into()).map_err(|error| {
+            let text = format!("cannot bind to the local address {local}: {error}");
+            io::Error::new(error.kind(), text)
+        })?;
+        socket.connect((remote.to_canonical(), port).into()).await
+    }
 }
 
 impl Connector for TcpConnector {
@@ -46,14 +76,25 @@ impl Connector for TcpConnector {
             let addresses = self.resolver.resolve(url.host()).await?;
             let attempts = addresses
                 .iter()
-                .map(|address| TcpStream::connect((*address, url.port())));
-            // The resolver returns at least one address or an error.
-            let none = || Err(io::ErrorKind::NotFound.into());
+                .filter(|address| self.can_reach(**address))
+                .map(|address| self.open(*address, url.port()));
+            // The resolver returns at least one address or an error, so only the filter can leave none.
+            let none = || {
+                let text = "no suitable address found: the peer and the local address use different IP versions";
+                Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text))
+            };
             let stream = race(attempts.collect()).await.unwrap_or_else(none)?;
             // Not every system supports all options, and the connection works without them.
             let _ = tune(&stream, user_timeout);
             Ok(Box::new(stream) as BoxIo)
         })
+    }
+
+    fn bound_to(&self, local: IpAddr) -> Option<Arc<dyn Connector>> {
+        Some(Arc::new(TcpConnector {
+            local: Some(local.to_canonical()),
+            ..self.clone()
+        }))
     }
 }
 
@@ -130,9 +171,28 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let addresses = ["127.0.0.2", "127.0.0.1"].map(|text| text.parse().unwrap());
         let resolver = Arc::new(Resolver::new(move |_| Ok(addresses.to_vec())));
-        let connector = TcpConnector { resolver };
+        let connector = TcpConnector {
+            resolver,
+            local: None,
+        };
         let url = PeerUrl::parse(&format!("http://host:{}", address.port())).unwrap();
         let connected = connector.connect(&url, Duration::from_secs(5)).await;
         assert!(connected.is_ok());
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")] // Other systems have only one loopback address.
+    async fn a_bound_connector_uses_its_address_or_fails() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = PeerUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let connect_from = async |local: &str| {
+            let bound = TcpConnector::default().bound_to(local.parse().unwrap());
+            bound.unwrap().connect(&url, Duration::from_secs(5)).await
+        };
+        let _connection = connect_from("127.0.0.7").await.unwrap();
+        let (_, source) = listener.accept().await.unwrap();
+        assert_eq!(source.ip().to_string(), "127.0.0.7");
+        let error = connect_from("::1").await.err().unwrap();
+        assert!(error.to_string().starts_with("no suitable address found"));
     }
 }

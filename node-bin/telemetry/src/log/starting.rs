@@ -32,6 +32,14 @@ pub fn configuring(config: &Config, has_member: bool) {
 
 /// Logs the settings before the member starts. `is_initialized` is whether the data directory already holds a member.
 pub fn starting(config: &Config, is_initialized: bool) {
+    if let Some(address) = config.peer_local_address() {
+        tracing::info!(LocalAddr = %address, "setting member local address");
+    } else if config.features.enabled("SetMemberLocalAddr") {
+        tracing::warn!(
+            advertise_peer_urls = ?url::strings(&config.advertise_peer_urls),
+            "unable to set a member local address due to lack of suitable local addresses"
+        );
+    }
     let mut settings = config.logged(is_initialized);
     if let Some(Value::String(user)) = settings.get_mut("discovery-user") {
         *user = secrets::value("discovery-user", user).into();

@@ -16,6 +16,12 @@ const LOGGING: [&str; 2] = ["logger.go:", "feature_gate.go:"];
 const ALONE: &str = "unshare --net --pid --fork --kill-child --map-root-user";
 /// Switches the loopback device of that network on, and becomes the program.
 const START: &str = "ip link set lo up && exec \"$@\"";
+/// The test that finds the host's address by looking up the route to a public address.
+const NEEDS_ROUTE: &str = "TestEtcdPeerLocalAddr";
+/// Like [`START`], but adds an address and a default route that stays inside the namespace. It uses the loopback device,
+/// because not every kernel has dummy interfaces.
+const START_WITH_ROUTE: &str = "ip link set lo up && ip address add 192.0.2.1/32 dev lo \
+    && ip route add default dev lo src 192.0.2.1 && exec \"$@\"";
 
 /// Checks that this machine can build and run test binaries. The error names what is missing.
 pub fn check_prerequisites() -> Result<()> {
@@ -72,7 +78,12 @@ impl TestBinary {
         let data = crate::tempdir()?;
         workspace::create_dir(&dir)?;
         let mut alone = workspace::command(ALONE);
-        alone.args(["sh", "-c", START, "sh"]).arg(&self.path);
+        let start = if name == NEEDS_ROUTE {
+            START_WITH_ROUTE
+        } else {
+            START
+        };
+        alone.args(["sh", "-c", start, "sh"]).arg(&self.path);
         alone.args(["-test.v", "-test.run", pattern]);
         alone.arg(format!("-test.timeout={}s", deadline.as_secs()));
         alone
