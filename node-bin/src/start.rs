@@ -215,10 +215,7 @@ pub(crate) async fn launch(
         metrics: Arc::new(server_metrics),
         ids: metadata,
         peers: PeerClient::new(
-            raft.transport
-                .config()
-                .client()
-                .keeping(KEPT_CONNECTIONS_MAX),
+            raft.transport.client().keeping(KEPT_CONNECTIONS_MAX),
             Some(cluster_id),
         ),
         leases: raft.leases,

@@ -15,7 +15,7 @@ use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::{Environment, PeerContext},
-    net::{PeerUrl, url_picker::UrlPicker},
+    net::PeerUrl,
     observe::{
         link::PeerStats,
         log_fields::{is_buffer_full, message_type},
@@ -38,7 +38,6 @@ use crate::{
 /// Invariant: [`send`](Peer::send) never waits. A message that it cannot queue is counted and reported to Raft.
 pub(crate) struct Peer {
     pub(crate) context: Arc<PeerContext>,
-    probe_picker: Arc<UrlPicker>,
     msgapp: Arc<Outbox>,
     message: Arc<Outbox>,
     pipeline: Arc<Pipeline>,
@@ -52,9 +51,8 @@ pub(crate) struct Peer {
 impl Peer {
     /// A peer whose tasks have not been started.
     pub(crate) fn new(env: &Arc<Environment>, id: MemberId, urls: Vec<PeerUrl>) -> Peer {
-        let context = PeerContext::new(env, id, urls.clone(), env.metrics.peer(id));
+        let context = PeerContext::new(env, id, urls, env.metrics.peer(id));
         Peer {
-            probe_picker: Arc::new(UrlPicker::new(urls)),
             msgapp: Arc::new(Outbox::new(StreamKind::MsgAppV2, &context)),
             message: Arc::new(Outbox::new(StreamKind::Message, &context)),
             pipeline: Pipeline::new(&context),
@@ -76,7 +74,6 @@ impl Peer {
         }
         let prober = Prober {
             peer: Arc::clone(&self.context),
-            picker: Arc::clone(&self.probe_picker),
         };
         self.context.spawn(prober.run());
     }
@@ -219,7 +216,6 @@ impl Peer {
 
     /// Replaces the URLs. Open connections are kept.
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
-        self.probe_picker.update(urls.clone());
         self.context.picker.update(urls);
     }
 

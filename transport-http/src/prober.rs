@@ -1,7 +1,7 @@
 //! Probes a peer to measure round-trip time and clock drift.
 //!
-//! Invariant: probe results are only reported, in logs, in peer statistics and in one histogram. They never affect
-//! message delivery.
+//! Invariant: probe results are only reported, in logs, in peer statistics and in one histogram. They never close a
+//! stream or mark the peer as unreachable. Like any request, a probe that gets no response moves on to the peer's next URL.
 //!
 //! etcd: server/etcdserver/api/rafthttp/probing_status.go.
 
@@ -19,7 +19,6 @@ use crate::{
     net::{
         PeerUrl,
         http_connection::{HttpConnection, has_hung_up},
-        url_picker::UrlPicker,
     },
 };
 
@@ -74,7 +73,6 @@ enum ProbeError {
 /// measures a round trip and not a handshake.
 pub(crate) struct Prober {
     pub(crate) peer: Arc<PeerContext>,
-    pub(crate) picker: Arc<UrlPicker>,
 }
 
 /// The results of one series of probes.
@@ -139,7 +137,7 @@ impl Prober {
     }
 
     async fn probe(&self, kept: &mut Option<HttpConnection>, measured: &mut ProbeStats) {
-        let url = self.picker.pick();
+        let url = self.peer.picker.pick();
         let was_kept = kept.is_some();
         let mut answer = self.exchange(kept, &url).await;
         if was_kept && matches!(&answer, Err(ProbeError::Client(error)) if has_hung_up(error)) {
@@ -165,7 +163,10 @@ impl Prober {
             Err(error) => measured.error = Some(error),
         }
         *kept = None;
-        self.picker.unreachable(&url);
+        // Any response shows that the URL is reachable. A proxy may forward Raft messages but reject probes.
+        if matches!(measured.error, Some(ProbeError::Client(_))) {
+            self.peer.picker.unreachable(&url);
+        }
     }
 
     async fn exchange(

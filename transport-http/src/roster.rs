@@ -32,6 +32,12 @@ impl Roster {
         peer.or_else(|| self.remotes.get(&id.0).map(|remote| &remote.context))
     }
 
+    /// Returns the shared state of all peers, followed by that of all remotes.
+    pub(crate) fn contexts(&self) -> impl Iterator<Item = &Arc<PeerContext>> {
+        let peers = self.peers.values().map(|peer| &peer.context);
+        peers.chain(self.remotes.values().map(|remote| &remote.context))
+    }
+
     /// Makes room for another remote by removing expired remotes, and then idle ones if necessary. Only remotes that
     /// were learned from requests are removed. Returns whether there is room, together with the removed remotes.
     pub(crate) fn make_room(&mut self, remotes_max: usize) -> (bool, Vec<Arc<Remote>>) {

@@ -26,7 +26,7 @@ use crate::{
     environment::Environment,
     error::{CriticalError, StartError},
     events::{EventSender, RaftEvents, event_queue},
-    net::PeerUrl,
+    net::{PeerUrl, client::Client, url_picker::UrlOrder},
     observe::{
         ended_series::EndedSeries,
         link::{LinkEvents, PeerStats},
@@ -69,6 +69,24 @@ pub(crate) struct TransportState<R: Raft> {
     /// Limits the memory for posted messages.
     pub(crate) posted: SharedBudget,
     refused_remotes: LogGate,
+}
+
+impl<R: Raft> UrlOrder for Weak<TransportState<R>> {
+    fn rank(&self, url: &str) -> usize {
+        let position = |state: Arc<TransportState<R>>| {
+            let roster = state.roster.get();
+            roster.contexts().find_map(|peer| peer.picker.position(url))
+        };
+        self.upgrade().and_then(position).unwrap_or(usize::MAX)
+    }
+
+    fn failed(&self, url: &PeerUrl) {
+        if let Some(state) = self.upgrade() {
+            for peer in state.roster.get().contexts() {
+                peer.picker.unreachable(url);
+            }
+        }
+    }
 }
 
 impl Transport {
@@ -274,6 +292,13 @@ impl<R: Raft> Transport<R> {
     /// The configuration the transport was started with.
     pub fn config(&self) -> &TransportConfig {
         &self.0.env.config
+    }
+
+    /// Like [`TransportConfig::client`], but the client shares each peer's current URL with the transport: it prefers
+    /// that URL, and a request that fails there moves both on to the next one.
+    #[doc(hidden)]
+    pub fn client(&self) -> Client {
+        Client::with_order(self.config().dialer(), Arc::new(Arc::downgrade(&self.0)))
     }
 
     pub(crate) fn roster(&self) -> Arc<Roster> {

@@ -202,7 +202,8 @@ impl MembershipBackend for RunningMember {
                 }
                 let leader = self.node.status().leader.filter(|id| *id != self.id());
                 let leader = leader.and_then(|leader| self.reader.member(leader));
-                for url in leader.iter().flat_map(|leader| &leader.peer_urls) {
+                let urls = leader.map(|leader| leader.peer_urls).unwrap_or_default();
+                for url in self.peers.by_preference(&urls) {
                     if let Some(outcome) = self
                         .peers
                         .promote(url, id, token, self.config.request_timeout())

@@ -14,6 +14,7 @@ use super::{
     Connector, PeerUrl, TcpConnector,
     dialer::{Dialer, READ_BYTES},
     http_connection::{HttpConnection, deadline, has_hung_up},
+    url_picker::{FailedUrls, UrlOrder},
 };
 use crate::error::ClientError;
 
@@ -28,12 +29,21 @@ const IDLE_MAX: Duration = Duration::from_secs(4);
 pub struct Client {
     dialer: Dialer,
     kept: Arc<KeptConnections>,
+    order: Arc<dyn UrlOrder>,
 }
 
 impl Client {
     pub(crate) fn new(dialer: Dialer) -> Self {
+        Client::with_order(dialer, Arc::new(FailedUrls::default()))
+    }
+
+    pub(crate) fn with_order(dialer: Dialer, order: Arc<dyn UrlOrder>) -> Self {
         let kept = Arc::default();
-        Client { dialer, kept }
+        Client {
+            dialer,
+            kept,
+            order,
+        }
     }
 
     /// Creates a plain TCP client. `io_timeout` applies to connecting and to each write.
@@ -61,6 +71,16 @@ impl Client {
             idle: Mutex::default(),
         });
         Client { kept, ..self }
+    }
+
+    /// Returns a member's URLs in the order in which to try them, starting with the one that last worked. Clones of the
+    /// client share this order.
+    #[doc(hidden)]
+    pub fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {
+        let mut urls: Vec<_> = urls.iter().collect();
+        // Cache the keys, because other tasks can change them during the sort.
+        urls.sort_by_cached_key(|url| self.order.rank(url));
+        urls
     }
 
     /// Sends a request and reads the full response within the given time. The request URI must be absolute
@@ -102,7 +122,9 @@ impl Client {
             on(self.dialer.connect(&url).await?).await
         };
         let answered = timeout(within, exchange).await;
-        answered.unwrap_or_else(|_| Err(deadline(&url, "answer", within)))
+        answered
+            .unwrap_or_else(|_| Err(deadline(&url, "answer", within)))
+            .inspect_err(|_| self.order.failed(&url))
     }
 
     /// Sends a GET request with [`send`](Self::send).

@@ -61,6 +61,17 @@ async fn the_url_that_answers_first_is_picked_from_then_on() {
     assert!(begun.elapsed() < LIMIT + Duration::from_millis(300));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_client_tries_the_url_that_failed_most_recently_last() {
+    let client = Client::new(dialer(Hole));
+    let urls = ["http://hole:1", "http://hole:2"].map(String::from);
+    for (first, second) in [(0, 1), (1, 0), (0, 1)] {
+        assert_eq!(client.by_preference(&urls), [&urls[first], &urls[second]]);
+        let response = client.get(&urls[first], HeaderMap::new(), LIMIT, 0).await;
+        assert!(response.is_err());
+    }
+}
+
 fn dialer(connector: impl Connector) -> Dialer {
     Dialer {
         connector: Arc::new(connector),

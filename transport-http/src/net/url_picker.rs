@@ -1,13 +1,13 @@
 //! Picks the URL by which a peer is dialled (etcd: rafthttp/urlpick.go).
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
 
 use super::PeerUrl;
 
-/// A peer's URLs in rotation order, starting with the current one. Shared by the peer's stream readers, pipeline and
-/// snapshot sender.
+/// A peer's URLs in rotation order, starting with the current one. Shared by the peer's stream readers, pipeline,
+/// snapshot sender and prober, and by the transport's HTTP client.
 ///
 /// Invariant: the current URL changes only when it fails or another URL connects faster. Several failures of the same
 /// URL cause only one rotation.
@@ -22,9 +22,11 @@ impl UrlPicker {
         UrlPicker(Mutex::new(urls.into_iter().map(Arc::new).collect()))
     }
 
-    /// Replaces the list and picks its first URL.
+    /// Replaces the list and picks its first URL, unless it still contains the current one.
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
-        *self.0.lock() = UrlPicker::new(urls).0.into_inner();
+        let (mut known, updated) = (self.0.lock(), UrlPicker::new(urls));
+        updated.prefer(&known[0]);
+        *known = updated.0.into_inner();
     }
 
     /// Whether the list consists of exactly these URLs, in any order.
@@ -46,6 +48,11 @@ impl UrlPicker {
         self.0.lock().clone()
     }
 
+    /// The position of `url` among the [`candidates`](Self::candidates).
+    pub(crate) fn position(&self, url: &str) -> Option<usize> {
+        self.0.lock().iter().position(|known| known.as_str() == url)
+    }
+
     /// Makes `url` current after a successful connection, if it is still in the list.
     pub(crate) fn prefer(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
@@ -60,6 +67,38 @@ impl UrlPicker {
         if *urls[0] == *url {
             urls.rotate_left(1);
         }
+    }
+}
+
+/// The order in which an HTTP client should try a member's URLs.
+pub(crate) trait UrlOrder: Send + Sync {
+    /// Returns the sort key of `url`. The URL with the lowest key is tried first.
+    fn rank(&self, url: &str) -> usize;
+
+    /// Records that a request to `url` got no response.
+    fn failed(&self, url: &PeerUrl);
+}
+
+/// Maximum number of URLs in [`FailedUrls`].
+const FAILED_URLS_MAX: usize = 32;
+
+/// The order for a client without a transport, as during startup: the URL that failed most recently comes last.
+#[derive(Default)]
+pub(crate) struct FailedUrls(Mutex<VecDeque<PeerUrl>>);
+
+impl UrlOrder for FailedUrls {
+    fn rank(&self, url: &str) -> usize {
+        let at = self.0.lock().iter().position(|known| known.as_str() == url);
+        at.map_or(0, |at| at + 1)
+    }
+
+    fn failed(&self, url: &PeerUrl) {
+        let mut urls = self.0.lock();
+        urls.retain(|known| known != url);
+        if urls.len() == FAILED_URLS_MAX {
+            urls.pop_front();
+        }
+        urls.push_back(url.clone());
     }
 }
 
@@ -99,6 +138,13 @@ mod tests {
         let candidates: Vec<_> = candidates.iter().map(|url| url.as_str()).collect();
         assert_eq!(candidates, ["http://b:1", "http://c:1", "http://a:1"]);
         picker.prefer(&PeerUrl::parse("http://gone:1").unwrap());
+        assert_eq!(picker.pick().as_str(), "http://b:1");
+    }
+
+    #[test]
+    fn an_update_keeps_the_current_url() {
+        let picker = picker(&["http://b:1"]);
+        picker.update(PeerUrl::parse_list(&["http://a:1", "http://b:1"]).unwrap());
         assert_eq!(picker.pick().as_str(), "http://b:1");
     }
 

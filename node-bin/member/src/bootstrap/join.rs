@@ -165,14 +165,14 @@ pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberI
     false
 }
 
-/// Requests the versions of one member. Its URLs are tried in order.
+/// Requests the versions of one member. Its URLs are tried in turn.
 pub async fn versions(
     peers: &impl HttpGet,
     member: MemberId,
     peer_urls: &[String],
     within: Duration,
 ) -> Option<Versions> {
-    for url in peer_urls {
+    for url in peers.by_preference(peer_urls) {
         let address = format!("{url}/version");
         let (message, error) = match peers.get(&address, within).await {
             Ok(response) => match Versions::parse(response.body()) {
@@ -188,14 +188,14 @@ pub async fn versions(
     None
 }
 
-/// Asks one member whether a downgrade is in progress. Its URLs are tried in order.
+/// Asks one member whether a downgrade is in progress. Its URLs are tried in turn.
 async fn downgrade_enabled(
     peers: &impl HttpGet,
     member: &Member,
     within: Duration,
 ) -> Option<bool> {
     let (remote_member_id, mut last_error) = (member.id, None);
-    for url in &member.peer_urls {
+    for url in peers.by_preference(&member.peer_urls) {
         let address = format!("{url}/downgrade/enabled");
         let (message, error) = match peers.get(&address, within).await {
             Ok(response) if response.status() == StatusCode::OK => {

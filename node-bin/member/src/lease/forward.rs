@@ -102,7 +102,8 @@ impl RunningMember {
                 let outcome = async {
                     match leader.and_then(|leader| self.reader.member(leader)) {
                         Some(other) if other.id != self.id() => {
-                            try_each(&other.peer_urls, deadline, &there).await
+                            let urls = self.peers.by_preference(&other.peer_urls);
+                            try_each(urls, deadline, &there).await
                         }
                         _ => here().await,
                     }
@@ -129,7 +130,7 @@ impl RunningMember {
 
 /// Tries the URLs in order until one returns the lease or reports that it does not exist.
 async fn try_each<T, R>(
-    urls: &[String],
+    urls: Vec<&String>,
     deadline: Instant,
     send: impl Fn(String, Duration) -> R,
 ) -> Result<T>

@@ -27,6 +27,12 @@ pub trait HttpGet {
         url: &str,
         within: Duration,
     ) -> impl Future<Output = Result<Response<Bytes>, String>> + Send;
+
+    /// Returns a member's peer URLs in the order in which to try them, starting with the one that last worked.
+    #[doc(hidden)]
+    fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {
+        urls.iter().collect()
+    }
 }
 
 /// Sends HTTP requests to other members over the transport's client.
@@ -40,6 +46,12 @@ impl PeerClient {
     /// Creates a client. If `cluster_id` is known, it is sent as a header with every request.
     pub fn new(client: Client, cluster_id: Option<ClusterId>) -> PeerClient {
         PeerClient { client, cluster_id }
+    }
+
+    /// Returns a member's peer URLs in the order in which to try them, starting with the one that last worked.
+    #[doc(hidden)]
+    pub fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {
+        self.client.by_preference(urls)
     }
 
     /// Sends a request to another member. The error says why there is no response.
@@ -105,5 +117,9 @@ impl PeerClient {
 impl HttpGet for PeerClient {
     async fn get(&self, url: &str, within: Duration) -> Result<Response<Bytes>, String> {
         self.send(Request::get(url), "", within, RESPONSE_MAX).await
+    }
+
+    fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {
+        self.client.by_preference(urls)
     }
 }

@@ -58,7 +58,7 @@ async fn peer_hash(
     within: Duration,
 ) -> Result<HashKv, HashError> {
     let mut last = HashError::Other("the member has no peer URL".into());
-    for url in urls {
+    for url in client.by_preference(urls) {
         match client.hash_kv(url, revision, within).await {
             Ok(hash) => return Ok(hash),
             Err(error) => {

@@ -51,7 +51,7 @@ impl PeerKinds {
 /// Returns whether `other` runs etcd, or `None` if no response is conclusive.
 async fn ask_whether_go(member: &RunningMember, other: &Member) -> Option<bool> {
     let within = member.config.peer_dial_timeout();
-    for url in &other.peer_urls {
+    for url in member.peers.by_preference(&other.peer_urls) {
         if let Ok(response) = member.peers.get(&format!("{url}{OURS}"), within).await
             && let Some(is_go) = is_of_go(&response)
         {
