@@ -28,6 +28,8 @@ pub enum RaftEvent {
     Unreachable(MemberId),
     /// A snapshot transfer to this member has finished or failed.
     Snapshot(MemberId, SnapshotStatus),
+    /// This member refuses connections, so it has probably crashed. See [`Raft::report_refused`].
+    Refused(MemberId),
 }
 
 /// Creates the event queue for member `local`.
@@ -49,7 +51,8 @@ pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender,
 }
 
 /// The receiver for a transport's events. Each peer's messages are delivered in arrival order. Reports of unreachable
-/// peers and snapshot outcomes take priority over messages.
+/// peers and snapshot outcomes take priority over messages. A refusal is delivered after the buffered messages, so that
+/// a crashed peer's last messages do not contradict it.
 ///
 /// ```
 /// use transport_http::{RaftEvent, RaftEvents};
@@ -77,6 +80,9 @@ impl RaftEvents {
             if let Some(report) = self.reports.take() {
                 return Some(report);
             }
+            if let Some(refusal) = self.take_refusal() {
+                return Some(refusal);
+            }
             tokio::select! {
                 biased;
                 message = self.messages.recv() => return message.map(RaftEvent::Message),
@@ -88,8 +94,16 @@ impl RaftEvents {
 
     /// Returns the next event if there is one, so that Raft can handle several events before its next `Ready`.
     pub fn try_recv(&mut self) -> Option<RaftEvent> {
-        let report = self.reports.take();
+        let report = self.reports.take().or_else(|| self.take_refusal());
         report.or_else(|| self.messages.try_recv().ok().map(RaftEvent::Message))
+    }
+
+    fn take_refusal(&self) -> Option<RaftEvent> {
+        if !self.messages.is_empty() {
+            return None;
+        }
+        let refused = self.reports.waiting.lock().refused.pop_first();
+        refused.map(RaftEvent::Refused)
     }
 }
 
@@ -142,6 +156,11 @@ impl Raft for EventSender {
         self.reports.arrived.notify_one();
     }
 
+    fn report_refused(&self, id: MemberId) {
+        self.reports.waiting.lock().refused.insert(id);
+        self.reports.arrived.notify_one();
+    }
+
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
         self.reports.waiting.lock().snapshots.insert(id, status);
         self.reports.arrived.notify_one();
@@ -162,6 +181,7 @@ struct Reports {
 #[derive(Default)]
 struct WaitingReports {
     unreachable: BTreeSet<MemberId>,
+    refused: BTreeSet<MemberId>,
     snapshots: BTreeMap<MemberId, SnapshotStatus>,
 }
 
@@ -212,6 +232,7 @@ mod tests {
         let mut processing = Box::pin(sender.process(last));
         assert_eq!(processing.as_mut().now_or_never(), None);
         sender.report_unreachable(PEER);
+        sender.report_refused(PEER);
         sender.report_snapshot(PEER, SnapshotStatus::Failure);
         sender.report_snapshot(PEER, SnapshotStatus::Finish);
 
@@ -228,6 +249,7 @@ mod tests {
         for index in 1..=EVENT_MESSAGES_MAX {
             assert_eq!(next(), Some(RaftEvent::Message(message(index))));
         }
+        assert_eq!(next(), Some(RaftEvent::Refused(PEER)));
         assert_eq!(next(), None);
     }
 

@@ -38,6 +38,7 @@
 //! |---|---|
 //! | a setting or a URL cannot be used | the caller: [`StartError`], [`UrlError`] |
 //! | a message cannot be queued, its stream breaks, or the receiver does not accept wrapped messages | [`Raft::report_unreachable`], once per message or stream |
+//! | a peer has closed its streams, and all its URLs refuse connections | [`Raft::report_refused`], after each dial |
 //! | a snapshot was accepted or has failed | [`Raft::report_snapshot`] and [`OutgoingSnapshot::done`]; the cause is a [`LinkEvent`] |
 //! | a peer responds that this member was removed (410 on a stream, 403 on a POST) | [`Transport::critical_error`]: stop the member |
 //! | a peer rejects the connection (wrong cluster, unknown member or old version) | the log; the dial is retried |
@@ -48,6 +49,7 @@
 //!
 //! The transport never retransmits a message that may have been sent, except for a [merged
 //! append](TransportConfig::merges_posted_appends). A broken stream is redialled immediately, and then every 100 ms.
+//! Up to four extra dials in the first 30 ms find out whether the peer has crashed.
 //!
 //! # Versions
 //!

@@ -72,7 +72,7 @@ impl Peer {
         self.inbox.start(owner);
         for kind in StreamKind::ALL {
             let reader = StreamReader::new(kind, &self.context, &self.inbox);
-            self.context.spawn(reader.run());
+            self.context.spawn(reader.run(Arc::clone(&self.message)));
         }
         let prober = Prober {
             peer: Arc::clone(&self.context),

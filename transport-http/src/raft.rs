@@ -77,6 +77,13 @@ pub trait Raft: Send + Sync + 'static {
     /// Reports that messages to the member were lost. Must not block.
     fn report_unreachable(&self, id: MemberId);
 
+    /// Reports that a previously connected member has closed its streams and refuses connections on all its URLs. Its
+    /// process has probably exited, but a firewall can have the same effect, so this is only a hint. It is repeated
+    /// after each refused dial. Must not block. The default implementation does nothing.
+    fn report_refused(&self, id: MemberId) {
+        let _ = id;
+    }
+
     /// Reports the outcome of a snapshot sent to the member. Must not block.
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus);
 }
@@ -133,6 +140,7 @@ pub(crate) trait Reports: Send + Sync {
     ) -> Option<Message>;
     fn takes_wrapped(&self) -> bool;
     fn report_unreachable(&self, id: MemberId);
+    fn report_refused(&self, id: MemberId);
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus);
     fn critical(&self, error: CriticalError);
 }
@@ -207,6 +215,10 @@ impl<R: Raft> Reports for Owner<R> {
     fn report_unreachable(&self, id: MemberId) {
         // `guard` logs the panic, and no caller needs the error.
         let _ = guard(|| self.raft.report_unreachable(id));
+    }
+
+    fn report_refused(&self, id: MemberId) {
+        let _ = guard(|| self.raft.report_refused(id));
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {

@@ -22,7 +22,8 @@ pub enum StepError {
 }
 
 impl RaftEvent {
-    /// Passes the event to a node of the `raft` crate.
+    /// Passes the event to a node of the `raft` crate. [`Refused`](Self::Refused) is ignored, because only the
+    /// application knows whether an early election is safe for it.
     pub fn step<S: Storage>(self, node: &mut RawNode<S>) -> Result<(), StepError> {
         match self {
             RaftEvent::Message(message) => {
@@ -33,6 +34,7 @@ impl RaftEvent {
             }
             RaftEvent::Unreachable(id) => node.report_unreachable(id.0),
             RaftEvent::Snapshot(id, status) => node.report_snapshot(id.0, status.into()),
+            RaftEvent::Refused(_) => {}
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::TryFutureExt;
 use http::HeaderMap;
 use tokio::time::timeout;
 use transport_http_net::{UrlError, internal::race};
@@ -41,8 +42,20 @@ impl Dialer {
         &self,
         picker: &UrlPicker,
     ) -> Result<HttpConnection, ClientError> {
+        self.connect_any_inspecting(picker, |_| {}).await
+    }
+
+    /// Like [`connect_any`](Self::connect_any), but also passes the error of each failed URL to `inspect`.
+    pub(crate) async fn connect_any_inspecting(
+        &self,
+        picker: &UrlPicker,
+        inspect: impl Fn(&ClientError),
+    ) -> Result<HttpConnection, ClientError> {
         let urls = picker.candidates();
-        let attempts = urls.iter().map(|url| self.connect(url)).collect();
+        let attempts = urls
+            .iter()
+            .map(|url| self.connect(url).inspect_err(&inspect))
+            .collect();
         // A picker always has a URL.
         let none = || Err(UrlError::None.into());
         let connected = race(attempts).await.unwrap_or_else(none);

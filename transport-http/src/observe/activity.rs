@@ -144,6 +144,10 @@ impl Activity {
         Transition::Deactivated
     }
 
+    pub(crate) fn has_open_stream(&self) -> bool {
+        self.status.lock().open_streams > 0
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         self.status.lock().peer.is_active()
     }

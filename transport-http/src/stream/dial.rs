@@ -4,7 +4,15 @@
 //!
 //! etcd: server/etcdserver/api/rafthttp/stream.go, `streamReader.dial`.
 
-use std::{num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    io,
+    num::NonZeroU32,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
@@ -26,6 +34,9 @@ use crate::{
 pub(crate) enum DialError {
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// Every URL refused the connection. Holds the first error.
+    #[error(transparent)]
+    NotListening(ClientError),
     #[error("unsupported stream type")]
     Unsupported,
     #[error("the member has been permanently removed from the cluster")]
@@ -48,7 +59,7 @@ impl DialError {
             DialError::Client(ClientError::Broken { source, .. }) => source
                 .get_ref()
                 .is_some_and(|cause| cause.is::<EndedAfterHandshake>()),
-            DialError::Client(_) => false,
+            DialError::Client(_) | DialError::NotListening(_) => false,
             _ => true,
         }
     }
@@ -57,7 +68,9 @@ impl DialError {
     pub(crate) fn cause(&self) -> &'static str {
         match self {
             DialError::Client(ClientError::Deadline { .. }) => "deadline",
-            DialError::Client(ClientError::Connect { .. }) => "connect",
+            DialError::Client(ClientError::Connect { .. }) | DialError::NotListening(_) => {
+                "connect"
+            }
             DialError::Client(_) => "http",
             DialError::Unsupported => "unsupported",
             DialError::Removed => "removed",
@@ -107,10 +120,21 @@ pub(crate) async fn dial(
     if kind == StreamKind::MsgAppV2 {
         dialer.read_bytes = APPEND_READ_BYTES;
     }
-    let connection = dialer.connect_any(picker).await?;
+    let all_refused = AtomicBool::new(true);
+    let connecting = dialer.connect_any_inspecting(picker, |error| {
+        all_refused.fetch_and(is_connection_refused(error), Relaxed);
+    });
+    let connection = match connecting.await {
+        Err(error) if all_refused.load(Relaxed) => return Err(DialError::NotListening(error)),
+        connected => connected?,
+    };
     let url = Arc::clone(connection.url());
     let requested = request_stream(peer, kind, connection).await;
     requested.inspect_err(|_| picker.unreachable(&url))
+}
+
+fn is_connection_refused(error: &ClientError) -> bool {
+    matches!(error, ClientError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 async fn request_stream(

@@ -328,6 +328,8 @@ mod tests {
         }
 
         fn report_unreachable(&self, _: MemberId) {}
+
+        fn report_refused(&self, _: MemberId) {}
         fn report_snapshot(&self, _: MemberId, _: SnapshotStatus) {}
         fn critical(&self, _: CriticalError) {}
     }

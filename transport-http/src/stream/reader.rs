@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use transport_core::{
     MemberId,
     frame::{FrameError, MessageDecoder, MsgAppDecoder},
@@ -30,6 +30,7 @@ use crate::{
     stream::{
         dial::{DialError, DialLimit, dial},
         inbox::Inbox,
+        outbox::Outbox,
     },
 };
 
@@ -46,6 +47,10 @@ const SMALL_PIECE_BYTES: usize = 2 << 10;
 
 /// Capacity, in messages, that the batch buffer retains while the stream is idle.
 const IDLE_BATCH: usize = 4;
+
+/// Delays before the extra dials after the message stream has closed, in milliseconds. A dying process closes its
+/// sockets one at a time, so the first dial may still reach its listener, or find another of its streams open.
+const QUICK_RETRIES_MS: [u64; 4] = [2, 4, 8, 16];
 
 /// The reason why an open stream closed.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +83,8 @@ impl StreamEnd {
 /// Reads one stream from a peer in a separate task, and passes the messages to the peer's inbox.
 ///
 /// Invariant: a stream that receives no data for the read timeout is closed, so a silent network failure is detected
-/// within that time. The first retry is immediate, and later retries happen at a fixed rate.
+/// within that time. The first retry is immediate, and later retries happen at a fixed rate, except for
+/// [`QUICK_RETRIES_MS`].
 pub(crate) struct StreamReader {
     kind: StreamKind,
     peer: Arc<PeerContext>,
@@ -106,13 +112,35 @@ impl StreamReader {
         }
     }
 
-    /// Dials and reads the stream in a loop.
-    pub(crate) async fn run(self) {
+    /// Dials and reads the stream in a loop. The reader of the message stream also reports when the peer appears to have
+    /// crashed. `outbox` belongs to the message stream in the opposite direction.
+    pub(crate) async fn run(self, outbox: Arc<Outbox>) {
         let retries = DialLimit::new(self.peer.env.config.dial_retry_frequency);
+        // `None` until the message stream has been open.
+        let mut quick_retries = None;
         loop {
             match dial(&self.peer, self.kind).await {
-                Ok(response) => self.receive(response).await,
-                Err(error) => self.not_dialled(&error),
+                Ok(response) => {
+                    self.receive(response).await;
+                    quick_retries =
+                        (self.kind == StreamKind::Message).then(|| QUICK_RETRIES_MS.iter());
+                }
+                Err(error) => {
+                    self.not_dialled(&error);
+                    if let Some(delays) = &mut quick_retries {
+                        // A peer that still has a stream open is alive, and probably behind a firewall.
+                        let is_connected =
+                            outbox.is_attached() || self.peer.activity.has_open_stream();
+                        if matches!(error, DialError::NotListening(_)) && !is_connected {
+                            self.peer.env.reports.report_refused(self.peer.id);
+                        } else if !error.is_refusal()
+                            && let Some(ms) = delays.next()
+                        {
+                            sleep(Duration::from_millis(*ms)).await;
+                            continue;
+                        }
+                    }
+                }
             }
             retries.wait().await;
         }

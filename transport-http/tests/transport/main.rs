@@ -22,6 +22,7 @@ mod panics;
 mod pipeline;
 mod queues;
 mod raft_over_transport;
+mod refusals;
 mod request_header;
 mod rolling_upgrade;
 mod send;
