@@ -180,6 +180,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             }
             ApplyTask::ConfState(state) => self.changed(state),
             ApplyTask::Leadership { is_leader, term } => self.machine.leadership(is_leader, term),
+            ApplyTask::ElectedEarly { term } => self.machine.elected_early(term),
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ mod commits;
 mod context;
 mod drop_log;
 mod election;
+mod failover;
 mod flow;
 #[cfg(test)]
 mod fuzz_tests;
@@ -60,6 +61,7 @@ use self::{
     context::Context,
     drop_log::DropLog,
     election::Election,
+    failover::Failover,
     flow::Flows,
     leader_commit::LeaderCommit,
     membership::Membership,
@@ -76,7 +78,7 @@ use self::{
 };
 pub(crate) use self::{context::Effects, snapshots::ALL_APPLIED};
 use crate::{
-    NodeConfig, Role, Status, TransferError, Trouble,
+    Health, NodeConfig, Role, Status, TransferError, Trouble,
     exchange::{Event, Proposal},
     log::Log,
     metrics::Metrics,
@@ -108,6 +110,7 @@ pub(crate) struct Driver {
 
     // Leadership.
     pub election: Election,
+    failover: Failover,
     transfer: Transfer,
     step_down: StepDown,
 
@@ -146,6 +149,7 @@ impl Driver {
             snapshots: Snapshots::new(log, durable),
             snapshot_sender: SnapshotSender::default(),
             election,
+            failover: Failover::default(),
             transfer: Transfer::default(),
             step_down: StepDown::default(),
             monitor: Monitor::new(config),
@@ -165,6 +169,12 @@ impl Driver {
             self.snapshot_sender.report_unsent(cx);
             self.membership.resume(cx, self.persistence.durable());
             self.election.resume(cx, now, &self.persistence);
+            if self.failover.due(cx).is_some() {
+                let is_fit =
+                    self.monitor.health() == Health::Well && self.persistence.is_all_durable(cx);
+                self.failover.campaign(cx, now, is_fit);
+                self.election.restore_timeout(&mut cx.raw.raft);
+            }
             self.proposer.flush(cx, now, &mut self.commits);
             self.transfer.advance(cx, &self.flows, &mut self.commits);
             self.reads.flush(cx, now);
@@ -209,6 +219,7 @@ impl Driver {
                 self.snapshots.saved(cx, now, index, catch_up);
             }
             Event::Unreachable(id) => self.flows.unreachable(cx, id.0),
+            Event::Refused(id) => self.failover.refused(cx, now, id),
             Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),
             Event::SnapshotReport { to, ok } => self.snapshot_sender.finished(cx, now, to, ok),
             Event::Transfer { to, reply } => drop(reply.send(self.transfer(to))),
@@ -234,6 +245,9 @@ impl Driver {
         self.transfer.tick(cx);
         self.flows.tick(cx);
         self.leader_commit.tick(cx, &mut self.reads);
+        // A suspected leader stops being reported without any change in raft.
+        self.failover.tick();
+        self.observe_leadership();
         self.check_health(reported);
         self.maybe_step_down(now);
         let backlog = self.backlog();
@@ -348,7 +362,7 @@ impl Driver {
         let raft = &self.cx.raw.raft;
         Status {
             id: self.cx.id(),
-            leader: self.cx.leader(),
+            leader: self.failover.reported_leader(&self.cx),
             term: raft.term,
             role: match raft.state {
                 StateRole::Follower => Role::Follower,
@@ -396,7 +410,8 @@ impl Driver {
 
     /// Returns when the next iteration must run, even if no input arrives.
     pub(crate) fn due(&self) -> Option<Duration> {
-        self.commits.due()
+        let campaign = self.failover.due(&self.cx);
+        self.commits.due().into_iter().chain(campaign).min()
     }
 
     /// Returns whether completing the pending WAL write would let raft make progress.

@@ -44,6 +44,8 @@ pub(crate) enum Event {
     SnapshotSaved { index: u64 },
     /// Messages to a member were lost.
     Unreachable(MemberId),
+    /// A member has closed its connections and refuses new ones.
+    Refused(MemberId),
     /// The snapshot image that is being sent to member `to` was taken at `index`.
     SnapshotImage { to: MemberId, index: u64 },
     /// Sending a snapshot to a member succeeded or failed.
@@ -108,6 +110,8 @@ pub(crate) enum ApplyTask {
     ConfState(ConfState),
     /// This member won or lost leadership.
     Leadership { is_leader: bool, term: u64 },
+    /// This member won `term` while a leader that was deposed early may still be running.
+    ElectedEarly { term: u64 },
 }
 
 /// A task for the loop that manages the `.snap` files.

@@ -117,7 +117,10 @@ impl Inbox {
     /// Adds an event. After shutdown the event is dropped, which closes its reply channel, if it has one.
     pub(crate) fn event(&self, event: Event) {
         let mut state = self.state.lock();
-        let is_lossy = matches!(event, Event::Unreachable(_) | Event::AdvanceElection { .. });
+        let is_lossy = matches!(
+            event,
+            Event::Unreachable(_) | Event::Refused(_) | Event::AdvanceElection { .. }
+        );
         if state.stopped || (is_lossy && state.batch.events.len() >= LOSSY_EVENTS_MAX) {
             return;
         }

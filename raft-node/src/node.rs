@@ -318,6 +318,15 @@ impl<R: Send + 'static> Node<R> {
         self.event(Event::Unreachable(id));
     }
 
+    /// Reports that a member has closed its connections and refuses new ones, so its process has probably exited.
+    ///
+    /// If a majority reports this about the leader, it elects a new one without waiting for the election timeout. This
+    /// requires [`NodeConfig::pre_vote`]. A false report is safe, and delays this member's requests until the leader's
+    /// next message. See also [`StateMachine::elected_early`].
+    pub fn report_refused(&self, id: MemberId) {
+        self.event(Event::Refused(id));
+    }
+
     /// Reports whether a snapshot reached a member.
     pub fn report_snapshot(&self, id: MemberId, ok: bool) {
         self.event(Event::SnapshotReport { to: id, ok });

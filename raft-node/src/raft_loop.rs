@@ -15,7 +15,7 @@ use transport_core::failpoint;
 use crate::{
     FatalError, Leadership,
     driver::Driver,
-    exchange::{ApplyTask, FileTask, WalTask},
+    exchange::{ApplyTask, Event, FileTask, WalTask},
     inbox::Batch,
     mailbox::Mailbox,
     shared::{Shared, Shutdown},
@@ -112,11 +112,18 @@ impl<R> RaftLoop<R> {
 
     fn take_batch(&mut self, now: Duration) {
         let batch = &mut self.batch;
-        for event in batch.events.drain(..) {
+        for event in batch
+            .events
+            .extract_if(.., |event| !matches!(event, Event::Refused(_)))
+        {
             self.driver.event(now, event);
         }
         for message in batch.messages.drain(..) {
             self.driver.message(now, message);
+        }
+        // Refusals come last, because a crashed leader's final messages would otherwise show that it is alive.
+        for refusal in batch.events.drain(..) {
+            self.driver.event(now, refusal);
         }
         // Withdraw cancelled proposals. The driver checks only proposals that it is holding back, so this costs nothing
         // while there is a leader.

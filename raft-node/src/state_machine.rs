@@ -87,6 +87,14 @@ pub trait StateMachine: Send + 'static {
         let _ = (is_leader, term);
     }
 
+    /// Called before [`leadership`](Self::leadership) if this member may have won `term` without waiting for an election
+    /// timeout, because of [`Node::report_refused`](crate::Node::report_refused). The previous leader may still be
+    /// running, and takes up to two election timeouts to step down. This matters only if a leader makes promises based
+    /// on time, such as leases. The default implementation does nothing.
+    fn elected_early(&mut self, term: u64) {
+        let _ = term;
+    }
+
     /// Returns the index and term of the last applied entry. The default, (0, 0), suits an in-memory state machine.
     fn applied(&self) -> (u64, u64) {
         (0, 0)

@@ -51,6 +51,8 @@ pub struct Lessor {
     checkpoints: bool,
     /// The term in which this member is the leader, or `None` if it is not.
     term: Option<u64>,
+    /// Whether this term began with [`Lessor::promote_early`].
+    is_early: bool,
     timers: HashMap<i64, Timer>,
     /// When each lease is due to be revoked, or its revocation retried.
     revocations: BTreeSet<(Instant, i64)>,
@@ -96,6 +98,7 @@ impl Lessor {
             extension: election_timeout,
             checkpoints,
             term: None,
+            is_early: false,
             timers: HashMap::new(),
             revocations: BTreeSet::new(),
             due_checkpoints: BTreeSet::new(),
@@ -128,6 +131,19 @@ impl Lessor {
         for (expiry, id, times) in ending {
             self.start(now, id, times, expiry);
         }
+    }
+
+    /// Like [`promote`](Self::promote), after an election that did not wait for the election timeout. The previous
+    /// leader may keep acknowledging renewals for two election timeouts, so every lease is extended by that much, and a
+    /// renewal does not take the extension away.
+    pub fn promote_early(
+        &mut self,
+        now: Instant,
+        term: u64,
+        leases: impl IntoIterator<Item = (i64, LeaseTimes)>,
+    ) {
+        self.promote(now + self.extension, term, leases);
+        self.is_early = true;
     }
 
     /// Discards all timers. Call this when the member is no longer the leader.
@@ -181,7 +197,10 @@ impl Lessor {
             return Renewal::Checkpointed;
         }
         self.unschedule(id, &timer);
-        let expiry = after(now, timer.granted_s);
+        let mut expiry = after(now, timer.granted_s);
+        if self.is_early {
+            expiry = expiry.max(timer.expiry);
+        }
         let renewed = Timer {
             expiry,
             revocation: expiry,

@@ -30,6 +30,8 @@ struct State {
     /// When this member was last confirmed as the leader.
     confirmed: Option<Instant>,
     clock: QuorumClock,
+    /// The last term that this member won in an early election.
+    early_term: Option<u64>,
 }
 
 /// The clock for lease expiry. It pauses while the leader has no contact with a quorum or is itself suspended, because
@@ -80,6 +82,7 @@ impl LeaseTimers {
             state: Mutex::new(State {
                 lessor: Lessor::new(election_timeout, checkpoints),
                 confirmed: None,
+                early_term: None,
                 clock: QuorumClock::new(Instant::now(), election_timeout / 2 + SCAN_INTERVAL),
             }),
             term: watch::Sender::new(None),
@@ -114,13 +117,23 @@ impl LeaseTimers {
         }
     }
 
+    /// Makes the promotion in `term` allow for renewals by a previous leader that is still running.
+    pub fn elected_early(&self, term: u64) {
+        self.state.lock().early_term = Some(term);
+    }
+
     /// Starts all timers. Call this once the member is the leader in `term` and has applied all earlier entries.
     pub fn promote(&self, term: u64, leases: impl IntoIterator<Item = (i64, LeaseTimes)>) {
         let mut state = self.state.lock();
         state.confirmed = None;
         state.clock.heard(Instant::now());
+        let is_early = state.early_term == Some(term);
         let (lessor, now) = state.now();
-        lessor.promote(now, term, leases);
+        if is_early {
+            lessor.promote_early(now, term, leases);
+        } else {
+            lessor.promote(now, term, leases);
+        }
         drop(state);
         self.term.send_replace(Some(term));
     }
@@ -151,10 +164,10 @@ impl LeaseTimers {
         }
     }
 
-    /// Whether leadership in the current term was confirmed at most `within` ago.
+    /// Whether leadership in the current term was confirmed less than `within` ago.
     pub(super) fn is_confirmed(&self, within: Duration) -> bool {
         let confirmed = self.state.lock().confirmed;
-        confirmed.is_some_and(|at| at.elapsed() <= within)
+        confirmed.is_some_and(|at| at.elapsed() < within)
     }
 
     /// Waits until this member is the leader and at least one lease exists.

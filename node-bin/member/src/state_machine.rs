@@ -388,6 +388,10 @@ impl StateMachine for KvStateMachine {
         self.install_damage
     }
 
+    fn elected_early(&mut self, term: u64) {
+        self.leases.elected_early(term);
+    }
+
     fn leadership(&mut self, is_leader: bool, term: u64) {
         if is_leader {
             let table = self.store.reader().leases();

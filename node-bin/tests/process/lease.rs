@@ -76,7 +76,9 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
     let killed = Instant::now();
     drop(members.remove(0));
     let lease = members[0].time_to_live(7).unwrap();
-    assert!(is_full_since(killed, lease.ttl), "{lease:?}");
+    // An etcd leader that was only cut off could have renewed the lease for two more election timeouts.
+    assert!(is_full_since(killed, lease.ttl - 2), "{lease:?}");
+    members[0].until("the leader refuses connections; allowing an early election");
     eventually("gone", || members[0].count() == 0);
     assert!(killed.elapsed() > Duration::from_secs(ttl as u64));
     assert_eq!(members[1].renew(&[7]).unwrap(), [0]);

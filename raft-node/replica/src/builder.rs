@@ -222,8 +222,8 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Sets the election timeout. An election starts after one to two times this duration without a leader. Defaults to
-    /// 1 s, and should be the same on all members.
+    /// Sets the election timeout. An election starts after one to two times this duration without a leader, or sooner if
+    /// the leader refuses connections. Defaults to 1 s, and should be the same on all members.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.settings.election_timeout = timeout;
         self

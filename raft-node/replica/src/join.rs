@@ -60,6 +60,13 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
         }
     }
 
+    /// Implements [`Raft::report_refused`].
+    pub fn report_refused(self, id: MemberId) {
+        if let Some(node) = self.node() {
+            node.report_refused(id);
+        }
+    }
+
     /// Implements [`Raft::report_snapshot`].
     pub fn report_snapshot(self, id: MemberId, status: SnapshotStatus) {
         if let Some(node) = self.node() {

@@ -58,6 +58,10 @@ impl<S: Application> Raft for Inbound<S> {
         NodeAdapter(&self.shared.node).report_unreachable(id);
     }
 
+    fn report_refused(&self, id: MemberId) {
+        NodeAdapter(&self.shared.node).report_refused(id);
+    }
+
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
         NodeAdapter(&self.shared.node).report_snapshot(id, status);
     }

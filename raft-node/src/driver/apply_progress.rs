@@ -5,6 +5,7 @@
 use std::mem;
 
 use raft::{StateRole, eraftpb};
+use transport_core::MemberId;
 
 use super::{context::Context, logger};
 use crate::{Leadership, exchange::ApplyTask, log::entry_bytes};
@@ -73,11 +74,15 @@ impl ApplyProgress {
     }
 
     /// Publishes a change of leader, term or role. Returns whether there was one.
-    pub(super) fn observe_leadership(&mut self, cx: &mut Context) -> bool {
+    pub(super) fn observe_leadership(
+        &mut self,
+        cx: &mut Context,
+        leader: Option<MemberId>,
+    ) -> bool {
         let raft = &cx.raw.raft;
         let is_self = raft.state == StateRole::Leader;
         let now = Leadership {
-            leader: cx.leader(),
+            leader,
             term: raft.term,
             is_self,
         };

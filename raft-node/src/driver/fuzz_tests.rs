@@ -273,10 +273,11 @@ impl Fuzz {
             98 => {
                 let to = MemberId(self.rng.random_range(0..=MEMBERS));
                 let ok = self.rng.random();
-                let event = match self.rng.random_range(0..3) {
+                let event = match self.rng.random_range(0..5) {
                     0 => Event::Unreachable(to),
                     1 => Event::SnapshotReport { to, ok },
-                    _ => Event::AdvanceElection { ticks: 5 },
+                    2 => Event::AdvanceElection { ticks: 5 },
+                    _ => Event::Refused(to),
                 };
                 self.event(event);
             }

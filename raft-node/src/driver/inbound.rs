@@ -32,6 +32,7 @@ impl Driver {
             Ok(kind) => {
                 self.membership.received(kind, &message);
                 self.step(now, kind, message);
+                self.end_suspicion();
             }
             Err(reason) => self.drop_log.dropped(cx, now, reason, &message),
         }
@@ -76,6 +77,11 @@ impl Driver {
         }
         let cx = &mut self.cx;
         match kind {
+            MessageType::RequestPreVote | MessageType::RequestVote
+                if !self.failover.admits_request(cx, &message) =>
+            {
+                return;
+            }
             MessageType::Propose if self.transfer.is_holding(cx) => {
                 return self.transfer.hold(cx, message);
             }

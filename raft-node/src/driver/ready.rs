@@ -8,15 +8,13 @@ use crate::exchange::ApplyTask;
 impl Driver {
     /// Handles one Ready: send, persist, apply, advance. Does not step raft.
     pub(super) fn ready(&mut self, now: Duration) {
+        self.observe_leadership();
         let (cx, snapshots) = (&mut self.cx, &mut self.snapshot_sender);
+        self.failover.mark_requests(cx);
         let mut ready = cx.raw.ready();
         // Read this first, because a Ready that has no pending write counts as durable.
         let durable = self.persistence.durable();
         self.persistence.begin(&ready);
-        if self.apply.observe_leadership(cx) {
-            self.outbox.leader_changed(cx);
-            self.reads.leader_changed();
-        }
         for state in ready.take_read_states() {
             self.reads.confirmed(cx, &state.request_ctx, state.index);
         }
@@ -37,6 +35,31 @@ impl Driver {
         self.apply.submit(cx, committed);
 
         self.persistence.advance(cx, ready);
+    }
+
+    /// Publishes a change of leader, term or role, and tells the components about it.
+    pub(super) fn observe_leadership(&mut self) {
+        self.end_suspicion();
+        let cx = &mut self.cx;
+        if self
+            .apply
+            .observe_leadership(cx, self.failover.reported_leader(cx))
+        {
+            self.outbox.leader_changed(cx);
+            self.reads.leader_changed();
+            if cx.is_leader() && self.failover.may_overlap() {
+                let term = cx.term();
+                cx.effects.apply.push(ApplyTask::ElectedEarly { term });
+            }
+        }
+    }
+
+    /// Stops suspecting the leader if raft knows a leader again.
+    pub(super) fn end_suspicion(&mut self) {
+        if self.failover.observe_leader(&self.cx) {
+            // raft drops ReadIndex responses during a pre-vote.
+            self.reads.leader_changed();
+        }
     }
 
     /// Handles the report that the WAL thread has written all Readys up to `number`.

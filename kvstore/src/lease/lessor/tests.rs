@@ -127,6 +127,23 @@ fn a_new_leader_adds_an_election_timeout_to_each_remaining_ttl() {
 }
 
 #[test]
+fn an_early_leader_adds_two_election_timeouts_that_a_renewal_does_not_remove() {
+    let mut leader = Clocked::new(false);
+    let times = LeaseTimes {
+        granted_s: 5,
+        checkpointed_s: 0,
+    };
+    leader.lessor.promote_early(leader.now, 2, [(1, times)]);
+    for (at_ms, remaining_ms) in [(0, 7_000), (1_500, 5_500), (3_000, 5_000)] {
+        assert_eq!(leader.at(at_ms).renew(1), Renewal::Renewed { ttl_s: 5 });
+        assert_eq!(leader.remaining_ms(1), Some(remaining_ms));
+    }
+    leader.promote([(1, 5, 0)]);
+    leader.renew(1);
+    assert_eq!(leader.remaining_ms(1), Some(5_000), "as in etcd");
+}
+
+#[test]
 fn leases_that_expire_together_are_revoked_at_the_maximum_rate() {
     let mut leader = Clocked::leading(false, &[]);
     for id in 1..=2_500 {

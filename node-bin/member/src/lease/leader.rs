@@ -1,8 +1,11 @@
 //! Lease requests that only the leader can serve: renewals and TTL queries (etcd: server/etcdserver/v3_server.go,
 //! `LeaseRenew`, `LeaseTimeToLive`).
 //!
-//! Invariant: a member never renews a lease if another leader may have been elected. A quorum's confirmation of its
-//! leadership is trusted for three heartbeat intervals (a leader lease; Raft thesis, §6.4.1).
+//! Invariants:
+//!
+//! * A renewal succeeds only within three heartbeat intervals of a quorum's confirmation of this member's leadership.
+//!   If another leader has been elected early in the meantime, its extension of all leases covers the renewal.
+//! * A TTL or "not found" is returned only if a quorum has confirmed the leadership after the request arrived.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +27,7 @@ use crate::{
 };
 
 /// Number of heartbeat intervals for which confirmed leadership is trusted. This is shorter than the election timeout,
-/// during which the followers that confirmed the leader do not vote for anyone else.
+/// which is the minimum by which a new leader extends leases.
 const CONFIRMED_HEARTBEATS: u32 = 3;
 
 /// User that revokes expired leases when auth is enabled.
@@ -33,6 +36,7 @@ const ROOT: &str = "root";
 impl LeaderLeases for RunningMember {
     async fn renew_here(&self, id: i64) -> Result<i64> {
         let mut is_caught_up = false;
+        let mut is_freshly_confirmed = false;
         loop {
             let term = self.confirm_leadership().await?;
             let status = self.node.status();
@@ -48,6 +52,11 @@ impl LeaderLeases for RunningMember {
                     return Ok(ttl_s);
                 }
                 Renewal::NotPrimary => return Err(MemberError::NotLeader),
+                // A new leader may have granted the lease.
+                Renewal::Unknown if !is_freshly_confirmed => {
+                    self.confirm_leadership_within(Duration::ZERO).await?;
+                    (is_freshly_confirmed, is_caught_up) = (true, false);
+                }
                 Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
                 // A revocation, grant or checkpoint of this lease may be committed but not yet applied. The renewal
                 // above keeps the lease alive while we catch up. Renew it again afterwards, because the client measures
@@ -77,7 +86,7 @@ impl LeaderLeases for RunningMember {
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse> {
         let LeaseTimeToLiveRequest { id, keys } = request;
-        self.confirm_leadership().await?;
+        self.confirm_leadership_within(Duration::ZERO).await?;
         self.catch_up().await?;
         let table = self.reader.leases();
         let table = table.read();

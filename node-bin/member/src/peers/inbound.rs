@@ -54,6 +54,10 @@ impl Raft for Inbound {
         NodeAdapter(&self.node).report_unreachable(id);
     }
 
+    fn report_refused(&self, id: MemberId) {
+        NodeAdapter(&self.node).report_refused(id);
+    }
+
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
         NodeAdapter(&self.node).report_snapshot(id, status);
     }

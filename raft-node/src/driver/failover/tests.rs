@@ -1,0 +1,310 @@
+//! Single rules with one driver, and the invariants with clusters of drivers under seeded schedules in virtual time.
+
+use std::{mem, ops::Range};
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use transport_core::raftpb::ConfState;
+
+use super::*;
+use crate::{
+    driver::harness::{Harness, append, from},
+    exchange::{ApplyTask, Event},
+};
+
+const SEEDS: Range<u64> = 0..60;
+const TICK_MS: u64 = 100;
+const TIMEOUT_MS: u64 = 1000;
+
+/// Follows member 2 in term 2, and then finds that it refuses connections.
+fn refused(mut harness: Harness) -> Harness {
+    harness.receive(from(2, MessageType::Heartbeat, 2));
+    harness.persist();
+    harness.event(Event::Refused(MemberId(2)));
+    harness
+}
+
+#[test]
+fn a_false_suspicion_only_delays_requests_and_resends_no_proposal() {
+    let mut harness = Harness::new(3);
+    harness.receive(from(2, MessageType::Heartbeat, 2));
+    harness.driver.read(harness.now, 7);
+    harness.propose(1);
+    let mut harness = refused(harness);
+    harness.sent.clear();
+    harness.propose(2);
+    harness.tick();
+    harness.persist();
+    assert_eq!(harness.sent(MessageType::RequestPreVote).len(), 2);
+    assert_eq!(harness.sent, []);
+    assert_eq!(harness.driver.status().leader, Some(MemberId(2)));
+
+    harness.receive(from(2, MessageType::Heartbeat, 2));
+    let forwarded = harness.sent(MessageType::Propose);
+    assert_eq!((forwarded.len(), forwarded[0].entries.len()), (1, 1));
+    assert_eq!(harness.sent(MessageType::ReadIndex).len(), 1);
+    assert_eq!(harness.failed, []);
+    assert_eq!(harness.driver.due(), None);
+}
+
+#[test]
+fn a_refusal_is_ignored_unless_it_could_lead_to_a_safe_election() {
+    assert!(refused(Harness::new(3)).driver.holds_proposals());
+    let learner = ConfState {
+        voters: vec![2, 3, 4],
+        learners: vec![1],
+        ..ConfState::default()
+    };
+    for harness in [
+        Harness::with(3, |config| config.pre_vote = false),
+        Harness::of(learner, |_| {}),
+        Harness::new(2),
+        Harness::new(1),
+    ] {
+        assert!(!refused(harness).driver.holds_proposals());
+    }
+    let mut leader = Harness::new(3).lead();
+    for id in 1..=3 {
+        leader.event(Event::Refused(MemberId(id)));
+        assert!(!leader.driver.holds_proposals());
+    }
+}
+
+#[test]
+fn an_ordinary_candidate_waits_for_the_election_timeout_as_before() {
+    for (context, ticks) in [(EARLY, 0), (CAMPAIGN_TRANSFER, 0), (b"", 10)] {
+        let mut harness = refused(Harness::new(3));
+        let granted_after = (0..20).find(|_| {
+            harness.receive(Message {
+                index: 1,
+                log_term: 1,
+                context: context.into(),
+                ..from(3, MessageType::RequestVote, 3)
+            });
+            harness.persist();
+            harness.tick();
+            let responses = harness.sent(MessageType::RequestVoteResponse);
+            responses.iter().any(|response| !response.reject)
+        });
+        assert_eq!(granted_after, Some(ticks), "{context:?}");
+    }
+}
+
+#[test]
+fn the_suspected_leader_is_reported_until_the_election_timeout() {
+    let mut harness = refused(Harness::new(3));
+    for _ in 0..9 {
+        harness.tick();
+        harness.persist();
+        assert_eq!(harness.driver.status().leader, Some(MemberId(2)));
+    }
+    harness.driver.tick(harness.now, None);
+    let published = harness.driver.settle(harness.now).leadership;
+    assert_eq!(published.map(|now| now.leader), Some(None));
+}
+
+#[test]
+fn the_campaign_waits_until_the_log_is_durable() {
+    let mut harness = Harness::new(3);
+    harness.receive(append(2, 1, 1, 1));
+    harness.event(Event::Refused(MemberId(2)));
+    harness.tick();
+    assert_eq!(harness.driver.cx.raw.raft.state, StateRole::Follower);
+    harness.persist();
+    harness.tick();
+    assert_eq!(harness.driver.cx.raw.raft.state, StateRole::PreCandidate);
+}
+
+#[test]
+fn repeated_refusals_back_off_until_they_pause() {
+    let mut harness = Harness::new(3);
+    let mut suspected = Vec::new();
+    for tick in (0..100).chain([120]) {
+        harness.now = Duration::from_millis(tick * TICK_MS);
+        harness = refused(harness);
+        suspected.extend(harness.driver.holds_proposals().then_some(tick));
+    }
+    assert_eq!(suspected, [0, 1, 2, 4, 8, 16, 32, 64, 120]);
+}
+
+/// Drivers on a network that delays and reorders messages. Members are identified by their position.
+struct Cluster {
+    members: Vec<Harness>,
+    rng: SmallRng,
+    now_ms: u64,
+    latency_ms: u64,
+    in_transit: Vec<(u64, Message)>,
+    old_leader: usize,
+    old_term: u64,
+    /// The members that cannot exchange messages with the old leader.
+    cut_off: Vec<usize>,
+}
+
+impl Cluster {
+    /// Returns a cluster with a leader, and the followers in varying order.
+    fn new(seed: u64) -> (Cluster, Vec<usize>) {
+        let size = 3 + seed % 3;
+        let member = |id| {
+            Harness::with(size, |it| {
+                (it.id, it.seed) = (MemberId(id), Some(seed * 10 + id))
+            })
+        };
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut cluster = Cluster {
+            members: (1..=size).map(member).collect(),
+            latency_ms: rng.random_range(1..40),
+            rng,
+            now_ms: 0,
+            in_transit: Vec::new(),
+            old_leader: 0,
+            old_term: 0,
+            cut_off: Vec::new(),
+        };
+        cluster.old_leader = cluster.run_until_elected(20 * TIMEOUT_MS).unwrap();
+        cluster.old_term = cluster.members[cluster.old_leader].driver.status().term;
+        cluster.run_until_elected(3 * TICK_MS);
+        let mut followers: Vec<_> = (0..size as usize)
+            .filter(|at| *at != cluster.old_leader)
+            .collect();
+        followers.rotate_left(cluster.rng.random_range(0..size as usize - 1));
+        (cluster, followers)
+    }
+
+    /// Runs for up to `ms`, and returns the new leader as soon as there is one.
+    fn run_until_elected(&mut self, ms: u64) -> Option<usize> {
+        (0..ms).find_map(|_| {
+            self.step();
+            let is_new =
+                |it: &Harness| it.driver.is_leader() && it.driver.cx.term() > self.old_term;
+            self.members.iter().position(is_new)
+        })
+    }
+
+    fn step(&mut self) {
+        self.now_ms += 1;
+        for (at, member) in self.members.iter_mut().enumerate() {
+            member.now = Duration::from_millis(self.now_ms);
+            let mut wakes = member.driver.due().is_some_and(|due| due <= member.now);
+            let has_arrived =
+                |(ms, it): &mut (u64, Message)| *ms <= self.now_ms && it.to == at as u64 + 1;
+            for (_, message) in self.in_transit.extract_if(.., has_arrived) {
+                let ends = [at, message.from as usize - 1];
+                if !(ends.contains(&self.old_leader)
+                    && ends.iter().any(|end| self.cut_off.contains(end)))
+                {
+                    member.driver.message(member.now, message);
+                    wakes = true;
+                }
+            }
+            if self.now_ms % TICK_MS == at as u64 * 17 {
+                member.driver.tick(member.now, None);
+                wakes = true;
+            }
+            if wakes {
+                member.settle();
+            }
+            member.persist();
+            for message in mem::take(&mut member.sent) {
+                let delay = self
+                    .rng
+                    .random_range(self.latency_ms * 3 / 4..=self.latency_ms);
+                self.in_transit.push((self.now_ms + delay, message));
+            }
+        }
+    }
+
+    fn refuse(&mut self, follower: usize) {
+        let leader = MemberId(self.old_leader as u64 + 1);
+        self.members[follower].event(Event::Refused(leader));
+    }
+
+    fn knows_of_early_election(&self, member: usize) -> bool {
+        let mut tasks = self.members[member].tasks.iter();
+        tasks.any(|task| matches!(task, ApplyTask::ElectedEarly { .. }))
+    }
+}
+
+#[test]
+fn a_crashed_leader_is_replaced_in_one_term_before_the_election_timeout() {
+    for seed in SEEDS {
+        let (mut cluster, followers) = Cluster::new(seed);
+        assert!(!cluster.knows_of_early_election(cluster.old_leader));
+        // The leader's last entry reaches only some followers.
+        cluster.members[cluster.old_leader].propose(1);
+        cluster.run_until_elected(cluster.latency_ms);
+        cluster.cut_off = followers.clone();
+        for follower in followers {
+            cluster.refuse(follower);
+            let delay = cluster.rng.random_range(0..30);
+            cluster.run_until_elected(delay);
+        }
+        let winner = cluster.run_until_elected(TIMEOUT_MS / 2);
+        let winner = winner.unwrap_or_else(|| panic!("seed {seed}"));
+        assert_eq!(
+            cluster.members[winner].driver.cx.term(),
+            cluster.old_term + 1
+        );
+        assert!(cluster.knows_of_early_election(winner), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_suspecting_minority_changes_no_term_and_fails_no_proposal() {
+    for seed in SEEDS {
+        let (mut cluster, followers) = Cluster::new(seed);
+        let mut proposed = 0;
+        while proposed < 30 {
+            let follower = followers[cluster.rng.random_range(0..followers.len() / 2)];
+            cluster.refuse(follower);
+            proposed += 1;
+            cluster.members[follower].propose(proposed);
+            let delay = cluster.rng.random_range(0..2 * TICK_MS);
+            cluster.run_until_elected(delay);
+            for status in cluster.members.iter().map(|it| it.driver.status()) {
+                assert!(
+                    status.term == cluster.old_term && status.leader.is_some(),
+                    "seed {seed}"
+                );
+            }
+        }
+        cluster.run_until_elected(TIMEOUT_MS);
+        let committed = cluster.members[cluster.old_leader]
+            .driver
+            .status()
+            .committed;
+        assert_eq!(committed, 2 + proposed, "seed {seed}");
+    }
+}
+
+/// Members that get no reports behave like etcd. They lost the leader long ago, so they are already campaigning.
+#[test]
+fn the_winner_of_an_early_election_always_knows_that_it_was_early() {
+    let mut early = 0;
+    for seed in SEEDS {
+        let (mut cluster, followers) = Cluster::new(seed);
+        let (unaware, aware) = followers.split_at(followers.len() / 2);
+        cluster.cut_off = unaware.into();
+        let delay = cluster.rng.random_range(2 * TIMEOUT_MS..3 * TIMEOUT_MS);
+        assert_eq!(cluster.run_until_elected(delay), None);
+        for follower in aware {
+            cluster.cut_off.push(*follower);
+            cluster.refuse(*follower);
+        }
+        if seed % 2 == 0 {
+            cluster.members[unaware[0]]
+                .driver
+                .cx
+                .raw
+                .campaign()
+                .unwrap();
+            cluster.members[unaware[0]].settle();
+        }
+        if let Some(winner) = cluster.run_until_elected(TIMEOUT_MS - 3 * TICK_MS) {
+            assert!(
+                aware.contains(&winner) && cluster.knows_of_early_election(winner),
+                "seed {seed}"
+            );
+            early += 1;
+        }
+    }
+    assert!(early > SEEDS.end / 2);
+}
