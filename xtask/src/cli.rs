@@ -134,7 +134,7 @@ pub enum Workflow {
     #[command(after_help = cost("Linux and Go", "an hour"))]
     Soak(Soak),
     /// Measure how long writes stop when the leader is killed.
-    #[command(after_help = cost(RUST, "a minute"))]
+    #[command(after_help = cost(RUST, "six minutes"))]
     Failover,
     /// Give the same input to Go's server and ours; by default random calls and watches.
     #[command(after_help = cost("Go", "40 minutes"))]

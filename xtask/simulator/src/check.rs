@@ -17,6 +17,7 @@
 //! | liveness | No member panics, or ends without a reason. Each serves a put and a read 10 s after the last fault, and says that it is ready. A member that has ended for lost entries stays down. |
 //! | links | The queue of an append stream never overflows. Without a loss or a snapshot, a link carries the log once. Under one leader, a follower behind a narrow link needs at most one snapshot, and 1.2 times the bytes of the log: also beside writes and elections, and on the pipeline alone. |
 //! | health | A leader is not ready 9 s after a put if nothing is applied. While all disks are equally slow, all members stay ready, and the leader stays. |
+//! | refusal | Refused connections cause no election while a majority still hears the leader. A killed leader is replaced before the election timeout. |
 //! | restart | With `--restarts`, no request fails and no lease expires. |
 //! | memory | At the end, a member uses at most a constant, its caches, and three times its data. |
 
@@ -29,6 +30,7 @@ mod links;
 mod members;
 mod members_file;
 mod mistakes;
+mod refusals;
 mod restarts;
 mod service;
 mod watches;
@@ -68,6 +70,7 @@ pub fn check(history: &History) -> Checked {
     }
     let log = members::agreement(history)?;
     restarts::requests(history)?;
+    refusals::elections(history)?;
     if history.settings.replica {
         return members::liveness(history).and_then(|()| ledger::linearizable(&history.ledger));
     }

@@ -20,7 +20,7 @@ use crate::{
     journal::Journal,
     member::{Exit, Member, Setup},
     network::{Link, Network, second_url, url},
-    plan::{Fault, Listing, MEMBERS_MAX, Settings, Volume},
+    plan::{Connections, Fault, Listing, MEMBERS_MAX, Settings, Volume},
     scheduler::Clock,
     system,
 };
@@ -394,6 +394,10 @@ impl Cluster {
                 Fault::Mute => link.is_closed |= from,
                 Fault::Firewall => link.refuses |= from,
                 Fault::Unreachable => link.refuses |= to,
+                Fault::Reject(Connections::Inbound) => link.rejects |= !from && to,
+                Fault::Reject(Connections::Outbound) => link.rejects |= from && !to,
+                Fault::Reject(Connections::Both) => link.rejects |= from != to,
+                Fault::Reject(Connections::Among) => link.rejects |= from && to,
                 Fault::SlowNetwork { ms } if from || to => link.delay = Duration::from_millis(ms),
                 Fault::Narrow { mb } if from || to => {
                     link.rate = Some(u64::from(mb.max(1)) * 1_000_000)

@@ -70,6 +70,8 @@ pub struct Link {
     pub is_closed: bool,
     /// No connection can be opened in this direction.
     pub refuses: bool,
+    /// Like `refuses`, but the connections that were opened in this direction are also reset.
+    pub rejects: bool,
     /// Longest time that a packet takes.
     pub delay: Duration,
     /// Share of the packets that are lost.
@@ -90,6 +92,8 @@ impl Link {
 struct Pipe {
     /// The members that write and read.
     link: (usize, usize),
+    /// The members that opened and accepted the connection.
+    opened: (usize, usize),
     /// What is on the way, with the time of its arrival.
     chunks: VecDeque<(Duration, Vec<u8>)>,
     bytes: usize,
@@ -168,6 +172,9 @@ impl Network {
             return;
         }
         state.connecting.wake();
+        if link.rejects {
+            state.pipes.retain(|_, pipe| pipe.opened != (from, to));
+        }
         let pipes = state.pipes.values_mut();
         for pipe in pipes.filter(|pipe| pipe.link == (from, to)) {
             pipe.reader.wake();
@@ -180,9 +187,10 @@ impl State {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    fn add_pipe(&mut self, link: (usize, usize)) -> usize {
+    fn add_pipe(&mut self, link: (usize, usize), opened: (usize, usize)) -> usize {
         let pipe = Pipe {
             link,
+            opened,
             chunks: VecDeque::new(),
             bytes: 0,
             is_finished: false,
@@ -248,15 +256,15 @@ impl Connector for Port {
             let Some((peer, door)) = state.listening.keys().copied().find(is_asked) else {
                 return Poll::Ready(Err(refused));
             };
-            if state.link(*member, peer).refuses {
+            if state.link(*member, peer).refuses || state.link(*member, peer).rejects {
                 return Poll::Ready(Err(refused));
             } else if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {
                 state.connecting.add(context.waker());
                 return Poll::Pending;
             }
             let (there, back) = (
-                state.add_pipe((*member, peer)),
-                state.add_pipe((peer, *member)),
+                state.add_pipe((*member, peer), (*member, peer)),
+                state.add_pipe((peer, *member), (*member, peer)),
             );
             let end = |peer, reads, writes| End {
                 network: network.clone(),

@@ -27,7 +27,7 @@ use crate::{
     ledger::Request,
     member::replica_id,
     network::{address, second_url, url},
-    plan::{Fault, Listing, MEMBERS_MAX, Strike},
+    plan::{Connections, Fault, Listing, MEMBERS_MAX, Strike},
     replicas, system,
 };
 
@@ -104,7 +104,7 @@ impl Operator {
         let first = (origin.unwrap_or_default() + strike.first) % members.len();
         members.rotate_left(first);
         members.truncate(match strike.fault {
-            Fault::Split => strike.members.max(2),
+            Fault::Split | Fault::Reject(Connections::Among) => strike.members.max(2),
             fault if fault.loses_data() && !cluster.settings.mistakes => 1,
             _ => strike.members.max(1),
         });
@@ -131,6 +131,7 @@ impl Operator {
         journal.tell(format!("{}: {fault:?}{disk}{more}", names.join(" ")));
         let kind = match fault {
             Fault::Kill => "kills",
+            Fault::Reject(_) => "false refusals",
             Fault::PowerLoss => "power losses",
             Fault::Cut if members.len() < self.cluster.numbers().len() => "partitions",
             Fault::HungDisk { .. } => "hung disks",

@@ -125,6 +125,8 @@ pub enum Fault {
     Firewall,
     /// No connection to these members can be opened. They can still connect to the others.
     Unreachable,
+    /// A firewall resets these connections and refuses new ones, as the kernel does after a crash.
+    Reject(Connections),
     SlowNetwork {
         ms: u64,
     },
@@ -200,6 +202,19 @@ pub enum Fault {
         size: usize,
         replaced: usize,
     },
+}
+
+/// The connections that a firewall rejects.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Connections {
+    /// Those that other members open to the affected members.
+    Inbound,
+    /// Those that the affected members open to other members.
+    Outbound,
+    Both,
+    /// Those among the affected members.
+    Among,
 }
 
 /// The contents of a members file. A number is a bit set of machines.
@@ -319,6 +334,8 @@ pub enum Task {
     UnreadWatch,
     /// A lease with keys, renewed in time or too late.
     Lease,
+    /// A lease that is renewed a few times in quick succession at random members, and then abandoned.
+    RoamingLease,
     Lock,
     Election,
     Compact,

@@ -12,6 +12,9 @@
 //! | `read-before-apply` | it does not wait until its index is applied | real time |
 //! | `watch-skips-revision` | a watcher that catches up skips a revision | watch |
 //! | `old-leader-revokes` | a former leader forwards its revocations of leases | lease |
+//! | `refusal-forces-election` | a refused follower starts a transfer campaign instead of a pre-vote | refusal |
+//! | `refusal-shortens-lease` | a leader that was elected early treats leases as after an ordinary election | lease |
+//! | `refusal-denies-lease` | a deposed leader responds "not found" without asking a quorum | lease |
 //! | `lease-keys-unordered` | members delete the keys of a lease in different orders | hash, watch |
 //! | `watch-queue-unbounded` | the queue of a watcher has no bound | memory |
 //! | `probe-repeats-entries` | each read sends entries again to a disk that hangs | links |
@@ -131,6 +134,9 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
         "old-leader-revokes" => &["handovers"],
         "window-counts-messages" => &["narrow_link"],
         "probe-repeats-entries" => &["reads_beside_a_hanging_disk"],
+        "refusal-denies-lease" | "refusal-forces-election" | "refusal-shortens-lease" => {
+            &["refusals"]
+        }
         "removal-not-synced" => &["one_or_two"],
         "snap-failure-ignored" => &["full_data_disk"],
         "vote-forgotten" => &["elections"],

@@ -58,6 +58,10 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
                 let client = Client::new(cluster.clone(), client.random.random());
                 sessions.spawn(leases::session(client, work.client));
             }
+            Task::RoamingLease => {
+                let client = Client::new(cluster.clone(), client.random.random());
+                sessions.spawn(leases::roam(client));
+            }
             Task::Renewer { seconds } => {
                 let client = Client::new(cluster.clone(), client.random.random());
                 sessions.spawn(service::renew(client, Duration::from_secs(seconds)));

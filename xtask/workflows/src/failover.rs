@@ -1,6 +1,7 @@
 //! `cargo xtask failover`: measures how long writes stop when the leader is killed.
 
 use std::{
+    path::Path,
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -8,29 +9,52 @@ use std::{
 use anyhow::{Result, bail};
 
 use crate::{
+    certificates::Certificates,
     client::block_on,
     cluster::Cluster,
     load::{Load, Report},
     workspace,
 };
 
-/// Number of kills.
-const KILLS: usize = 10;
+/// Number of kills in each cluster.
+const KILLS: usize = 50;
 /// Concurrent clients.
 const WORKERS: usize = 16;
 /// Pause of a client between two operations.
 const THINK_TIME: Duration = Duration::from_millis(5);
-/// The default election timeout.
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Limit for the median write gap.
+const MEDIAN_MAX: Duration = Duration::from_millis(100);
+/// Limit for the 90th percentile of the write gaps.
+const P90_MAX: Duration = Duration::from_millis(250);
 /// Longest time for one operation, retries included.
 const OPERATION_MAX: Duration = Duration::from_secs(10);
-/// Time between a recovery and the next kill.
-const PAUSE: Duration = Duration::from_secs(3);
+/// Time from a kill to the restart, and from the recovery to the next kill.
+const PAUSE: Duration = Duration::from_millis(1500);
 
 /// Runs the workflow.
 pub fn failover() -> Result<()> {
     let server = workspace::build_server()?;
-    Cluster::new(&[server.as_path(); 3], &[])?.run(|cluster| {
+    let results =
+        [(3, false), (5, true)].map(|(members, has_tls)| measure(&server, members, has_tls));
+    results.into_iter().collect()
+}
+
+fn measure(server: &Path, members: usize, has_tls: bool) -> Result<()> {
+    println!(
+        "{members} members{}:",
+        if has_tls { " with peer TLS" } else { "" }
+    );
+    let (mut cluster, files) = (
+        Cluster::new(&vec![server; members], &[])?,
+        crate::tempdir()?,
+    );
+    if has_tls {
+        let certificates = Certificates::new(files.path())?;
+        for member in &mut cluster.members {
+            certificates.give_to(member);
+        }
+    }
+    cluster.run(|cluster| {
         let load = Load::start(&cluster.endpoints(), WORKERS, THINK_TIME, 1)?;
         let mut kills = Vec::new();
         for _ in 0..KILLS {
@@ -54,10 +78,12 @@ fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Result<()> {
     let mut gaps: Vec<Duration> = gaps.collect();
     gaps.sort_unstable();
     let median = gaps[gaps.len() / 2];
+    let p90 = gaps[(gaps.len() * 9).div_ceil(10) - 1];
     println!(
-        "{} operations, {KILLS} leader kills: write gap median {} ms, all {:?} ms; slowest operation {:.2} s",
+        "{} operations, {KILLS} leader kills: write gap median {} ms, 90th percentile {} ms, all {:?} ms; slowest operation {:.2} s",
         report.acknowledged_at.len(),
         median.as_millis(),
+        p90.as_millis(),
         gaps.iter().map(Duration::as_millis).collect::<Vec<_>>(),
         report.slowest.as_secs_f64(),
     );
@@ -67,15 +93,18 @@ fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Result<()> {
             report.slowest
         );
     }
-    if median > 2 * ELECTION_TIMEOUT {
-        bail!("the median write gap is {median:?}, more than twice the election timeout");
+    if median > MEDIAN_MAX {
+        bail!("the median write gap is {median:?}, more than {MEDIAN_MAX:?}");
+    }
+    if p90 > P90_MAX {
+        bail!("the 90th percentile of the write gaps is {p90:?}, more than {P90_MAX:?}");
     }
     Ok(())
 }
 
-/// The longest time without an acknowledgement between `kill` and the next kill.
+/// The longest time without an acknowledgement that begins before the killed member is restarted.
 fn gap_after(acknowledged: &[Instant], kill: Instant) -> Duration {
-    let window = kill..kill + 2 * PAUSE;
+    let window = kill..kill + PAUSE;
     acknowledged
         .windows(2)
         .filter(|pair| pair[1] >= window.start && pair[0] < window.end)

@@ -55,6 +55,7 @@ pub fn majority(history: &History, time: &Period) -> Option<Vec<usize>> {
         | Fault::Deaf
         | Fault::Firewall
         | Fault::Unreachable
+        | Fault::Reject(_)
         | Fault::SlowNetwork { .. }
         | Fault::Narrow { .. }
         | Fault::PacketLoss { .. }

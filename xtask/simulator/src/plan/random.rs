@@ -11,6 +11,7 @@ mod healing;
 mod links;
 mod members_file;
 mod mistakes;
+mod refusals;
 mod restarts;
 mod themes;
 

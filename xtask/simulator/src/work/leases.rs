@@ -22,6 +22,8 @@ use crate::{client::Client, history::Hold, plan::Task, system};
 const TTL_S: Range<i64> = 2..5;
 /// Longest time for which a client uses its lease.
 const HOLD_MAX: Duration = Duration::from_secs(6);
+/// Maximum pause between the requests of a roaming client, and their timeout.
+const ROAMING_PAUSE_MAX: Duration = Duration::from_millis(300);
 
 /// Runs a session. At its end, the client revokes the lease or lets it expire.
 pub async fn session(mut client: Client, task: Task) {
@@ -68,6 +70,23 @@ async fn keep_alive(mut client: Client, id: i64, ttl: Duration, done: &Cancellat
                 Err(_) => {}
             }
         }
+    }
+}
+
+/// Renews a new lease at random members, so that after an early election both leaders receive renewals for it.
+pub async fn roam(mut client: Client) {
+    client.timeout = ROAMING_PAUSE_MAX;
+    let grant = LeaseGrantRequest {
+        id: 0,
+        ttl: TTL_S.start,
+    };
+    let Ok(lease) = client.call(grant).await else {
+        return;
+    };
+    for _ in 0..client.random.random_range(2..8) {
+        client.rest(ROAMING_PAUSE_MAX).await;
+        client.change_member();
+        drop(client.call(LeaseKeepAliveRequest { id: lease.id }).await);
     }
 }
 
