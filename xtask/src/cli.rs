@@ -147,7 +147,7 @@ pub enum Workflow {
     #[command(after_help = cost("Linux and Go", "an hour"))]
     Soak(Soak),
     /// Measure how long writes are unavailable after the leader is killed.
-    #[command(after_help = cost(RUST, "a minute"))]
+    #[command(after_help = cost(RUST, "six minutes"))]
     Failover,
     /// Send the same input to node-bin and etcd (default: random requests and watches).
     #[command(after_help = cost("Go", "40 minutes"))]
