@@ -23,6 +23,7 @@ pub(crate) mod index;
 pub mod interval;
 pub mod intervals;
 pub(crate) mod keyspace;
+mod live_count;
 pub(crate) mod names;
 pub(crate) mod pending;
 pub(crate) mod range;

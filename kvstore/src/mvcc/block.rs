@@ -9,6 +9,7 @@ use std::borrow::Cow;
 
 use super::{
     history::{Generation, History, PutHead, RowShape},
+    live_count::LiveCount,
     names::{Names, common_len, insert},
     revision::{Revision, RowKey},
 };
@@ -22,6 +23,8 @@ const BLOCK_BYTES_MAX: usize = 8 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Block {
     pub names: Names,
+    /// The tree records creations and deletions here. The block only adjusts it when keys move between blocks.
+    pub live: LiveCount,
     records: Vec<Record>,
     histories: Vec<History>,
 }
@@ -196,10 +199,16 @@ impl Block {
         let mut block = Block {
             records: Vec::with_capacity(names.len()),
             histories: Vec::new(),
+            live: LiveCount {
+                keys: 0,
+                ..self.live
+            },
             names,
         };
         for place in places {
-            let record = block.record(self.take_history(place));
+            let history = self.take_history(place);
+            block.live.keys += usize::from(history.is_alive());
+            let record = block.record(history);
             block.records.push(record);
         }
         block
@@ -213,6 +222,7 @@ impl Block {
 
     /// Appends the keys of the next block.
     pub(crate) fn append(&mut self, mut next: Block) {
+        self.live = self.live.merge(next.live);
         for place in 0..next.len() {
             let key = next.names.get(place).to_vec();
             self.insert(self.len(), &key, next.take_history(place));

@@ -136,19 +136,25 @@ impl Index {
         })
     }
 
-    /// Like [`Self::scan_heads`], but only counts the keys.
-    pub(crate) fn count(
+    /// Returns the number of keys that [`Self::scan_heads`] would visit. Skips the parts of the index in which no key
+    /// has been created or deleted since `end`. After each step, calls `advance` with the number of entries visited.
+    pub(crate) fn count<E: From<BelowFloor>>(
         &self,
         interval: KeyInterval<'_>,
         end: Revision,
-        mut one_more: impl FnMut() -> ControlFlow<()>,
-    ) -> Result<(), BelowFloor> {
-        self.walk(interval, end.main - 1, |block, place| {
-            match block.exists_before(place, end) {
-                true => one_more(),
-                false => ControlFlow::Continue(()),
+        mut advance: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<usize, E> {
+        let (first, to) = interval.bounds();
+        let (mut keys, mut resume) = (0, None::<Box<[u8]>>);
+        loop {
+            let from = resume.as_deref().map_or(first, Bound::Included);
+            let step = self.at(end.main - 1)?.tree.count((from, to), end);
+            advance(step.work)?;
+            (keys, resume) = (keys + step.keys, step.resume);
+            if resume.is_none() {
+                return Ok(keys);
             }
-        })
+        }
     }
 
     /// Returns whether a scan of `interval` would visit at most `keys` keys. Deleted keys count until they are

@@ -1,5 +1,5 @@
 //! An ordered map from keys to their histories. Adjacent keys are grouped into blocks, and adjacent blocks into
-//! *shelves*.
+//! *shelves*. Each block and each shelf has a [`LiveCount`].
 //!
 //! The tree does no locking of its own. Long operations run in steps of at most [`SCAN_KEYS`] keys, and each step
 //! returns the key at which to resume.
@@ -10,8 +10,9 @@ use std::ops::{Bound, ControlFlow};
 
 use self::branch::Branch;
 use super::{
-    block::Block,
+    block::{BLOCK_KEYS_MAX, Block},
     history::{Generation, History, RowShape},
+    live_count::LiveCount,
     revision::{Revision, RowKey},
     row::RowHead,
 };
@@ -28,8 +29,33 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// All keys with their histories.
 #[derive(Default)]
 pub(crate) struct Tree {
-    shelves: Branch<Branch<Block>>,
+    shelves: Branch<Shelf>,
     alive: usize,
+}
+
+/// A run of adjacent blocks.
+#[derive(Default)]
+struct Shelf {
+    blocks: Branch<Block>,
+    live: LiveCount,
+}
+
+impl Shelf {
+    fn new(blocks: Branch<Block>) -> Shelf {
+        let counts = blocks.children().iter().map(|block| block.live);
+        let live = counts.fold(LiveCount::default(), LiveCount::merge);
+        Shelf { blocks, live }
+    }
+}
+
+/// The result of one step of [`Tree::count`].
+#[derive(Default)]
+pub(crate) struct CountStep {
+    pub keys: usize,
+    /// Number of keys, blocks and shelves that were visited.
+    pub work: usize,
+    /// The key at which to resume, unless the count is complete.
+    pub resume: Option<Box<[u8]>>,
 }
 
 /// A block's position, as (shelf index, index within the shelf).
@@ -44,7 +70,8 @@ impl Tree {
     /// Returns the number of keys that have a history.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        let blocks = self.shelves.children().iter().flat_map(Branch::children);
+        let shelves = self.shelves.children().iter();
+        let blocks = shelves.flat_map(|shelf| shelf.blocks.children());
         blocks.map(Block::len).sum()
     }
 
@@ -65,16 +92,18 @@ impl Tree {
     ) -> (Generation, Option<Revision>) {
         let block_place = self.place_of(key);
         let block = self.block_mut(block_place);
-        let (generation, replaced) = match block.names.search(key) {
+        match block.names.search(key) {
             Ok(place) => {
                 let replaced = block.at(place, at.main);
-                (
-                    block.change(place, |history| history.put(at, shape)),
-                    replaced,
-                )
+                let generation = block.change(place, |history| history.put(at, shape));
+                if replaced.is_none() {
+                    self.record(block_place, at.main, 1);
+                }
+                (generation, replaced)
             }
             Err(place) => {
                 let generation = Generation::new(at.main);
+                self.record(block_place, at.main, 1);
                 self.insert(
                     block_place,
                     place,
@@ -83,9 +112,7 @@ impl Tree {
                 );
                 (generation, None)
             }
-        };
-        self.alive += usize::from(generation.version == 1);
-        (generation, replaced)
+        }
     }
 
     /// Inserts rows read from the backend, which must be sorted by key. Across all calls, each key's rows must arrive
@@ -115,13 +142,17 @@ impl Tree {
         let (place, history) = match block.names.search(row.key) {
             // Like etcd, ignore a tombstone that directly follows another.
             Ok(place) if at.tombstone => {
-                let deleted = block.change(place, |history| history.delete(at.revision));
-                self.alive -= usize::from(deleted);
+                if block.change(place, |history| history.delete(at.revision)) {
+                    self.record(block_place, at.revision.main, -1);
+                }
                 return false;
             }
             Ok(place) => {
-                let put = block.change(place, |history| history.put(at.revision, |_| shape));
-                self.alive += usize::from(put.version == 1);
+                let is_created = block.at(place, at.revision.main).is_none();
+                block.change(place, |history| history.put(at.revision, |_| shape));
+                if is_created {
+                    self.record(block_place, at.revision.main, 1);
+                }
                 return false;
             }
             Err(place) if at.tombstone => (place, History::restored_tombstone(at.revision)),
@@ -130,7 +161,7 @@ impl Tree {
                     create: row.create,
                     version: row.version,
                 };
-                self.alive += 1;
+                self.record(block_place, at.revision.main, 1);
                 let history = History::restored(at.revision, generation, shape);
                 (place, history)
             }
@@ -167,6 +198,45 @@ impl Tree {
         }
     }
 
+    /// Counts the keys that exist just before the change `end`, until about [`SCAN_KEYS`] keys, blocks and shelves have
+    /// been visited. A block or shelf is not entered if it lies within the bounds and its count is valid for `end`.
+    pub(crate) fn count(&self, (from, to): Bounds<'_>, end: Revision) -> CountStep {
+        let first = self.place_of(start(from));
+        let last = match to {
+            Bound::Included(key) | Bound::Excluded(key) => self.place_of(key),
+            Bound::Unbounded => (self.shelves.len(), 0),
+        };
+        let (mut step, mut next) = (CountStep::default(), Some(first));
+        while let Some(at) = next.filter(|at| *at <= last) {
+            if step.work + BLOCK_KEYS_MAX > SCAN_KEYS {
+                step.resume = Some(self.first_key(at));
+                break;
+            }
+            let (shelf, block) = (&self.shelves.children()[at.0], self.block(at));
+            // Only the first and the last block can have keys outside the bounds.
+            let part = (at == first || at == last).then(|| block.names.places(from, to));
+            let part = part.filter(|places| places.len() < block.len());
+            let covers_shelf = part.is_none() && at.1 == 0 && at.0 < last.0;
+            next = self.next(at);
+            let (keys, work) = if covers_shelf && let Some(keys) = shelf.live.before(end) {
+                next = self.next((at.0, shelf.blocks.len() - 1));
+                (keys, 1)
+            } else if part.is_none()
+                && let Some(keys) = block.live.before(end)
+            {
+                (keys, 1)
+            } else {
+                let places = part.unwrap_or(0..block.len());
+                let work = places.len().max(1);
+                let live = places.filter(|place| block.exists_before(*place, end));
+                (live.count(), work)
+            };
+            step.keys += keys;
+            step.work += work;
+        }
+        step
+    }
+
     /// Deletes live keys and appends them to `deleted`, each with the revision of its last put. The first deletion has
     /// revision `first`, and each later one takes the next sub revision. Visits at most [`SCAN_KEYS`] keys and returns
     /// the key at which to resume.
@@ -194,7 +264,9 @@ impl Tree {
                     deleted.push((block.names.get(place).to_vec(), put));
                 }
             }
-            self.alive -= deleted.len() - before;
+            if deleted.len() > before {
+                self.record(at, first.main, -((deleted.len() - before) as isize));
+            }
             if ends_here {
                 return None;
             }
@@ -236,22 +308,31 @@ impl Tree {
 /// Block lookup and maintenance. The tree always has at least one block.
 impl Tree {
     fn block(&self, (shelf, block): Place) -> &Block {
-        &self.shelves.children()[shelf].children()[block]
+        &self.shelves.children()[shelf].blocks.children()[block]
     }
 
     fn block_mut(&mut self, (shelf, block): Place) -> &mut Block {
-        self.shelves.child_mut(shelf).child_mut(block)
+        self.shelves.child_mut(shelf).blocks.child_mut(block)
+    }
+
+    /// Records that a block gains or loses live keys at main revision `at`. For a new key, call this before
+    /// [`Self::insert`], which may split the block.
+    fn record(&mut self, (shelf, block): Place, at: i64, change: isize) {
+        let shelf = self.shelves.child_mut(shelf);
+        shelf.blocks.child_mut(block).live.record(at, change);
+        shelf.live.record(at, change);
+        self.alive = self.alive.wrapping_add_signed(change);
     }
 
     /// Returns the position of the block that covers `key`.
     fn place_of(&self, key: &[u8]) -> Place {
         let shelf = self.shelves.place_of(key);
-        (shelf, self.shelves.children()[shelf].place_of(key))
+        (shelf, self.shelves.children()[shelf].blocks.place_of(key))
     }
 
     /// Returns the next block.
     fn next(&self, (shelf, block): Place) -> Option<Place> {
-        if block + 1 < self.shelves.children()[shelf].len() {
+        if block + 1 < self.shelves.children()[shelf].blocks.len() {
             Some((shelf, block + 1))
         } else {
             (shelf + 1 < self.shelves.len()).then_some((shelf + 1, 0))
@@ -261,14 +342,14 @@ impl Tree {
     /// Returns the block's lower bound, which is greater than all keys in earlier blocks and not greater than the
     /// block's first key.
     fn first_key(&self, (shelf, block): Place) -> Box<[u8]> {
-        let separator = self.shelves.children()[shelf].separator(block);
+        let separator = self.shelves.children()[shelf].blocks.separator(block);
         let separator = separator.or_else(|| self.shelves.separator(shelf));
         separator.unwrap_or_default().into()
     }
 
     /// Inserts a key into block `at`, at index `place`. Returns whether any blocks were added.
     fn insert(&mut self, at: Place, place: usize, key: &[u8], history: History) -> bool {
-        let shelf = self.shelves.child_mut(at.0);
+        let shelf = &mut self.shelves.child_mut(at.0).blocks;
         let behind = shelf.child_mut(at.1).add(place, key, history);
         if behind.is_empty() {
             return false;
@@ -278,7 +359,9 @@ impl Tree {
         }
         if shelf.len() > SHELF_BLOCKS_MAX {
             let (separator, right) = shelf.split();
-            self.shelves.insert(&separator, right);
+            let left = Shelf::new(std::mem::take(shelf));
+            *self.shelves.child_mut(at.0) = left;
+            self.shelves.insert(&separator, Shelf::new(right));
         }
         true
     }
@@ -287,7 +370,7 @@ impl Tree {
     /// the only child. Returns the position of the next block.
     fn merge_small(&mut self, at: Place) -> Option<Place> {
         let shelves = self.shelves.len();
-        let shelf = self.shelves.child_mut(at.0);
+        let shelf = &mut self.shelves.child_mut(at.0).blocks;
         let (before, block) = shelf.children().split_at(at.1);
         let is_joined = block[0].len() == 0 && shelf.len() > 1
             || before

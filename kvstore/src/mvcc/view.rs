@@ -211,7 +211,21 @@ impl<'k> ReadView<'k> {
             }
             counter.next()
         })?;
-        counter.outcome.map(|()| (revisions, counter.count))
+        Ok((revisions, self.total(counter, interval, at)?))
+    }
+
+    /// Returns the key count to report for a finished scan, which may have stopped at its limit.
+    fn total(
+        &self,
+        scanned: Counter<'_>,
+        interval: KeyInterval<'_>,
+        at: i64,
+    ) -> Result<usize, ApplyError> {
+        scanned.outcome?;
+        if self.counts_all && scanned.count >= scanned.limit {
+            return self.count(interval, Revision::after(at));
+        }
+        Ok(scanned.count)
     }
 
     /// Returns the number of keys in `interval` just before the change `end`.
@@ -220,9 +234,8 @@ impl<'k> ReadView<'k> {
         interval: KeyInterval<'_>,
         end: Revision,
     ) -> Result<usize, ApplyError> {
-        let mut counter = self.counter(usize::MAX);
-        self.index().count(interval, end, || counter.next())?;
-        counter.outcome.map(|()| counter.count)
+        let advance = |visited| self.cancellation.advance(visited * KEY_BYTES);
+        self.index().count(interval, end, advance)
     }
 
     /// Returns a key limit for reading `interval` at revision `at`. This is the number of keys whose rows add up to at
@@ -265,8 +278,7 @@ impl<'k> ReadView<'k> {
     fn counter(&self, limit: usize) -> Counter<'_> {
         Counter {
             count: 0,
-            // The count at which the scan stops.
-            end: if self.counts_all { usize::MAX } else { limit },
+            limit,
             cancellation: &self.cancellation,
             outcome: Ok(()),
         }
@@ -301,7 +313,7 @@ impl<'k> ReadView<'k> {
             }
             counter.next()
         })?;
-        counter.outcome?;
+        let count = self.total(counter, interval, at)?;
         for part in incomplete.chunks(ROWS_AT_ONCE) {
             let revisions: Vec<Revision> = part.iter().map(|(_, revision)| *revision).collect();
             for ((place, _), record) in part.iter().zip(self.fetch_all(&revisions)?) {
@@ -311,7 +323,7 @@ impl<'k> ReadView<'k> {
                 head.lease = record.lease;
             }
         }
-        Ok((heads, counter.count))
+        Ok((heads, count))
     }
 
     /// Reads the records of these puts.
@@ -397,7 +409,7 @@ impl<'k> ReadView<'k> {
 /// Counts the keys of a scan, and stops it at the limit or on cancellation.
 struct Counter<'v> {
     count: usize,
-    end: usize,
+    limit: usize,
     cancellation: &'v Pace,
     outcome: Result<(), ApplyError>,
 }
@@ -408,7 +420,7 @@ impl Counter<'_> {
         if self.count.is_multiple_of(KEYS_AT_ONCE) {
             self.outcome = self.cancellation.advance(KEYS_AT_ONCE * KEY_BYTES);
         }
-        match self.outcome.is_ok() && self.count < self.end {
+        match self.outcome.is_ok() && self.count < self.limit {
             true => ControlFlow::Continue(()),
             false => ControlFlow::Break(()),
         }

@@ -1,5 +1,6 @@
 //! Compares the index with a list of all changes, from which every answer can be derived.
 
+mod counts;
 #[cfg(target_os = "linux")]
 mod figures;
 
@@ -255,6 +256,8 @@ fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at: i64) {
     assert_eq!(scanned, Ok(()));
     let revisions = expected.iter().map(|(key, put)| (key.clone(), put.0));
     assert_eq!(seen, revisions.collect::<Vec<_>>());
+    let (counted, _) = counts::count(index, interval, Revision::after(at));
+    assert_eq!(counted, expected.len());
     let mut place = 0;
     let scanned = index.scan_heads(interval, Revision::after(at), |key, head| {
         let (name, (revision, generation, has_lease)) = &expected[place];
@@ -296,7 +299,11 @@ fn keys_that_are_gone_leave_nothing() {
         resume = tree.compact(4, resume, usize::MAX, &mut dropped);
     }
     assert_eq!(dropped.len(), 2 * count as usize);
-    let blocks = tree.shelves.children().iter().map(|shelf| shelf.len());
+    let blocks = tree
+        .shelves
+        .children()
+        .iter()
+        .map(|shelf| shelf.blocks.len());
     assert_eq!(blocks.collect::<Vec<_>>(), [1]);
 }
 

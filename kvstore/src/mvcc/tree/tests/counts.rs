@@ -1,0 +1,124 @@
+//! Compares counts with a plain scan, in an index that has several shelves.
+
+use std::ops::ControlFlow;
+
+use proptest::{collection::vec, prelude::*};
+
+use crate::mvcc::{
+    KeyInterval, Revision,
+    block::BLOCK_KEYS_MAX,
+    history::any_row,
+    index::{BelowFloor, Index},
+    tree::{SHELF_BLOCKS_MAX, Tree},
+};
+
+const KEYS: u32 = 1500;
+
+/// Returns the number of keys, and the work that it took to count them.
+pub(super) fn count(index: &Index, interval: KeyInterval<'_>, end: Revision) -> (usize, usize) {
+    let mut total = 0;
+    let keys = index.count(interval, end, |work| {
+        total += work;
+        Ok::<_, BelowFloor>(())
+    });
+    (keys.unwrap(), total)
+}
+
+/// Three of these keys fill a block, so that a few hundred fill a shelf.
+fn long_key(number: u32) -> Vec<u8> {
+    [&number.to_be_bytes()[..], &[0; 2500]].concat()
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// The first key, the number of keys, and the distance between them.
+    Put(u32, u32, u32),
+    /// The first key and the length of the range.
+    Delete(u32, u32),
+    /// Compact at this many revisions below the current one.
+    Compact(i64),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let keys = || prop_oneof![1..4u32, 1..KEYS / 2];
+    prop_oneof![
+        (0..KEYS, keys(), 1..3u32).prop_map(|(first, keys, apart)| Step::Put(first, keys, apart)),
+        (0..KEYS, keys()).prop_map(|(first, keys)| Step::Delete(first, keys)),
+        (0..6i64).prop_map(Step::Compact),
+    ]
+}
+
+fn run(index: &Index, step: &Step, main: i64) {
+    match *step {
+        Step::Put(first, keys, apart) => {
+            for sub in 0..keys {
+                let key = long_key((first + sub * apart) % KEYS);
+                index.put(&key, Revision::new(main, sub), any_row);
+            }
+        }
+        Step::Delete(first, keys) => {
+            let (first, end) = (long_key(first), long_key(first + keys));
+            let interval = KeyInterval::Between(&first, &end);
+            index.delete(interval, Revision::new(main, 0), |_, _, _| {});
+        }
+        Step::Compact(back) => {
+            assert!(index.raise_floor(main - back));
+            let mut resume = Some(Box::default());
+            while resume.is_some() {
+                resume = index.compact(main - back, resume, 100, &mut Vec::new());
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(24) })]
+
+    #[test]
+    fn a_count_equals_a_scan_at_any_revision(
+        steps in vec((step(), vec((0..KEYS, 0..KEYS, 0..6i64, prop_oneof![Just(0), 0..KEYS / 2]), 3)), 1..25)
+    ) {
+        let index = Index::new(Tree::default());
+        run(&index, &Step::Put(0, KEYS * 2 / 3, 7), 2);
+        prop_assert!(index.step(2, |tree| tree.shelves.len()).unwrap() > 2);
+        for ((step, reads), main) in steps.iter().zip(3..) {
+            run(&index, step, main);
+            for &(from, to, back, sub) in reads {
+                // With a sub revision, the read is in the middle of a transaction.
+                let end = Revision::new((main - back).max(index.floor()) + 1, sub);
+                let (from, to) = (long_key(from), long_key(to));
+                for interval in [KeyInterval::Between(&from, &to), KeyInterval::From(&from), KeyInterval::One(&to)] {
+                    let mut scanned = 0;
+                    index.scan_heads(interval, end, |_, _| {
+                        scanned += 1;
+                        ControlFlow::Continue(())
+                    }).unwrap();
+                    prop_assert_eq!(count(&index, interval, end).0, scanned);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_count_visits_only_its_ends_and_the_blocks_that_gained_or_lost_keys() {
+    let keys = 4 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX;
+    let index = Index::new(Tree::default());
+    for (main, apart) in [(2, 1), (3, 100)] {
+        for key in (0..keys as u32).step_by(apart) {
+            index.put(&key.to_be_bytes(), Revision::new(main, key), any_row);
+        }
+    }
+    let rest = KeyInterval::From(&5u32.to_be_bytes());
+    let one_descent = SHELF_BLOCKS_MAX + BLOCK_KEYS_MAX;
+    let (counted, work) = count(&index, rest, Revision::after(2));
+    assert_eq!(counted, keys - 5);
+    assert!(work <= one_descent, "{work}");
+
+    let middle = KeyInterval::One(&(keys as u32 / 2).to_be_bytes());
+    index.delete(middle, Revision::new(4, 0), |_, _, _| {});
+    assert_eq!(count(&index, rest, Revision::after(4)), (keys - 6, work));
+    let (counted, work) = count(&index, rest, Revision::after(2));
+    assert_eq!(counted, keys - 5);
+    assert!(work <= 2 * one_descent, "{work}");
+}
