@@ -37,8 +37,8 @@ use crate::{
     mvcc::{
         compact::Job,
         deferred::SharedKeyspace,
-        keyspace::{Keyspace, NEVER_COMPACTED},
-        restore::{check_compactions, restore},
+        keyspace::{Keyspace, NEVER_COMPACTED, Restored},
+        restore::check_compactions,
         write::{Changes, Writer},
     },
     operation::Operation,
@@ -159,14 +159,14 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Loads the state from a backend view.
+    /// Loads the state from a backend view, whose keys and leases have already been read.
     pub(crate) fn load(
         view: Arc<dyn View>,
+        restored: Restored,
+        leases: Leases,
         config: &StoreConfig,
         metrics: Arc<StoreMetrics>,
     ) -> Result<Machine, RestoreError> {
-        let mut leases = Leases::load(&*view, config.min_lease_ttl_s)?;
-        let restored = restore(&*view, &mut leases)?;
         let mut batch = Batch::default();
         let mut auth = AuthStore::load(&*view)?;
         auth.ensure_initialised(&mut batch);

@@ -11,9 +11,10 @@ use transport_core::raftpb::{ConfState, Snapshot};
 use crate::{
     apply::check_rows,
     backend::{Backend, BackendError, Batch, bolt::BoltBackend},
+    bolt::UncheckedDatabase,
     error::RestoreError,
     membership::Membership,
-    mvcc::restore::check_keys,
+    mvcc::restore::check_key,
     position::{Position, write_index},
     v2store::{self, V2StoreError},
     version::STORAGE_VERSION_SINCE,
@@ -51,7 +52,10 @@ pub enum ReceivedError {
 /// Returns an error if a store could not be opened on the file.
 pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), ReceivedError> {
     let document = read_document(&snapshot.data)?;
-    let backend = BoltBackend::open_existing(path, CACHE_BYTES)?;
+    let file = UncheckedDatabase::open_existing(path, CACHE_BYTES).map_err(BackendError::from)?;
+    let backend = BoltBackend::check(file, |key, value| {
+        check_key(key, value).map(drop).map_err(ReceivedError::from)
+    })?;
     let view = backend.view()?;
     let position = Position::read(&*view)?;
     let metadata = snapshot.metadata.as_ref();
@@ -64,7 +68,6 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
             found: position.index,
         });
     }
-    check_keys(&*view)?;
     let sent = metadata.and_then(|metadata| metadata.conf_state.as_ref());
     if let (Some(stored), Some(sent)) = (&position.conf_state, sent)
         && !same_members(stored, sent)

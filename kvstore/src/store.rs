@@ -30,12 +30,13 @@ use transport_core::{
 
 pub use self::stored::Stored;
 use self::{
-    load::{load, open_error},
+    load::{IndexedBackend, load, open_error},
     threads::Threads,
 };
 use crate::{
     apply::{EntryOutcome, IsAwaited, Machine, is_put},
-    backend::{Backend, BackendError, Batch, bolt::BoltBackend},
+    backend::{Backend, BackendError, Batch},
+    bolt::UncheckedDatabase,
     config::StoreConfig,
     error::{FatalError, ImageError, OpenError},
     image::{Image, snapshot_at, snapshot_of},
@@ -109,24 +110,26 @@ struct Step {
 }
 
 impl Store {
-    /// Opens the store at `config.path`, creating it if necessary. This reads all keys once to build the index.
+    /// Opens the store at `config.path`, creating it if necessary. This reads the file once, to validate it and to
+    /// build the index.
     pub fn open(config: StoreConfig) -> Result<Store, OpenError> {
-        let backend = BoltBackend::open(&config.path, config.backend_cache_bytes)
-            .map_err(|error| open_error(&config.path, error.into()))?;
+        let unchecked = UncheckedDatabase::open(&config.path, config.backend_cache_bytes);
+        let backend = IndexedBackend::of_file(&config, unchecked)?;
         let file = OwnFile::default();
         let adopted = file.adopt(&config.path);
         adopted.map_err(|error| open_error(&config.path, BackendError::from(error).into()))?;
-        Store::open_with(config, Arc::new(backend), file)
+        Store::open_with(config, backend, file)
     }
 
     /// Opens a store on the given backend.
     pub fn open_on(config: StoreConfig, backend: Arc<dyn Backend>) -> Result<Store, OpenError> {
+        let backend = IndexedBackend::new(&config, backend)?;
         Store::open_with(config, backend, OwnFile::default())
     }
 
     fn open_with(
         config: StoreConfig,
-        backend: Arc<dyn Backend>,
+        backend: IndexedBackend,
         file: OwnFile,
     ) -> Result<Store, OpenError> {
         let config = Arc::new(config);

@@ -84,44 +84,17 @@ impl Database {
     /// A new file is written under a temporary name and renamed when it is complete. A crash before the rename leaves
     /// the temporary file behind.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Database, BoltError> {
-        if !exists(path)? {
-            let unfinished = beside(path, ".tmp.new");
-            let file = DatabaseFile::create(&unfinished)?;
-            create(&file, PAGE)?;
-            drop(file);
-            rename(&unfinished, path)?;
-        }
-        // Sync the directory even if the file already existed. The process that created the file may have been killed
-        // before its rename was durable.
-        sync_parent(path)?;
-        Database::on(DatabaseFile::open(path)?, cache_bytes)
+        UncheckedDatabase::open(path, cache_bytes)?.check()
     }
 
     /// Opens a file that must exist and contain a database.
     pub fn open_existing(path: &Path, cache_bytes: usize) -> Result<Database, BoltError> {
-        Database::load(DatabaseFile::open(path)?, cache_bytes)
+        UncheckedDatabase::open_existing(path, cache_bytes)?.check()
     }
 
     /// Opens a database on any [`Disk`]. An empty disk is formatted with a page size of 4096 bytes.
     pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<Database, BoltError> {
-        if disk.size()? == 0 {
-            create(&disk, PAGE)?;
-        }
-        Database::load(disk, cache_bytes)
-    }
-
-    fn load(disk: impl Disk, cache_bytes: usize) -> Result<Database, BoltError> {
-        let file = PageFile::new(disk, cache_bytes)?;
-        let (state, writer) = open::open(&file)?;
-        renew_meta(&file, state.txid)?;
-        let (size, size_in_use) = writer.sizes(file.page_size);
-        Ok(Database {
-            file: Arc::new(file),
-            readers: Arc::new(Readers::new(state)),
-            writer: Mutex::new(writer),
-            size: size.into(),
-            size_in_use: size_in_use.into(),
-        })
+        UncheckedDatabase::on(disk, cache_bytes)?.check()
     }
 
     /// Applies the changes atomically. They are durable when this method returns.
@@ -281,6 +254,76 @@ impl Database {
     /// Returns the total size in bytes of the pages that are in use as of the last commit.
     pub fn size_in_use(&self) -> u64 {
         self.size_in_use.load(Relaxed)
+    }
+}
+
+/// A database file that is locked, but has not been validated yet. Validation reads every row, so a caller that needs the
+/// rows too can receive them from [`Self::check_with`] instead of reading the file again.
+pub struct UncheckedDatabase(Arc<PageFile>);
+
+impl UncheckedDatabase {
+    /// See [`Database::open`].
+    pub fn open(path: &Path, cache_bytes: usize) -> Result<Self, BoltError> {
+        if !exists(path)? {
+            let unfinished = beside(path, ".tmp.new");
+            let file = DatabaseFile::create(&unfinished)?;
+            create(&file, PAGE)?;
+            drop(file);
+            rename(&unfinished, path)?;
+        }
+        // Sync the directory even if the file already existed. The process that created the file may have been killed
+        // before its rename was durable.
+        sync_parent(path)?;
+        Self::on(DatabaseFile::open(path)?, cache_bytes)
+    }
+
+    /// See [`Database::open_existing`].
+    pub fn open_existing(path: &Path, cache_bytes: usize) -> Result<Self, BoltError> {
+        let file = PageFile::new(DatabaseFile::open(path)?, cache_bytes)?;
+        Ok(Self(Arc::new(file)))
+    }
+
+    pub(super) fn on(disk: impl Disk, cache_bytes: usize) -> Result<Self, BoltError> {
+        if disk.size()? == 0 {
+            create(&disk, PAGE)?;
+        }
+        Ok(Self(Arc::new(PageFile::new(disk, cache_bytes)?)))
+    }
+
+    /// Calls `read` with a view like that of [`FileView::peek`]. It is only lent, because it does not protect its pages
+    /// from later commits.
+    pub fn peek<T>(&self, read: impl FnOnce(&FileView) -> T) -> Result<T, BoltError> {
+        let readers = Readers::new(open::peek(&self.0)?);
+        Ok(read(&FileView::new(self.0.clone(), Arc::new(readers))))
+    }
+
+    fn check(self) -> Result<Database, BoltError> {
+        // No bucket has an empty name.
+        self.check_with(b"", &mut |_, _| {})
+    }
+
+    /// Validates the whole file, and passes the rows of `bucket` to `visit` in ascending order. If this fails, the rows
+    /// that have been visited must be discarded.
+    pub fn check_with(
+        self,
+        bucket: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<Database, BoltError> {
+        let file = self.0;
+        let (state, writer) = open::open(&file, &mut |name, leaf| {
+            if name == bucket {
+                leaf.elements().for_each(|row| visit(row.key, row.value));
+            }
+        })?;
+        renew_meta(&file, state.txid)?;
+        let (size, size_in_use) = writer.sizes(file.page_size);
+        Ok(Database {
+            file,
+            readers: Arc::new(Readers::new(state)),
+            writer: Mutex::new(writer),
+            size: size.into(),
+            size_in_use: size_in_use.into(),
+        })
     }
 }
 

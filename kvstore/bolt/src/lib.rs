@@ -26,6 +26,7 @@ mod node;
 mod open;
 mod outline;
 mod page;
+mod read_ahead;
 #[doc(hidden)]
 pub mod salvage;
 mod space;
@@ -33,6 +34,8 @@ mod state;
 mod tree;
 mod view;
 
+#[doc(hidden)]
+pub use self::database::UncheckedDatabase;
 pub use self::{
     database::{BucketChanges, Database, Fit},
     defragment::Defragmentation,

@@ -3,6 +3,8 @@
 //! Invariant: both this crate and bbolt can safely write to any file that opens successfully. Opening never modifies or
 //! repairs the file.
 
+use std::time::{Duration, Instant};
+
 use super::{
     BoltError, NO_FREELIST,
     commit::Writer,
@@ -11,25 +13,48 @@ use super::{
     meta::{Meta, read_metas},
     node::Kind,
     page::Page,
+    read_ahead::ReadAhead,
     space::Space,
     state::{Bucket, State},
     tree::Root,
 };
 
-/// Maximum number of pages per read when reading adjacent leaves.
-const AHEAD_PAGES: u64 = 64;
+/// Interval between log messages while a file is being opened.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The clock is read once per this many branches and leaves.
+const PAGES_PER_CLOCK_READ: u64 = 64;
 /// Maximum number of buckets in a file. etcd uses ten.
 const BUCKETS_MAX: usize = 1024;
 
-/// Loads the database as of its last commit, and rebuilds the writer's lists of free and pending pages.
-pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
+/// Receives a bucket's name and one of its leaves.
+type VisitLeaf<'a> = dyn FnMut(&[u8], &Page) + 'a;
+
+/// Loads the database as of its last commit, and rebuilds the writer's lists of free and pending pages. Each bucket's
+/// leaves are passed to `visit` in key order, as soon as they have been validated.
+pub(super) fn open(
+    file: &PageFile,
+    visit: &mut VisitLeaf<'_>,
+) -> Result<(State, Writer), BoltError> {
     let (newest, older) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     let reserved = file.disk.size()?;
     let mut walk = Walk::new(file, &newest, reserved)?;
     let state = walk.state(&newest)?;
     for bucket in &state.buckets {
         if let Root::Tree(root) = bucket.root {
-            walk.tree(&mut Tree::default(), root)?;
+            walk.pages.plan(root);
+        }
+    }
+    for bucket in &state.buckets {
+        let mut visit = |leaf: &Page| visit(&bucket.name, leaf);
+        match &bucket.root {
+            Root::Inline(leaf) => visit(leaf),
+            Root::Tree(root) => {
+                let mut tree = Tree {
+                    visit: Some(&mut visit),
+                    ..Tree::default()
+                };
+                walk.tree(&mut tree, *root)?;
+            }
         }
     }
     let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
@@ -99,15 +124,22 @@ struct Walk<'f> {
     space: Space,
     /// Pages of the bucket list, as (first page, length).
     list: Vec<(u64, u64)>,
+    pages: ReadAhead<'f>,
+    /// Number of branches and leaves loaded so far.
+    loaded: u64,
+    /// When the progress was last logged.
+    logged: Instant,
 }
 
 /// The tree that is being walked.
 #[derive(Default)]
-struct Tree {
+struct Tree<'v> {
     /// Number of branches above a leaf, once the first leaf was reached.
     height: Option<usize>,
     /// The buckets read so far, if this tree is the bucket list.
     list: Option<Vec<Bucket>>,
+    /// Receives each valid leaf.
+    visit: Option<&'v mut dyn FnMut(&Page)>,
 }
 
 impl<'f> Walk<'f> {
@@ -121,6 +153,9 @@ impl<'f> Walk<'f> {
             high_water: meta.high_water,
             space,
             list: Vec::new(),
+            pages: ReadAhead::new(file, meta.high_water),
+            loaded: 0,
+            logged: Instant::now(),
         })
     }
 
@@ -145,24 +180,35 @@ impl<'f> Walk<'f> {
         })
     }
 
-    fn tree(&mut self, tree: &mut Tree, root: u64) -> Result<(), BoltError> {
+    fn tree(&mut self, tree: &mut Tree<'_>, root: u64) -> Result<(), BoltError> {
         let page = self.load(root)?;
         self.node(tree, &page, None, 0)
     }
 
-    fn load(&self, number: u64) -> Result<Page, BoltError> {
+    fn load(&mut self, number: u64) -> Result<Page, BoltError> {
         // Check for overlap before reading the page. Otherwise, a corrupt file could have many overlapping pages that
         // each span the entire file.
         if number < self.high_water && !self.space.is_free(number) {
             return Err(damaged(number, "the page is referenced twice"));
         }
-        self.file.load(number, self.high_water)
+        self.loaded += 1;
+        if self.loaded.is_multiple_of(PAGES_PER_CLOCK_READ)
+            && self.logged.elapsed() >= PROGRESS_INTERVAL
+        {
+            self.logged = Instant::now();
+            tracing::info!(
+                percent = self.pages.percent(),
+                size_bytes = self.high_water * self.file.page_size as u64,
+                "reading the database file"
+            );
+        }
+        self.pages.load(number)
     }
 
     /// Checks the page and all pages below it. Their keys must be less than `end`.
     fn node(
         &mut self,
-        tree: &mut Tree,
+        tree: &mut Tree<'_>,
         page: &Page,
         end: Option<&[u8]>,
         depth: usize,
@@ -190,42 +236,36 @@ impl<'f> Walk<'f> {
                 return wrong("the leaves have different depths");
             }
             self.file.cache_outline(page);
-            return rows_of(page, tree);
+            rows_of(page, tree)?;
+            if let Some(visit) = &mut tree.visit {
+                visit(page);
+            }
+            return Ok(());
         }
         if depth == DEPTH_MAX {
             return wrong("the tree is too deep");
         }
-        let mut place = 0;
-        while place < page.len() {
-            let children = if tree.height == Some(depth + 1) {
-                let ahead = AHEAD_PAGES;
-                self.file
-                    .load_children(page, place..page.len(), ahead, self.high_water)?
-            } else {
-                [self.load(page.child(place))?].into()
-            };
-            for child in children {
-                if child.len() == 0 || child.key(0) != page.key(place) {
-                    return Err(damaged(
-                        child.number,
-                        "the page's first key does not match its parent page",
-                    ));
-                }
-                place += 1;
-                let end = if place < page.len() {
-                    Some(page.key(place))
-                } else {
-                    end
-                };
-                self.node(tree, &child, end, depth + 1)?;
+        for place in 0..=last {
+            let child = self.load(page.child(place))?;
+            if child.len() == 0 || child.key(0) != page.key(place) {
+                return Err(damaged(
+                    child.number,
+                    "the page's first key does not match its parent page",
+                ));
             }
+            let end = if place < last {
+                Some(page.key(place + 1))
+            } else {
+                end
+            };
+            self.node(tree, &child, end, depth + 1)?;
         }
         Ok(())
     }
 }
 
 /// Checks that a leaf's elements have the right type for its tree, and collects any buckets.
-fn rows_of(page: &Page, tree: &mut Tree) -> Result<(), BoltError> {
+fn rows_of(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
     let wrong = |reason| Err(damaged(page.number, reason));
     for (place, row) in page.elements().enumerate() {
         match (row.kind, &mut tree.list) {

@@ -5,6 +5,7 @@ mod damage;
 mod engine;
 mod images;
 mod mixes;
+mod opening;
 mod reads;
 mod room;
 mod simulated;

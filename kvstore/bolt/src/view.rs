@@ -47,7 +47,7 @@ impl FileView {
     /// Like [`Self::open`], but on any [`Disk`].
     pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<FileView, BoltError> {
         let file = PageFile::new(disk, cache_bytes)?;
-        let (state, _) = open::open(&file)?;
+        let (state, _) = open::open(&file, &mut |_, _| {})?;
         Ok(FileView::new(Arc::new(file), Arc::new(Readers::new(state))))
     }
 

@@ -4,7 +4,8 @@ use std::{ops::Bound, path::Path, sync::Arc};
 
 use super::{Backend, BackendError, Batch, Bucket, Defragmentation, Fit, Op, View, Visit};
 use crate::bolt::{
-    BoltError, BucketChanges, Change, Database, Edit, FileView, VisitFound, disk::Disk,
+    BoltError, BucketChanges, Change, Database, Edit, FileView, UncheckedDatabase, VisitFound,
+    disk::Disk,
 };
 
 /// A backend whose database file etcd can also open.
@@ -25,6 +26,22 @@ impl BoltBackend {
     /// Opens a database on any [`Disk`]. An empty disk is formatted first.
     pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<Self, BackendError> {
         Ok(BoltBackend(Database::on(disk, cache_bytes)?))
+    }
+
+    /// Validates a file, and visits the rows of its `key` bucket in the same pass, until `visit` fails. An error in the
+    /// file's structure takes precedence over one from `visit`, because it is the likely cause.
+    pub(crate) fn check<E: From<BackendError>>(
+        file: UncheckedDatabase,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<Self, E> {
+        let mut outcome = Ok(());
+        let checked = file.check_with(Bucket::Key.name().as_bytes(), &mut |key, value| {
+            if outcome.is_ok() {
+                outcome = visit(key, value);
+            }
+        });
+        let database = checked.map_err(BackendError::from)?;
+        outcome.map(|()| BoltBackend(database))
     }
 }
 

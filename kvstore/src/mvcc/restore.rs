@@ -18,7 +18,8 @@ use super::{
     tree::Tree,
 };
 use crate::{
-    backend::{BackendError, Bucket, View, WHOLE},
+    backend::{Backend, BackendError, Bucket, View, WHOLE, bolt::BoltBackend},
+    bolt::UncheckedDatabase,
     error::RestoreError,
     lease::Leases,
 };
@@ -38,37 +39,69 @@ pub(crate) fn compact_row(at: i64) -> Vec<u8> {
     Revision::new(at, 0).row_key().to_vec()
 }
 
+/// Receives the key and value of each row of the `key` bucket, in ascending order.
+type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), RestoreError> + 'a;
+
 /// Builds the index from the `key` bucket and attaches the keys to their leases.
 pub(crate) fn restore(view: &dyn View, leases: &mut Leases) -> Result<Restored, RestoreError> {
-    let scheduled = compact_revision(view, SCHEDULED_COMPACT)?;
-    let finished = compact_revision(view, FINISHED_COMPACT)?;
-    let compacted = scheduled.max(finished).unwrap_or(NEVER_COMPACTED);
-    let (last, tree) = thread::scope(|scope| {
+    let (keys, ()) = index_rows(leases, |visit| view.each_row(Bucket::Key, WHOLE, visit))?;
+    with_compactions(keys, view)
+}
+
+/// Like [`restore`], but builds the index while the file is being validated, so that it is read only once.
+pub(crate) fn restore_file(
+    file: UncheckedDatabase,
+    leases: &mut Leases,
+) -> Result<(Restored, BoltBackend), RestoreError> {
+    let (keys, backend) = index_rows(leases, |visit| BoltBackend::check(file, visit))?;
+    Ok((with_compactions(keys, &*backend.view()?)?, backend))
+}
+
+/// The index of the `key` bucket, and the main revision of its last row.
+struct IndexedRows {
+    tree: Tree,
+    last: i64,
+}
+
+/// Indexes the rows that `read` passes to its argument.
+fn index_rows<T>(
+    leases: &mut Leases,
+    read: impl FnOnce(&mut VisitRow<'_>) -> Result<T, RestoreError>,
+) -> Result<(IndexedRows, T), RestoreError> {
+    thread::scope(|scope| {
         let (runs, full) = sync_channel(RUNS_WAITING);
         // Reading takes about as long as sorting and inserting, so the two run on separate threads.
         let indexing = Builder::new()
             .name("kv-restore".into())
             .spawn_scoped(scope, move || index_runs(full, leases))
             .map_err(BackendError::from)?;
-        let last = read_rows(view, &runs);
+        let outcome = read_rows(read, &runs);
         drop(runs);
         let tree = indexing.join().unwrap_or_else(|panic| resume_unwind(panic));
-        Ok::<_, RestoreError>((last?, tree))
-    })?;
+        outcome.map(|(last, output)| (IndexedRows { tree, last }, output))
+    })
+}
+
+fn with_compactions(keys: IndexedRows, view: &dyn View) -> Result<Restored, RestoreError> {
+    let compacted = compacted_revision(view)?.unwrap_or(NEVER_COMPACTED);
+    let finished = compact_revision(view, FINISHED_COMPACT)?;
     Ok(Restored {
-        tree,
+        tree: keys.tree,
         // Compaction may have removed all rows of the newest revisions, but the current revision must not go backwards.
-        current: last.max(compacted),
+        current: keys.last.max(compacted),
         compacted,
         finished: finished.unwrap_or(NEVER_COMPACTED),
     })
 }
 
 /// Reads the `key` bucket, sends its rows to the indexing thread in batches, and returns the last main revision.
-fn read_rows(view: &dyn View, runs: &SyncSender<Run>) -> Result<i64, RestoreError> {
+fn read_rows<T>(
+    read: impl FnOnce(&mut VisitRow<'_>) -> Result<T, RestoreError>,
+    runs: &SyncSender<Run>,
+) -> Result<(i64, T), RestoreError> {
     let mut run = Run::default();
     let mut last = FIRST_REVISION;
-    view.each_row(Bucket::Key, WHOLE, |key, value| {
+    let output = read(&mut |key, value| {
         let (Some(at), Some(row)) = (RowKey::parse(key), RowHead::parse(value)) else {
             return Err(damaged(key));
         };
@@ -81,7 +114,7 @@ fn read_rows(view: &dyn View, runs: &SyncSender<Run>) -> Result<i64, RestoreErro
         Ok(())
     })?;
     let _ = runs.send(run);
-    Ok(last)
+    Ok((last, output))
 }
 
 fn index_runs(runs: Receiver<Run>, leases: &mut Leases) -> Tree {
@@ -183,13 +216,18 @@ impl Run {
 pub(crate) fn check_keys(view: &dyn View) -> Result<i64, RestoreError> {
     let mut latest = 0;
     view.each_row(Bucket::Key, WHOLE, |key, value| {
-        let is_readable =
-            RowHead::parse(value).is_some() && row::decode(Bytes::copy_from_slice(value)).is_ok();
-        let at = RowKey::parse(key).filter(|_| is_readable);
-        latest = at.ok_or_else(|| damaged(key))?.revision.main;
+        latest = check_key(key, value)?.revision.main;
         Ok::<_, RestoreError>(())
     })?;
     Ok(latest)
+}
+
+/// Like [`check_keys`], but for one row.
+pub(crate) fn check_key(key: &[u8], value: &[u8]) -> Result<RowKey, RestoreError> {
+    let is_readable =
+        RowHead::parse(value).is_some() && row::decode(Bytes::copy_from_slice(value)).is_ok();
+    let at = RowKey::parse(key).filter(|_| is_readable);
+    at.ok_or_else(|| damaged(key))
 }
 
 pub(crate) fn damaged(key: &[u8]) -> RestoreError {

@@ -9,10 +9,11 @@ use transport_core::{failpoint, raftpb::SnapshotMetadata};
 
 use super::{
     Store,
-    load::{load, open_error},
+    load::{IndexedBackend, load, open_error},
 };
 use crate::{
-    backend::{Backend, Batch, bolt::BoltBackend},
+    backend::{Backend, Batch},
+    bolt::UncheckedDatabase,
     config::StoreConfig,
     error::OpenError,
     files::sync_parent,
@@ -33,14 +34,14 @@ impl Store {
         received: &Path,
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
-        let backend = BoltBackend::open_existing(received, self.config.backend_cache_bytes)
-            .map_err(|error| open_error(&self.config.path, error.into()))?;
+        let file = UncheckedDatabase::open_existing(received, self.config.backend_cache_bytes);
+        let indexed = IndexedBackend::of_file(&self.config, file)?;
         failpoint!("applyAfterOpenSnapshot");
-        check_index(&self.config, &backend, metadata.index)?;
+        check_index(&self.config, &*indexed.backend, metadata.index)?;
         // Discard the pending changes, because the snapshot already contains them.
         drop(self.threads.stop(true));
         put_in_place(&self.shared.file, received, &self.config.path)?;
-        self.install_on(Arc::new(backend), metadata)
+        self.switch_to(indexed, metadata)
     }
 
     /// Like [`Store::install`], but takes an already opened backend.
@@ -51,6 +52,15 @@ impl Store {
     ) -> Result<(), OpenError> {
         check_index(&self.config, &*backend, metadata.index)?;
         drop(self.threads.stop(true));
+        self.switch_to(IndexedBackend::new(&self.config, backend)?, metadata)
+    }
+
+    /// Replaces the state. The background threads must have been stopped.
+    fn switch_to(
+        &mut self,
+        backend: IndexedBackend,
+        metadata: &SnapshotMetadata,
+    ) -> Result<(), OpenError> {
         let (machine, threads, _) =
             load(&self.config, backend, &self.shared.metrics, &self.durable)?;
         self.replaced = Some(RetiredKeyspace::new(&self.machine.state.answered));

@@ -8,25 +8,80 @@ use std::{
 use super::threads::Threads;
 use crate::{
     apply::Machine,
-    backend::Backend,
+    backend::{Backend, BackendError},
+    bolt::{BoltError, UncheckedDatabase},
     config::StoreConfig,
     error::{OpenError, RestoreError},
     flush::{Background, Backlog},
+    lease::Leases,
     metrics::StoreMetrics,
+    mvcc::{
+        keyspace::Restored,
+        restore::{restore, restore_file},
+    },
     position::Position,
 };
+
+/// A backend whose keys have been indexed and attached to their leases.
+pub(super) struct IndexedBackend {
+    pub backend: Arc<dyn Backend>,
+    keys: Restored,
+    leases: Leases,
+}
+
+impl IndexedBackend {
+    /// Reads the keys of a backend that is already open.
+    pub(super) fn new(config: &StoreConfig, backend: Arc<dyn Backend>) -> Result<Self, OpenError> {
+        let read = || -> Result<Self, RestoreError> {
+            let view = backend.view()?;
+            let mut leases = Leases::load(&*view, config.min_lease_ttl_s)?;
+            let keys = restore(&*view, &mut leases)?;
+            Ok(IndexedBackend {
+                backend,
+                keys,
+                leases,
+            })
+        };
+        read().map_err(|error| open_error(&config.path, error))
+    }
+
+    /// Validates a file and reads its keys in one pass.
+    pub(super) fn of_file(
+        config: &StoreConfig,
+        file: Result<UncheckedDatabase, BoltError>,
+    ) -> Result<Self, OpenError> {
+        let read = || -> Result<Self, RestoreError> {
+            let file = file.map_err(BackendError::from)?;
+            let leases = file.peek(|view| Leases::load(view, config.min_lease_ttl_s));
+            let mut leases = leases.map_err(BackendError::from)??;
+            let (keys, backend) = restore_file(file, &mut leases)?;
+            Ok(IndexedBackend {
+                backend: Arc::new(backend),
+                keys,
+                leases,
+            })
+        };
+        read().map_err(|error| open_error(&config.path, error))
+    }
+}
 
 /// Loads the state machine and its position from the backend, and starts the background threads.
 pub(super) fn load(
     config: &Arc<StoreConfig>,
-    backend: Arc<dyn Backend>,
+    indexed: IndexedBackend,
     metrics: &Arc<StoreMetrics>,
     durable: &Arc<AtomicU64>,
 ) -> Result<(Machine, Threads, Position), OpenError> {
+    let IndexedBackend {
+        backend,
+        keys,
+        leases,
+    } = indexed;
     let restore = || -> Result<(Machine, Position), RestoreError> {
         let view = backend.view()?;
         let position = Position::read(&*view)?;
-        Ok((Machine::load(view, config, metrics.clone())?, position))
+        let machine = Machine::load(view, keys, leases, config, metrics.clone())?;
+        Ok((machine, position))
     };
     let (mut machine, mut position) = restore().map_err(|error| open_error(&config.path, error))?;
     if position.conf_state.is_none() && machine.state.membership.members().len() > 0 {

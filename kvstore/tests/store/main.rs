@@ -16,6 +16,8 @@ mod lease_entries;
 mod membership_entries;
 mod model;
 mod mvcc_rules;
+#[cfg(target_os = "linux")]
+mod opening;
 mod received;
 mod snapshot;
 mod space;

@@ -1,0 +1,51 @@
+//! How often a database file is read when a store opens or installs it.
+
+use std::fs;
+
+use kvstore::{Store, StoreConfig, prepare_received};
+use testkit::{raftpb, request};
+
+use crate::common::*;
+
+/// Runs `work`, and returns the number of bytes that it read on this thread.
+fn bytes_read<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let total = || -> u64 {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        let line = counters.lines().find_map(|it| it.strip_prefix("rchar: "));
+        line.unwrap().parse().unwrap()
+    };
+    let before = total();
+    (work(), total() - before)
+}
+
+#[test]
+fn checking_installing_and_opening_each_read_the_file_once() {
+    let mut log = Log::new();
+    for key in 0..3000 {
+        log.put(&key.to_string(), &"v".repeat(1200));
+    }
+    log.store.flush().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let received = dir.path().join("received");
+    let image = log.store.image().unwrap();
+    let size = image
+        .write_to(&mut fs::File::create(&received).unwrap())
+        .unwrap();
+    let snapshot = raftpb::snapshot(image.index(), 1, None, "");
+    let open = || Store::open(StoreConfig::new(dir.path().join("db"))).unwrap();
+    let keys = |store: &Store| store.reader().range(&request::all_keys()).unwrap().kvs;
+
+    let ((), checking) = bytes_read(|| prepare_received(&received, &snapshot).unwrap());
+    let (mut store, metadata) = (open(), snapshot.metadata.unwrap());
+    let ((), installing) = bytes_read(|| store.install(&received, &metadata).unwrap());
+    assert!(keys(&store) == keys(&log.store));
+    store.close().unwrap();
+    let (store, opening) = bytes_read(open);
+    assert!(keys(&store) == keys(&log.store));
+    for read in [checking, installing, opening] {
+        assert!(
+            (3000 * 1200..size * 11 / 10).contains(&read),
+            "{read} of {size}"
+        );
+    }
+}
