@@ -26,6 +26,9 @@ pub(super) const GAP: usize = 1;
 pub(super) const WIDE_PAGES: usize = 4;
 /// Wide leaves are used if the average row is larger than the page size divided by this number.
 const WIDE_SHARE: usize = 6;
+/// A leaf is only widened while more than `1 / SLACK_SHARE` of it is unused. Deleting one row rewrites its whole leaf, so
+/// a wider leaf must save enough space to pay for that.
+const SLACK_SHARE: usize = 8;
 /// For each row that it holds, a leaf may leave `1 / ROW_WASTE_SHARE` of a page unused. That matches bbolt's average
 /// for a leaf with two large rows.
 const ROW_WASTE_SHARE: usize = 4;
@@ -271,7 +274,8 @@ impl Packer {
         let pages = node.pages(page_size);
         let grown = (bytes + GAP + TRAILER).div_ceil(page_size);
         let average = (bytes - PAGE_HEADER) / (node.len() + 1);
-        let is_wide = average * WIDE_SHARE > page_size && grown <= WIDE_PAGES;
+        let has_slack = (pages * page_size - node.bytes()) * SLACK_SHARE > pages * page_size;
+        let is_wide = has_slack && average * WIDE_SHARE > page_size && grown <= WIDE_PAGES;
         grown == pages || ((is_wide || node.is_wasteful(page_size)) && may_grow(pages, grown))
     }
 

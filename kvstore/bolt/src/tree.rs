@@ -245,7 +245,9 @@ impl Run {
         let nodes: Vec<Node> = self.packer.finish(grows).collect();
         let is_alone = children.is_empty() && nodes.len() == 1;
         for node in nodes {
-            if is_alone && self.may_shrink && is_small(txn, node.bytes()) {
+            // bbolt also merges a leaf that is down to one row. Otherwise, scattered deletes would leave a page per row.
+            let is_last_row = node.len() == 1 && node.bytes() < txn.page_size() / 2;
+            if is_alone && self.may_shrink && (is_last_row || is_small(txn, node.bytes())) {
                 children.push(Child::Leaf(node));
             } else {
                 children.push(write(txn, &node)?);

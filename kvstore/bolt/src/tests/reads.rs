@@ -321,3 +321,26 @@ fn a_prefetch_covers_the_leaves_of_its_keys_without_waiting_for_them() {
     let cost = disk.cost(|| wanted.for_each(|key| get(&view, (key, SMALL)).unwrap()));
     assert_eq!(cost.reads, 0);
 }
+
+#[test]
+fn scattered_deletes_rewrite_few_of_their_neighbours() {
+    for (length, leaf_pages) in [
+        (300, 1),
+        (760, 1),
+        (1080, 2),
+        (1250, 1),
+        (1900, 1),
+        (3900, 1),
+    ] {
+        let (disk, database) = CountingDisk::open(Vec::new());
+        put(&database, (0..3000).map(|key| (key, length)));
+        let size = database.size() as usize;
+        let read = disk.cost(|| delete(&database, (0..3000).step_by(50))).bytes;
+        // The file has no free pages, so it grows by what is written.
+        let written = database.size() as usize - size;
+        let branches = size / 100 + 3 * PAGE;
+        let limit = 60 * leaf_pages * PAGE + branches;
+        assert!(read.max(written) <= limit, "{length}: {read}, {written}");
+        assert!(read <= size * 3 / 10, "{length}: {read} of {size}");
+    }
+}

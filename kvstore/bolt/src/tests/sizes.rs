@@ -126,3 +126,14 @@ fn rows_that_each_have_a_leaf_are_packed_in_a_full_file() {
     assert!(peak < limit, "{peak} of {limit}");
     assert_near_bbolt(database.size(), [8300; 900].into_iter(), "");
 }
+
+#[test]
+fn scattered_deletes_do_not_leave_a_page_for_each_row() {
+    let (database, mut random) = (empty(), SmallRng::seed_from_u64(1));
+    let mut live: Vec<u32> = (0..3000).collect();
+    put(&database, live.iter().map(|key| (*key, 1250)));
+    while live.len() > 1000 {
+        delete(&database, live.extract_if(.., |_| random.random_bool(0.02)));
+        assert_near_bbolt(database.size_in_use(), live.iter().map(|_| 1250), "");
+    }
+}
