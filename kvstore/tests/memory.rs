@@ -54,7 +54,7 @@ fn apply(store: &mut Store, mut entry: InternalRaftRequest) {
 }
 
 /// Returns the peak of additional bytes per key for `delete`, and the number of events for a watcher of `watched..z`.
-fn measure(delete: InternalRaftRequest, watched: &str) -> (usize, usize) {
+fn measure(delete: InternalRaftRequest, watched: &str, prev_kv: bool) -> (usize, usize) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     // With small caches, evictions cannot offset the cost of the delete.
@@ -75,7 +75,9 @@ fn measure(delete: InternalRaftRequest, watched: &str) -> (usize, usize) {
     store.flush().unwrap();
     let (hub, reader) = (store.watch_hub(), store.reader());
     let stream = hub.open();
-    stream.create(request::watch(watched, "z", 0), |_, _| Ok(()));
+    let mut watch = request::watch(watched, "z", 0);
+    watch.prev_kv = prev_kv;
+    stream.create(watch, |_, _| Ok(()));
 
     let before = LIVE.load(Relaxed);
     PEAK.store(before, Relaxed);
@@ -110,13 +112,14 @@ fn a_large_delete_takes_little_memory_per_key() {
     let range = || internal!(delete_range = request::delete("/", "0"));
     let txn = internal!(txn = request::txn([request::with_prev_kv(request::delete("/", "0"))]));
     let revoke = internal!(lease_revoke = LeaseRevokeRequest { id: LEASE });
-    for (name, delete, watched, expected, bytes_max) in [
-        ("range", range(), "other", 0, 100),
-        ("transaction", txn, "other", 0, 100),
-        ("lease", revoke, "other", 0, 100),
-        ("watched range", range(), "/", KEYS, 240),
+    for (name, delete, watched, prev_kv, expected, bytes_max) in [
+        ("range", range(), "other", false, 0, 100),
+        ("transaction", txn, "other", false, 0, 100),
+        ("lease", revoke, "other", false, 0, 100),
+        ("watched range", range(), "/", false, KEYS, 232),
+        ("watched with prev_kv", range(), "/", true, KEYS, 310),
     ] {
-        let (bytes, events) = measure(delete, watched);
+        let (bytes, events) = measure(delete, watched, prev_kv);
         println!("{name}: {bytes} bytes per key");
         assert!(bytes <= bytes_max, "{name}: {bytes} bytes per key");
         assert_eq!(events, expected, "{name}");

@@ -30,7 +30,9 @@ pub enum EventKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     kind: EventKind,
-    revision: Revision,
+    /// The parts of the revision. A nested `Revision` would add 8 bytes of padding to each event of a large delete.
+    main: i64,
+    sub: u32,
     row: Bytes,
     /// The row that this change replaced or deleted.
     previous: Option<Bytes>,
@@ -48,7 +50,8 @@ impl Event {
     pub(crate) fn new(kind: EventKind, revision: Revision, row: Bytes) -> Self {
         Event {
             kind,
-            revision,
+            main: revision.main,
+            sub: revision.sub,
             row,
             previous: None,
             lacks_previous: true,
@@ -63,7 +66,7 @@ impl Event {
         view: &ReadView<'_>,
         may_wait: bool,
     ) -> Result<bool, ApplyError> {
-        if let Some(previous) = view.put_before(self.revision, &self.row) {
+        if let Some(previous) = view.put_before(self.revision(), &self.row) {
             self.previous = match may_wait {
                 // Bypass the cache, because history is rarely read twice.
                 true => Some(view.row(previous, false)?),
@@ -82,7 +85,7 @@ impl Event {
         view: &ReadView<'_>,
         events: impl Iterator<Item = &'e Event>,
     ) {
-        let puts = events.filter_map(|event| view.put_before(event.revision, &event.row));
+        let puts = events.filter_map(|event| view.put_before(event.revision(), &event.row));
         view.read_state().prefetch(puts);
     }
 
@@ -115,14 +118,14 @@ impl Event {
 
     /// Returns the revision of the change.
     pub fn revision(&self) -> Revision {
-        self.revision
+        Revision::new(self.main, self.sub)
     }
 
     /// Returns the key-value pair. For a delete, only the key and `mod_revision` are set.
     pub fn key_value(&self) -> KeyValue {
         // The row was checked when it was read or written.
         let mut kv = row::decode(self.row.clone()).unwrap_or_default();
-        kv.mod_revision = self.revision.main;
+        kv.mod_revision = self.main;
         kv
     }
 
@@ -175,7 +178,7 @@ impl Event {
         put_row(to, &self.row);
         if self.kind == EventKind::Delete {
             to.put_u8(MOD_REVISION);
-            encode_varint(self.revision.main as u64, to);
+            encode_varint(self.main as u64, to);
         }
         if let Some(row) = self.previous.as_ref().filter(|_| with_previous) {
             to.put_u8(PREV_KV);
@@ -189,7 +192,7 @@ impl Event {
     fn record_len(&self) -> usize {
         match self.kind {
             EventKind::Put => self.row.len(),
-            EventKind::Delete => self.row.len() + 1 + encoded_len_varint(self.revision.main as u64),
+            EventKind::Delete => self.row.len() + 1 + encoded_len_varint(self.main as u64),
         }
     }
 }

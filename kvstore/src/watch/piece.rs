@@ -158,12 +158,12 @@ impl Piece {
 
     /// Returns the indexes of the events whose previous record is wanted but has not been looked up, in ascending
     /// order.
-    pub(super) fn lacking_previous(&self, wants_previous: impl Fn(u32) -> bool) -> Vec<usize> {
+    pub(super) fn lacking_previous(&self, wants_previous: impl Fn(u32) -> bool) -> Vec<u32> {
         let by_event = self.hits.chunk_by(|a, b| a.event == b.event);
         by_event
             .filter(|hits| hits.iter().any(|hit| wants_previous(hit.interval)))
-            .map(|hits| hits[0].event as usize)
-            .filter(|event| self.events[*event].lacks_previous())
+            .map(|hits| hits[0].event)
+            .filter(|event| self.events[*event as usize].lacks_previous())
             .collect()
     }
 
@@ -173,27 +173,29 @@ impl Piece {
     pub(super) fn add_previous(
         &mut self,
         view: &ReadView<'_>,
-        lacking: &[usize],
+        lacking: &[u32],
         limits: PieceLimits,
         source: RowSource,
     ) -> Result<bool, ApplyError> {
         let (mut bytes, mut revision, mut prefetched) = (0, None, 0);
         for (next, &at) in (1..).zip(lacking) {
-            let main = self.events[at].revision().main;
+            let main = self.events[at as usize].revision().main;
             if bytes >= limits.bytes && revision.is_some_and(|before| before != main) {
                 self.end_before(main);
                 break;
             }
             revision = Some(main);
             let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
-            let event = &mut self.events[at];
+            let event = &mut self.events[at as usize];
             if !event.find_previous(view, source == RowSource::Disk)? {
                 return Ok(false);
             }
             bytes += event.weight();
             if bytes < limits.bytes && started.is_some_and(|at| at.elapsed() >= COLD_LOOKUP) {
                 prefetched = lacking.len().min(next + PREFETCH_EVENTS);
-                let events = lacking[next..prefetched].iter().map(|at| &self.events[*at]);
+                let events = lacking[next..prefetched]
+                    .iter()
+                    .map(|at| &self.events[*at as usize]);
                 Event::prefetch_previous(view, events);
             }
         }
