@@ -1,22 +1,39 @@
 //! The packed tombstones of a large delete behave like ordinary rows, before and after they are committed.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    ops::ControlFlow,
+    sync::{Arc, atomic::Ordering::Acquire, mpsc},
+    time::{Duration, Instant},
+};
 
-use kvstore::{EventKind, Revision, StoreConfig, backend::memory::MemoryBackend};
+use kvstore::{
+    EventKind, Revision, Store, StoreConfig,
+    backend::{
+        Backend, BackendError, Batch, Bucket, Fit, View, WHOLE, bolt::BoltBackend,
+        memory::MemoryBackend,
+    },
+    bolt::disk::MemoryDisk,
+};
 use testkit::request;
 
 use crate::common::*;
 
-#[test]
-fn the_write_buffer_and_the_file_hold_the_same_history() {
-    let backend = Arc::new(MemoryBackend::default());
-    let on_request = StoreConfig {
+const DEADLINE: Duration = Duration::from_secs(60);
+
+/// Commits only when a flush or a compaction asks for it.
+fn on_request() -> StoreConfig {
+    StoreConfig {
         flush_interval: Duration::from_secs(36_000),
         flush_rows: usize::MAX,
         flush_bytes: usize::MAX,
         ..config()
-    };
-    let mut log = Log::with(on_request, backend.clone());
+    }
+}
+
+#[test]
+fn the_write_buffer_and_the_file_hold_the_same_history() {
+    let backend = Arc::new(MemoryBackend::default());
+    let mut log = Log::with(on_request(), backend.clone());
     // Long keys fill several runs.
     let key = |number: usize| format!("{number:0300}");
     for number in 0..9000 {
@@ -60,4 +77,137 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
     assert_eq!(check(&log), hashes);
     log.store.close().unwrap();
     assert_eq!(check(&Log::on(backend)), hashes);
+}
+
+/// A backend that stops before each batch of a compaction, until the test says whether the batch fits.
+struct Stepped {
+    inner: BoltBackend,
+    batches: mpsc::Sender<mpsc::Sender<Fit>>,
+}
+
+impl Backend for Stepped {
+    fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
+        self.inner.commit(batch)
+    }
+
+    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<Fit, BackendError> {
+        let (reply, verdict) = mpsc::channel();
+        drop(self.batches.send(reply));
+        match verdict.recv_timeout(DEADLINE) {
+            Ok(Fit::Committed) | Err(_) => self.inner.commit_below(batch, limit),
+            Ok(declined) => Ok(declined),
+        }
+    }
+
+    fn commit_parts(
+        &self,
+        batch: &Batch,
+        parts: usize,
+        part: &dyn Fn(usize) -> Batch,
+    ) -> Result<(), BackendError> {
+        self.inner.commit_parts(batch, parts, part)
+    }
+
+    fn view(&self) -> Result<Arc<dyn View>, BackendError> {
+        self.inner.view()
+    }
+
+    fn size(&self) -> u64 {
+        self.inner.size()
+    }
+
+    fn size_in_use(&self) -> u64 {
+        self.inner.size_in_use()
+    }
+}
+
+fn backend_of(file: Vec<u8>) -> BoltBackend {
+    BoltBackend::on(MemoryDisk::new(file), 1 << 20).unwrap()
+}
+
+/// Returns what a crash would leave of a backend.
+fn crash(backend: &dyn Backend) -> Arc<dyn Backend> {
+    let view = backend.view().unwrap();
+    let mut file = vec![0; view.image_len() as usize];
+    view.read_image(0, &mut file).unwrap();
+    Arc::new(backend_of(file))
+}
+
+/// Waits for the compaction at `at`, and returns the keys of the rows that remain in the `key` bucket.
+fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, at: i64) -> Vec<Vec<u8>> {
+    let deadline = Instant::now() + DEADLINE;
+    while store.reader().finished_compaction() < at {
+        assert!(Instant::now() < deadline, "the compaction hangs");
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    store.flush().unwrap();
+    let mut rows = Vec::new();
+    let scanned = backend
+        .view()
+        .unwrap()
+        .scan(Bucket::Key, WHOLE, &mut |key, _| {
+            rows.push(key.to_vec());
+            ControlFlow::Continue(())
+        });
+    scanned.unwrap();
+    rows
+}
+
+#[test]
+fn a_compaction_batch_may_coincide_with_a_large_delete() {
+    const KEYS: u32 = 1500;
+    for verdict in [Fit::Committed, Fit::TooLarge, Fit::Held] {
+        let (batches, waiting) = mpsc::channel();
+        let backend = Arc::new(Stepped {
+            inner: backend_of(Vec::new()),
+            batches,
+        });
+        let mut log = Log::with(
+            StoreConfig {
+                compaction_batch_rows: 1000,
+                ..on_request()
+            },
+            backend.clone(),
+        );
+        for value in ["old", "new"] {
+            let puts = (0..KEYS).map(|key| put(&format!("{key:04}"), value));
+            run_txn(&mut log, request::txn(puts));
+        }
+        let at = log.store.reader().revision();
+        log.compact(at).unwrap();
+
+        // The delete arrives during the first batch, so it is flushed together with the second, which is the last.
+        let first = waiting.recv_timeout(DEADLINE).unwrap();
+        assert_eq!(log.delete("0", "z"), i64::from(KEYS));
+        let (delete, before) = (log.store.applied().0, crash(&*backend));
+        first.send(Fit::Committed).unwrap();
+        let last = waiting.recv_timeout(DEADLINE).unwrap();
+        let between = crash(&*backend);
+        assert_eq!(log.store.durable().load(Acquire), delete - 1);
+        last.send(verdict).unwrap();
+        if verdict != Fit::Committed {
+            let _retry = waiting.recv_timeout(DEADLINE).unwrap();
+            assert_eq!(log.store.durable().load(Acquire), delete);
+            assert!(log.store.reader().finished_compaction() < at);
+        }
+        drop(waiting);
+
+        let puts = (0..KEYS).map(|sub| Revision::new(at, sub).row_key().to_vec());
+        let tombstone = |sub| [&Revision::new(at + 1, sub).row_key()[..], b"t"].concat();
+        let expected: Vec<_> = puts.chain((0..KEYS).map(tombstone)).collect();
+        assert!(rows_after_compaction(&mut log.store, &*backend, at) == expected);
+        assert_eq!(log.events(at + 1).len(), KEYS as usize);
+        let hash = log.store.reader().hash_kv(0).unwrap();
+        for (file, applied) in [
+            (before, delete - 1),
+            (between, delete),
+            (crash(&*backend), delete),
+        ] {
+            let mut store = Store::open_on(config(), file.clone()).unwrap();
+            assert_eq!(store.applied().0, applied);
+            store.apply(delete, 1, log.entries.last().unwrap()).unwrap();
+            assert!(rows_after_compaction(&mut store, &*file, at) == expected);
+            assert_eq!(store.reader().hash_kv(0).unwrap(), hash);
+        }
+    }
 }
