@@ -234,7 +234,7 @@ pub struct Limits {
     /// Maximum number of concurrent incoming snapshots. Additional snapshots are rejected with 500.
     pub snapshot_receives: usize,
     /// How long the receiver may take to store a fully transferred snapshot and respond. If it takes longer, the
-    /// snapshot fails.
+    /// snapshot fails. The timeout is extended by one second for every 4 MiB of the database.
     pub snapshot_answer_timeout: Duration,
     /// Maximum number of remotes (members that are not yet peers) learned from request headers. At the limit, the
     /// remote that has been idle longest is removed, or the new one is rejected if none is idle.
@@ -245,6 +245,15 @@ pub struct Limits {
     /// Maximum number of open connections on the peer port. At the limit, the oldest connection with no request in
     /// progress is closed. If all are busy, new connections wait.
     pub connections: usize,
+}
+
+impl Limits {
+    /// Returns how long a receiver may take to sync and verify a database of this size. It reports no progress meanwhile.
+    pub(crate) fn snapshot_answer_timeout_for(&self, bytes: u64) -> Duration {
+        const SLOWEST_DISK_BYTES_PER_SECOND: u64 = 4 << 20;
+        let extension = Duration::from_secs(bytes / SLOWEST_DISK_BYTES_PER_SECOND);
+        self.snapshot_answer_timeout.saturating_add(extension)
+    }
 }
 
 impl Default for Limits {
@@ -274,5 +283,20 @@ impl Default for Limits {
             handshake_timeout: Duration::from_secs(10),
             connections: 1024,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_gets_more_time_for_a_larger_snapshot() {
+        let seconds = |bytes| {
+            Limits::default()
+                .snapshot_answer_timeout_for(bytes)
+                .as_secs()
+        };
+        assert_eq!([seconds(1 << 20), seconds(32 << 30)], [600, 600 + 8192]);
     }
 }

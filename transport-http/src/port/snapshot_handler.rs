@@ -145,7 +145,7 @@ impl<R: Raft> Transport<R> {
         let progress = (shared.env.metrics).progress(sender, &label, "receive", length);
         let bytes = self.save_snapshot(&message, pieces, progress).await?;
         count(bytes);
-        let deadline = shared.env.config.limits.snapshot_answer_timeout;
+        let deadline = shared.env.config.limits.snapshot_answer_timeout_for(bytes);
         self.process(message, deadline).await.map_err(refused)?;
         counted.succeed();
         Ok(())

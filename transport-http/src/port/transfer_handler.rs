@@ -135,7 +135,8 @@ impl<R: Raft> Transport<R> {
         transfer: &Transfer,
         message: Message,
     ) -> Result<(), Verdict> {
-        let (term, within) = (message.term, self.config().limits.snapshot_answer_timeout);
+        let (term, limits) = (message.term, &self.config().limits);
+        let within = limits.snapshot_answer_timeout_for(transfer.length);
         if term > transfer.delivered_term.load(Relaxed) {
             self.process(message, within).await.map_err(refused)?;
             transfer.delivered_term.store(term, Relaxed);

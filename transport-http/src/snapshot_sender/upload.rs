@@ -61,8 +61,8 @@ pub(super) enum SendError {
     /// The connection failed or was too slow, or the response came from a proxy.
     #[error(transparent)]
     Link(PostError),
-    #[error("the receiver has made no progress for {RESUME_TIMEOUT:?}")]
-    NoProgress,
+    #[error("the receiver has made no progress for {0:?}")]
+    NoProgress(Duration),
     #[error("cannot read the database: {0}")]
     Source(#[from] io::Error),
     #[error("the peer was stopped, or the snapshot is from an earlier Raft term")]
@@ -226,8 +226,13 @@ impl<'a> Upload<'a> {
         };
         let kept = self.confirmed.filter(|(before, _)| offset <= *before);
         let grown_at = kept.map_or_else(Instant::now, |(_, at)| at);
-        if grown_at.elapsed() >= RESUME_TIMEOUT {
-            return Err(SendError::NoProgress);
+        let mut stall_max = RESUME_TIMEOUT;
+        if offset == self.database.len {
+            // The offset cannot grow while the receiver syncs and verifies the database.
+            stall_max = stall_max.max(env.config.limits.snapshot_answer_timeout_for(offset));
+        }
+        if grown_at.elapsed() >= stall_max {
+            return Err(SendError::NoProgress(stall_max));
         }
         self.broken_at = None;
         if self.confirmed.replace((offset, grown_at)).is_some() {
@@ -258,7 +263,10 @@ impl<'a> Upload<'a> {
         let rest = stream::poll_fn(move |cx| receiver.poll_recv(cx)).flat_map(stream::iter);
         let body = stream::iter([encode_envelope(&self.message)]).chain(rest);
         let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
-        let within = env.config.limits.snapshot_answer_timeout;
+        let within = env
+            .config
+            .limits
+            .snapshot_answer_timeout_for(self.database.len);
         let head = tokio::select! {
             biased;
             // Stop polling the connection after a read error, or it would finish the request as if the body were
