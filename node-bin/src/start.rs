@@ -351,7 +351,7 @@ fn start_raft(
     };
     let node = Arc::new(thread.start_gated_node(
         settings::node_config(config, ids, recorder),
-        log,
+        log.catch_up_by_size(!config.has_snapshot_catchup_entries),
         state_machine,
         raft_transport,
         leases.clone(),

@@ -9,7 +9,14 @@
 //! Invariant: an entry that was already in the log at startup never completes a proposal, because its request ID may
 //! have been reused.
 
-use std::{collections::VecDeque, mem, sync::Arc};
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use transport_core::{
     MemberId,
@@ -30,6 +37,8 @@ use crate::{
 pub(crate) struct ApplyLoop<S: StateMachine, T> {
     shared: Arc<Shared<S::Response>>,
     pub mailbox: Arc<Mailbox<ApplyTask>>,
+    /// The last known result of [`StateMachine::image_bytes`], or 0.
+    pub image_bytes: Arc<AtomicU64>,
     machine: S,
     transport: Arc<T>,
     /// Index of the last entry that the state machine contained at startup.
@@ -104,6 +113,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         ApplyLoop {
             shared,
             mailbox: Arc::new(Mailbox::new()),
+            image_bytes: Arc::new(machine.image_bytes().unwrap_or(0).into()),
             machine,
             transport,
             contained,
@@ -165,6 +175,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
                     self.machine.publish();
                     self.applied = index.max(self.machine.applied().0);
                 }
+                self.measure_image();
                 self.report(index, 0);
             }
             ApplyTask::Send(message) => {
@@ -176,6 +187,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             }
             ApplyTask::TakeSnapshot => {
                 let taken = self.take_snapshot().map(Box::new);
+                self.measure_image();
                 self.shared.inbox.event(Event::SnapshotTaken(taken));
             }
             ApplyTask::ConfState(state) => self.changed(state),
@@ -267,6 +279,12 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         shared.inbox.event(Event::Applied { index, bytes });
     }
 
+    fn measure_image(&self) {
+        if let Some(bytes) = self.machine.image_bytes() {
+            self.image_bytes.store(bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Takes the snapshot for the `.snap` file.
     fn take_snapshot(&mut self) -> Option<Snapshot> {
         self.machine.durable_snapshot().unwrap_or_else(|error| {
@@ -298,6 +316,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             }
             return false;
         }
+        self.measure_image();
         message.snapshot = Some(Box::new(snapshot));
         self.shared.inbox.event(Event::SnapshotImage { to, index });
         self.transport.send_snapshot(message, image);

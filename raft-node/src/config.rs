@@ -62,10 +62,11 @@ pub struct NodeConfig {
     pub snapshot_count: u64,
     /// Log size, in bytes, that triggers a snapshot.
     pub snapshot_bytes: u64,
-    /// Number of entries preceding a snapshot that are kept in memory for slow followers.
+    /// Number of entries preceding a snapshot that are kept for slow followers. A follower that returns with a
+    /// shorter log gets a snapshot.
     pub catch_up_entries: u64,
-    /// Maximum size of the entries kept for slow followers, in bytes. While a follower is catching up, the in-memory
-    /// log may grow to eight times this size.
+    /// Maximum size of the entries that are kept in memory for slow followers, in bytes. Older ones are read from the
+    /// WAL.
     pub catch_up_bytes: u64,
     /// How long a WAL write may take before the disk is reported as [stalled](crate::Trouble). This limit applies only
     /// while the other members are committing faster; otherwise, the limit is `request_timeout`.
@@ -120,11 +121,6 @@ impl NodeConfig {
             seed: None,
             recorder: SharedRecorder::default(),
         }
-    }
-
-    /// Maximum size of the in-memory log retained for followers that are catching up (512 MiB by default).
-    pub(crate) fn kept_bytes_max(&self) -> u64 {
-        self.catch_up_bytes.saturating_mul(8)
     }
 
     /// Returns the minimum time without a leader before an election may start.

@@ -44,6 +44,7 @@ mod successor;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod wal_reads;
 
 use std::{
     mem,
@@ -169,7 +170,9 @@ impl Driver {
             self.transfer.advance(cx, &self.flows, &mut self.commits);
             self.reads.flush(cx, now);
             self.commits.flush(cx, now);
-            self.flows.flush_appends(cx, now, self.commits.announced());
+            let catch_up = &mut self.snapshot_sender.catch_up;
+            self.flows
+                .flush_appends(cx, now, self.commits.announced(), catch_up);
             if cx.effects.fatal.is_some() || !cx.raw.has_ready() {
                 return mem::take(&mut cx.effects);
             }
@@ -202,12 +205,12 @@ impl Driver {
             Event::ConfChange(change) => self.membership.validated(change),
             Event::SnapshotTaken(taken) => self.snapshots.taken(cx, taken, self.apply.index()),
             Event::SnapshotFile(file) => {
-                self.snapshots.written(cx, now, file, &mut self.persistence)
-            }
-            Event::SnapshotSaved { index } => {
                 let catch_up = &mut self.snapshot_sender.catch_up;
-                self.snapshots.saved(cx, now, index, catch_up);
+                self.snapshots
+                    .written(cx, now, file, &mut self.persistence, catch_up);
             }
+            Event::SnapshotSaved { index } => self.snapshots.saved(cx, now, index),
+            Event::WalRead(read) => self.snapshot_sender.catch_up.reads.finished(read),
             Event::Unreachable(id) => self.flows.unreachable(cx, id.0),
             Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),
             Event::SnapshotReport { to, ok } => self.snapshot_sender.finished(cx, now, to, ok),
@@ -250,7 +253,9 @@ impl Driver {
         self.snapshots.tick(cx, now);
         self.snapshots
             .maybe_take(cx, self.apply.index(), &self.membership);
-        self.snapshot_sender.tick(cx, now);
+        self.snapshot_sender.report_due_failures(cx, now);
+        let is_quiet = |cx: &Context, id: MemberId| self.flows.is_quiet(cx, id.0);
+        self.snapshot_sender.catch_up.tick(cx, now, is_quiet);
     }
 
     /// See [`Node::expects_leader`](crate::Node::expects_leader).
@@ -320,8 +325,7 @@ impl Driver {
     }
 
     fn snapshot_is_overdue(&self) -> bool {
-        self.snapshots
-            .is_overdue(&self.cx, &self.snapshot_sender.catch_up)
+        self.snapshots.is_overdue(&self.cx)
     }
 
     fn check_health(&mut self, reported: Option<Trouble>) {

@@ -182,6 +182,7 @@ impl LogStore {
 pub struct DurableLog {
     pub(crate) store: LogStore,
     pub(crate) snapshots_max: usize,
+    pub(crate) catches_up_by_size: bool,
     pub(crate) metadata: Metadata,
     pub(crate) contents: Contents,
     /// Names of the invalid snapshot files, or `None` if there is nothing left to repair.
@@ -299,10 +300,19 @@ impl DurableLog {
         DurableLog {
             store: LogStore { wal, snapshotter },
             snapshots_max: options.snapshots_max,
+            catches_up_by_size: false,
             metadata,
             contents,
             broken: None,
         }
+    }
+
+    /// If enabled, a follower that was absent catches up from the WAL whenever the missing entries are smaller than a
+    /// snapshot. By default, [`NodeConfig::catch_up_entries`](crate::NodeConfig::catch_up_entries) decides.
+    #[doc(hidden)]
+    pub fn catch_up_by_size(mut self, is_enabled: bool) -> Self {
+        self.catches_up_by_size = is_enabled;
+        self
     }
 
     /// Returns the entries after the snapshot that [`force_new_cluster`](DurableLog::force_new_cluster) would keep.

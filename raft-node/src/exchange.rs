@@ -10,7 +10,14 @@ use transport_core::{
     raftpb::{ConfChange, ConfState, Entry, EntryType, HardState, Message, Snapshot},
 };
 
-use crate::{TransferError, backpressure::Reservation, wal::WalSnapshot};
+use crate::{
+    TransferError,
+    backpressure::Reservation,
+    wal::{
+        Retention, WalSnapshot,
+        reader::{Chunk, Query, Reader, Unavailable},
+    },
+};
 
 /// A local proposal, sent to the raft loop.
 #[derive(Debug)]
@@ -42,6 +49,8 @@ pub(crate) enum Event {
     SnapshotFile(Option<Box<Snapshot>>),
     /// The WAL record for the `.snap` file is durable.
     SnapshotSaved { index: u64 },
+    /// A [`FileTask::ReadWal`] has finished.
+    WalRead(Box<WalRead>),
     /// Messages to a member were lost.
     Unreachable(MemberId),
     /// The snapshot image that is being sent to member `to` was taken at `index`.
@@ -74,6 +83,8 @@ pub(crate) enum WalTask {
     Ready(Job),
     /// Record a local snapshot whose file is already durable.
     Snapshot(WalSnapshot),
+    /// Change which entries are retained for lagging followers.
+    Retain(Retention),
     /// Free any space that the log does not currently need.
     GiveBackSpace,
 }
@@ -110,7 +121,7 @@ pub(crate) enum ApplyTask {
     Leadership { is_leader: bool, term: u64 },
 }
 
-/// A task for the loop that manages the `.snap` files.
+/// A task for the snapshot file loop.
 pub(crate) enum FileTask {
     /// Write a snapshot to its file.
     Save(Box<Snapshot>),
@@ -118,4 +129,16 @@ pub(crate) enum FileTask {
     Release(u64),
     /// The WAL has recorded a snapshot at this index, so remove the oldest `.snap` files before it.
     Purge(u64),
+    /// Read entries for a lagging follower.
+    ReadWal(Box<WalRead>),
+}
+
+/// A read from the WAL, which travels to the snapshot file loop and back.
+#[derive(Debug)]
+pub(crate) struct WalRead {
+    pub to: MemberId,
+    pub reader: Reader,
+    pub query: Query,
+    /// `None` as long as the reader has more to scan.
+    pub result: Option<Result<Chunk, Unavailable>>,
 }

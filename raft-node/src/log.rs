@@ -25,6 +25,9 @@ pub(crate) struct Log {
     base: (u64, u64),
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// The follower that raft-rs may currently send a snapshot to. It asks for one whenever a follower's next entry is
+    /// not in memory, but the driver may find that entry in the WAL.
+    pub snapshot_receiver: Option<u64>,
 }
 
 impl Log {
@@ -42,12 +45,18 @@ impl Log {
             base,
             entries: entries.into(),
             bytes,
+            snapshot_receiver: None,
         }
     }
 
     /// Returns the term and vote that the log was opened with.
     pub(crate) fn ballot(&self) -> (u64, u64) {
         (self.hard_state.term, self.hard_state.vote)
+    }
+
+    /// Returns the index and term of the last compacted entry.
+    pub(crate) fn base(&self) -> (u64, u64) {
+        self.base
     }
 
     pub(crate) fn first(&self) -> u64 {
@@ -209,9 +218,10 @@ impl Storage for Log {
     /// The snapshot's index is the start of the log, which is the lowest index from which a follower can catch up. The
     /// state machine's image always covers that index, because only durable entries are compacted. The last applied
     /// index is not used, because under load the image might never catch up with it.
-    fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let (index, term) = self.base;
-        if index == 0 || index < request_index || self.conf_state.voters.is_empty() {
+        let is_wanted = self.snapshot_receiver == Some(to) || request_index > 0;
+        if !is_wanted || index == 0 || index < request_index || self.conf_state.voters.is_empty() {
             return Err(raft::Error::Store(
                 StorageError::SnapshotTemporarilyUnavailable,
             ));

@@ -45,6 +45,9 @@ transport_core::declare_metrics! {
     HELD_PROPOSAL_BYTES = Gauge Bytes "raft_node_held_proposal_bytes" [],
         "Size of the proposals from other members that this member is holding while it transfers leadership.",
         "It returns to 0 within an election timeout. Proposals that would take it above 16 MiB are dropped.";
+    WAL_ENTRIES_READ = Counter Count "raft_node_wal_entries_read_total" [],
+        "Number of entries that this member has read from its WAL for lagging followers.",
+        "If it keeps increasing, a follower is too slow for the write rate.";
     TROUBLE = Gauge Flag "raft_node_trouble" [cause],
         "1 while this member has a fault with the given cause, 0 otherwise.",
         "1 indicates a full or stalled disk, a corrupt database, or that entries are not being applied or committed.";
@@ -75,6 +78,7 @@ pub(crate) struct Metrics {
     pub slow_read_indexes: Counter,
     pub snapshot_applying: Gauge,
     pub held_proposal_bytes: Gauge,
+    pub wal_entries_read: Counter,
     pub tick_delay: Histogram,
     behind: Gauge,
     troubles: [Gauge; Trouble::ALL.len()],
@@ -107,6 +111,7 @@ impl Metrics {
             slow_read_indexes: counter(SLOW_READ_INDEXES),
             snapshot_applying: gauge(SNAPSHOT_APPLYING),
             held_proposal_bytes: gauge(HELD_PROPOSAL_BYTES),
+            wal_entries_read: counter(WAL_ENTRIES_READ),
             tick_delay: TICK_DELAY.histogram(recorder, &[]),
             behind: gauge(BEHIND),
             troubles: std::array::from_fn(|at| {

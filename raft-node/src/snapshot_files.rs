@@ -1,4 +1,5 @@
-//! The snapshot file loop: writes `.snap` files for local snapshots and removes old ones.
+//! The snapshot file loop: writes `.snap` files for local snapshots and removes old ones. It also reads the WAL for
+//! lagging followers, which must not delay the WAL loop.
 //!
 //! Writing a file takes several fsyncs, so this loop has its own thread and never delays a commit. Without these files,
 //! the log could not be compacted and would grow indefinitely. Failed writes therefore cannot be ignored: a full disk
@@ -6,12 +7,16 @@
 //!
 //! Invariant: the WAL records a snapshot only after its file is durable.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
 
 use transport_core::raftpb::Snapshot;
 
 use crate::{
     FatalError,
+    disk::Disk,
     exchange::{Event, FileTask},
     mailbox::Mailbox,
     shared::Shared,
@@ -29,6 +34,8 @@ pub(crate) struct SnapshotFileLoop<R> {
     pub mailbox: Arc<Mailbox<FileTask>>,
     pub snapshotter: Snapshotter,
     pub snapshots_max: usize,
+    pub disk: Arc<dyn Disk>,
+    pub wal_dir: PathBuf,
     /// Number of consecutive failed writes.
     pub failures: u32,
 }
@@ -49,6 +56,11 @@ impl<R> SnapshotFileLoop<R> {
                     self.report_full_disk(false);
                     let released = self.snapshotter.release_dbs(index);
                     warn(released, CANNOT_REMOVE);
+                }
+                FileTask::ReadWal(mut read) => {
+                    let result = read.reader.read(&*self.disk, &self.wal_dir, &read.query);
+                    read.result = result.transpose();
+                    self.shared.inbox.event(Event::WalRead(read));
                 }
                 FileTask::Purge(index) => {
                     let purged = self.snapshotter.purge_up_to(index, self.snapshots_max);

@@ -70,6 +70,9 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     driver.election.may_campaign_alone = Box::new(move || peers.may_campaign_alone());
     driver.snapshots.persists_on_snapshot = machine.persists_on_snapshot();
     let apply = ApplyLoop::new(shared.clone(), machine, transport.clone(), log_end);
+    let catch_up = &mut driver.snapshot_sender.catch_up;
+    catch_up.image_bytes = apply.image_bytes.clone();
+    catch_up.chooses_by_size = storage.catches_up_by_size;
     let outputs = Outputs {
         send: send.clone(),
         leadership: Box::new(move |now| transport.leadership(now)),
@@ -78,6 +81,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
         files: Arc::new(Mailbox::new()),
     };
     let snapshotter = storage.store.snapshotter.clone();
+    let (disk, wal_dir) = storage.store.wal.location();
     Ok(Loops {
         wal: WalLoop {
             shared: shared.clone(),
@@ -93,6 +97,8 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
             mailbox: outputs.files.clone(),
             snapshotter,
             snapshots_max: storage.snapshots_max,
+            disk,
+            wal_dir,
             failures: 0,
         },
         raft: RaftLoop::new(shutdown.clone(), driver, outputs, tick, now),

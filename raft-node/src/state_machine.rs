@@ -132,6 +132,12 @@ pub trait StateMachine: Send + 'static {
         Err(SnapshotError::unsupported("creating a snapshot to send"))
     }
 
+    /// Returns the approximate size of an [`image`](StateMachine::image) in bytes, if it is known. Defaults to `None`.
+    #[doc(hidden)]
+    fn image_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Takes a snapshot for the `.snap` file, of either the applied state or the durable state. Returns `None` if
     /// nothing is durable yet; the default implementation always does. The file is written once
     /// [`durable`](StateMachine::durable) has reached the snapshot's index.

@@ -75,7 +75,7 @@ impl<R> WalLoop<R> {
     pub(crate) fn unwritten(&self) -> usize {
         self.mailbox.sum(|task| match task {
             WalTask::Ready(job) => job.entries.len(),
-            WalTask::Snapshot(_) | WalTask::GiveBackSpace => 0,
+            WalTask::Snapshot(_) | WalTask::Retain(_) | WalTask::GiveBackSpace => 0,
         })
     }
 
@@ -163,7 +163,7 @@ fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, Du
                 sync = true;
                 durable.snapshots.push(record.index);
             }
-            WalTask::GiveBackSpace => {}
+            WalTask::Retain(_) | WalTask::GiveBackSpace => {}
         }
     }
     tasks.append(&mut waiting);
@@ -199,6 +199,7 @@ fn try_write(store: &mut LogStore, task: &WalTask) -> Result<(), DurableLogError
             store.wal.append(job.hard_state.as_ref(), &job.entries)?;
         }
         WalTask::Snapshot(record) => store.wal.save_snapshot(record)?,
+        WalTask::Retain(retention) => store.wal.retain(*retention)?,
         WalTask::GiveBackSpace => store.wal.give_back_space()?,
     }
     Ok(())

@@ -206,6 +206,9 @@ pub struct Config {
     pub initial_election_tick_advance: bool,
     pub snapshot_count: u64,
     pub snapshot_catchup_entries: u64,
+    /// Whether the operator has set `snapshot_catchup_entries`.
+    #[doc(hidden)]
+    pub has_snapshot_catchup_entries: bool,
     pub max_snapshots: usize,
     pub max_wals: usize,
     pub quota_backend_bytes: i64,

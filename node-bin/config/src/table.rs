@@ -315,7 +315,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("downgrade-check-time", Duration, "", Used,
             "Interval between checks for whether a downgrade has completed. 0 disables them. Defaults to 5s.").otherwise("5s").logged_as("downgrade-check-interval"),
         flag("snapshot-catchup-entries", Uint, "", Used,
-            "Number of entries to retain after a snapshot so that slow followers can catch up. Defaults to 5000.").otherwise("5000").logged(),
+            "Number of entries to retain after a snapshot so that slow followers can catch up. Defaults to 5000. If set, a\nfollower that returns further behind gets a snapshot, even if it could catch up from the WAL.").otherwise("5000").logged(),
         flag("announced-server-version", Text, "", Used,
             "The etcd version to report to peers and clients. Defaults to the one that --version prints, or to a 3.7 release\nin a 3.7 cluster."),
         gate("experimental-initial-corrupt-check", "false", "InitialCorruptCheck"),

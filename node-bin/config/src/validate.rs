@@ -83,6 +83,8 @@ pub(super) fn build(
         initial_election_tick_advance: settings.get("initial-election-tick-advance"),
         snapshot_count: settings.positive("snapshot-count"),
         snapshot_catchup_entries: settings.positive("snapshot-catchup-entries"),
+        has_snapshot_catchup_entries: settings.is_given("snapshot-catchup-entries")
+            && settings.get::<u64>("snapshot-catchup-entries") > 0,
         max_snapshots: settings.get("max-snapshots"),
         max_wals: settings.get("max-wals"),
         quota_backend_bytes: settings.get("quota-backend-bytes"),

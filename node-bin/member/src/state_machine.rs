@@ -331,6 +331,11 @@ impl StateMachine for KvStateMachine {
         Ok((image.snapshot().clone(), image))
     }
 
+    fn image_bytes(&self) -> Option<u64> {
+        let reader = self.store.reader();
+        Some(reader.size() + reader.uncommitted_bytes() as u64)
+    }
+
     fn persists_on_snapshot(&self) -> bool {
         true
     }

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 28] = [
+const UNMOVED: [(&str, &str); 29] = [
     ("node_bin_backup_", "--backup-url"),
     ("node_bin_certificate_", "TLS"),
     ("node_bin_members_file_", "--members-file"),
@@ -34,6 +34,7 @@ const UNMOVED: [(&str, &str); 28] = [
     ("raft_node_trouble", "a full or hanging disk"),
     ("raft_node_behind", "a full or hanging disk"),
     ("raft_node_held_", "an etcd member during a transfer"),
+    ("raft_node_wal_entries_", "a follower that lags far behind"),
     ("kvstore_backlog_", "a slow disk"),
     ("etcd_network_snapshot_send_failures", "a full disk"),
     ("etcd_network_snapshot_receive_failures", "a full disk"),

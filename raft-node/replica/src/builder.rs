@@ -242,16 +242,18 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Sets how many commands preceding a snapshot are kept for slow followers, subject to `catch_up_bytes`. A member
-    /// that is further behind receives the snapshot instead. Defaults to 5000.
+    /// Sets how many commands preceding a snapshot are kept for slow followers. A member that returns further behind
+    /// receives the snapshot instead.
+    ///
+    /// By default, 5000 commands are kept in memory. Older ones are sent from the log on disk, if it still has them and
+    /// they are smaller than the snapshot.
     pub fn catch_up_commands(mut self, commands: u64) -> Self {
-        self.settings.catch_up_commands = commands;
+        self.settings.catch_up_commands = Some(commands);
         self
     }
 
-    /// Sets the maximum total size of the [`catch_up_commands`](Self::catch_up_commands). Defaults to 64 MiB. While a
-    /// follower is catching up, the leader's in-memory log may grow to eight times this size. In a container, set this
-    /// to 1/32 of the memory limit.
+    /// Sets the maximum total size of the [`catch_up_commands`](Self::catch_up_commands) in memory. Defaults to 64 MiB.
+    /// In a container, set this to 1/32 of the memory limit.
     pub fn catch_up_bytes(mut self, bytes: u64) -> Self {
         self.settings.catch_up_bytes = bytes;
         self

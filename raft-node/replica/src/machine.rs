@@ -298,6 +298,10 @@ impl<S: Application> StateMachine for Machine<S> {
         self.file_to_send()
     }
 
+    fn image_bytes(&self) -> Option<u64> {
+        self.saved.file_bytes()
+    }
+
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let (id, index) = (self.shared.id, snapshot.index());
         tracing::info!(local_member_id = %id, index, "applying snapshot");

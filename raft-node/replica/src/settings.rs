@@ -60,7 +60,7 @@ pub(crate) struct Settings {
     pub disk_stall_max: Duration,
     pub snapshot_commands: u64,
     pub snapshot_bytes: u64,
-    pub catch_up_commands: u64,
+    pub catch_up_commands: Option<u64>,
     pub catch_up_bytes: u64,
     /// 0 means unlimited.
     pub snapshot_bytes_per_second: u64,
@@ -88,7 +88,7 @@ impl Settings {
             disk_stall_max: Duration::from_secs(1),
             snapshot_commands: 100_000,
             snapshot_bytes: 128 << 20,
-            catch_up_commands: 5000,
+            catch_up_commands: None,
             catch_up_bytes: 64 << 20,
             snapshot_bytes_per_second: 0,
             compare_states_every: Duration::from_secs(60),
@@ -186,7 +186,7 @@ impl Settings {
             election_ticks: ELECTION_TICKS as usize,
             snapshot_count: self.snapshot_commands,
             snapshot_bytes: self.snapshot_bytes,
-            catch_up_entries: self.catch_up_commands,
+            catch_up_entries: self.catch_up_commands.unwrap_or(usual.catch_up_entries),
             catch_up_bytes: self.catch_up_bytes,
             disk_stall_max: self.disk_stall_max.max(self.election_timeout),
             // The node also reports a fault if the application is blocked for this long. Never go below the node's

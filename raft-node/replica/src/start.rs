@@ -272,7 +272,7 @@ impl<S: Application> Opened<S> {
         });
         let node = Node::start(
             settings.node(owner, &metrics.recorder),
-            log,
+            log.catch_up_by_size(settings.catch_up_commands.is_none()),
             machine,
             outbound,
         );

@@ -1,29 +1,64 @@
-//! Log compaction in memory, and the entries that a leader keeps for followers that catch up.
+//! Decides whether a lagging follower catches up from the WAL or from a snapshot, and how much WAL is retained for it.
 //!
 //! Invariants:
 //!
-//! * A follower keeps its entries while its snapshot is on the way, and while it lags and advances. So it needs at most one
-//!   snapshot if its link is faster than the writes.
-//! * A follower that was up to date when it fell silent keeps nothing.
-//! * Entries are kept only while the log fits [`NodeConfig::kept_bytes_max`](crate::NodeConfig::kept_bytes_max).
-//! * An election changes none of this, unless another member wins it.
+//! 1. Entries that are no longer in memory are read from the WAL, off the raft thread and one append at a time. No
+//!    follower makes the in-memory log grow.
+//! 2. From the WAL, only committed entries of the leader's own log are sent; see [`crate::wal::reader`]. On any doubt or
+//!    read error, the follower gets a snapshot.
+//! 3. A new member gets a snapshot. So does a follower that was absent, if the snapshot is smaller than the entries or,
+//!    unless [`CatchUp::chooses_by_size`] is set, if its log ends more than `catch_up_entries` before the last snapshot.
+//! 4. For an absent follower, the WAL keeps no more than its maximum number of segments. For one that is receiving or
+//!    installing a snapshot, or is advancing, it keeps up to [`RETAINED_BYTES`] or the size of a snapshot, whichever is
+//!    larger. It keeps nothing for followers while the disk is nearly full.
+//!
+//! An election changes none of this, unless another member wins it.
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{
+    collections::BTreeMap,
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use transport_core::MemberId;
 
-use super::context::Context;
+use super::{
+    context::Context,
+    wal_reads::{Fetched, WalReads},
+};
+use crate::{
+    exchange::WalTask,
+    wal::{Retention, reader::Start},
+};
 
-/// A follower that stores nothing for this long no longer catches up. A broken snapshot gets as long to resume.
+/// A follower that stores nothing for this long counts as absent, unless it may be installing a snapshot.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
+/// Followers do not report the progress of an installation, so it is assumed to be at least this fast.
+const INSTALL_BYTES_PER_SECOND: u64 = 4 << 20;
+/// The WAL may retain this much for a follower that is catching up, however small a snapshot is.
+const RETAINED_BYTES: u64 = 512 << 20;
 
 /// Tracks the entries that lagging followers still need.
 #[derive(Default)]
-pub(super) struct CatchUp {
-    /// The log would be compacted up to here, if no follower needed more.
-    pub target: u64,
+pub(crate) struct CatchUp {
+    /// See [`DurableLog::catch_up_by_size`](crate::DurableLog::catch_up_by_size).
+    pub chooses_by_size: bool,
+    /// The approximate size of a snapshot, or 0 if it is unknown.
+    pub image_bytes: Arc<AtomicU64>,
+    pub(super) reads: WalReads,
     needs: BTreeMap<MemberId, Need>,
+    /// Until when each follower may be installing a snapshot. It accepts entries until its apply backlog is full, so it
+    /// can appear to have caught up before it stalls.
+    installs: BTreeMap<MemberId, Duration>,
     sample: Sample,
+    /// Index of the last local snapshot that was passed to the WAL.
+    recorded: u64,
+    /// The retention that was last passed to the WAL.
+    retention: Retention,
 }
 
 /// What one follower needs.
@@ -67,6 +102,9 @@ impl CatchUp {
     pub(super) fn arrived(&mut self, now: Duration, to: MemberId) -> Option<u64> {
         let need = self.needs.get_mut(&to)?;
         need.advanced_at = Some(now);
+        let seconds = self.image_bytes.load(Ordering::Relaxed) / INSTALL_BYTES_PER_SECOND;
+        self.installs
+            .insert(to, now + STALLED_AFTER + Duration::from_secs(seconds));
         Some(need.index)
     }
 
@@ -74,59 +112,138 @@ impl CatchUp {
         self.needs.remove(&to);
     }
 
+    /// Returns what to send to a follower whose next entry is no longer in memory.
+    pub(super) fn fetch(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        to: MemberId,
+        start: Start,
+    ) -> Fetched {
+        let Some(bytes_max) = self.wal_bytes_max(cx, to, *start.after.end()) else {
+            return Fetched::Snapshot;
+        };
+        let fetched = self.reads.fetch(cx, now, to, start, bytes_max);
+        if let Fetched::Entries(chunk) = &fetched {
+            let (index, advanced_at) = (chunk.after.0, Some(now));
+            if self.wal_bytes_max(cx, to, index).is_none() {
+                // The logs diverge earlier than it first seemed.
+                return Fetched::Snapshot;
+            }
+            let need = self.needs.entry(to).or_insert(Need { index, advanced_at });
+            need.index = need.index.min(index);
+        }
+        fetched
+    }
+
+    /// Returns how much a follower whose log ends at `index` may get from the WAL, or `None` if it gets a snapshot.
+    fn wal_bytes_max(&self, cx: &Context, to: MemberId, index: u64) -> Option<u64> {
+        match self.needs.get(&to) {
+            Some(need) if need.advanced_at.is_none() => None,
+            Some(need) if index >= need.index => Some(u64::MAX),
+            _ if index < self.absent_index_min(cx) => None,
+            _ if !self.chooses_by_size => Some(u64::MAX),
+            _ => match self.image_bytes.load(Ordering::Relaxed) {
+                0 => Some(RETAINED_BYTES),
+                bytes => Some(bytes),
+            },
+        }
+    }
+
+    /// Returns the length of the shortest log with which an absent follower may catch up from the WAL.
+    fn absent_index_min(&self, cx: &Context) -> u64 {
+        if self.chooses_by_size {
+            return 1;
+        }
+        self.snapshot_index(cx)
+            .saturating_sub(cx.config.catch_up_entries)
+            .max(1)
+    }
+
+    fn snapshot_index(&self, cx: &Context) -> u64 {
+        // After a restart or a received snapshot, the in-memory log starts at the snapshot.
+        self.recorded.max(cx.raw.store().base().0)
+    }
+
     /// Finds the followers that have begun to catch up, have advanced, or are done.
-    fn observe(&mut self, sample: Sample) {
+    fn observe(&mut self, sample: Sample, compacted: u64) {
         let before = mem::replace(&mut self.sample, sample);
         for (&id, &index) in &self.sample.matched {
             let need = self.needs.get(&id);
             if need.is_some_and(|need| need.advanced_at.is_none() || index < need.index) {
                 continue;
             }
-            let lags = index < before.committed || (need.is_some() && index < self.target);
+            let lags = index < before.committed || (need.is_some() && index < compacted);
+            let has_advanced = index > before.matched.get(&id).copied().unwrap_or(0);
             if !lags {
                 self.needs.remove(&id);
-            } else if index > before.matched.get(&id).copied().unwrap_or(0) {
+            } else if has_advanced || (need.is_none() && self.installs.contains_key(&id)) {
                 let advanced_at = Some(self.sample.at);
                 self.needs.insert(id, Need { index, advanced_at });
             }
         }
     }
 
-    /// Frees the entries that followers no longer need.
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Duration) {
-        if now >= self.sample.at + cx.config.election_timeout() {
-            let followers = cx.progress().into_iter().filter(|(id, _)| *id != cx.id());
-            self.observe(Sample {
-                at: now,
-                committed: cx.raw.raft.raft_log.committed,
-                matched: followers.collect(),
-            });
+    /// Samples the followers' progress once per election timeout, and releases what they no longer need.
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        is_quiet: impl Fn(&Context, MemberId) -> bool,
+    ) {
+        self.needs.retain(|id, need| {
+            let is_advancing = |at| now < at + STALLED_AFTER || self.installs.contains_key(id);
+            need.advanced_at
+                .is_none_or(|at| !cx.is_following() && is_advancing(at))
+        });
+        if now < self.sample.at + cx.config.election_timeout() {
+            return;
         }
-        let is_advancing = |advanced_at| !cx.is_following() && now < advanced_at + STALLED_AFTER;
-        let needs = &mut self.needs;
-        needs.retain(|_, need| need.advanced_at.is_none_or(is_advancing));
-        self.compact(cx);
+        self.installs.retain(|id, until| {
+            // An etcd member may be silent while it installs, but then it does not appear to catch up first.
+            let is_present = self.needs.contains_key(id) || !is_quiet(cx, *id);
+            now < *until
+                && is_present
+                && !cx.is_following()
+                && cx.raw.raft.prs().get(id.0).is_some()
+        });
+        let followers = cx.progress().into_iter().filter(|(id, _)| *id != cx.id());
+        let sample = Sample {
+            at: now,
+            committed: cx.log().committed,
+            matched: followers.collect(),
+        };
+        self.observe(sample, cx.raw.store().base().0);
+        self.reads.tick(now);
+        self.update_retention(cx);
     }
 
-    /// Compacts as far as the followers allow. If the log is too large, the slowest follower loses its entries first.
-    pub(super) fn compact(&mut self, cx: &mut Context) {
-        let (target, base) = (self.target, cx.raw.store().first() - 1);
-        let needs = self.needs.iter().map(|(id, need)| (need.index, Some(*id)));
-        let mut stops = Vec::from_iter(needs.filter(|(index, _)| (base..target).contains(index)));
-        stops.sort_unstable();
-        for (index, follower) in stops.into_iter().chain([(target, None)]) {
-            if let Err(error) = cx.raw.mut_store().compact(index) {
-                return cx.fatal(error);
-            }
-            let (bytes, bytes_max) = (cx.raw.store().bytes() as u64, cx.config.kept_bytes_max());
-            let Some(follower) = follower.filter(|_| bytes > bytes_max) else {
-                return;
-            };
-            tracing::warn!(
-                local_member_id = %cx.id(), remote_peer_id = %follower, bytes, bytes_max,
-                "a follower lacks more entries than the log may keep, and may need another snapshot; it needs a faster link \
-                 or fewer writes"
-            );
+    /// Call this before the WAL records a local snapshot, which makes it purge segments.
+    pub(super) fn before_snapshot(&mut self, cx: &mut Context, index: u64) {
+        self.recorded = self.recorded.max(index);
+        self.update_retention(cx);
+    }
+
+    fn update_retention(&mut self, cx: &mut Context) {
+        // Recovery needs the later entries anyway.
+        let is_released = |index: &u64| *index < self.snapshot_index(cx);
+        let slowest = match cx.leader() {
+            Some(_) => cx.progress().iter().map(|(_, matched)| *matched).min(),
+            // This member may win the election.
+            None => Some(0),
+        };
+        let absent = slowest.map(|index| index.max(self.absent_index_min(cx)));
+        let needs = self.needs.values().map(|need| need.index);
+        let retention = Retention {
+            absent: absent.filter(is_released),
+            catching_up: needs
+                .chain(self.reads.positions())
+                .min()
+                .filter(is_released),
+            bytes_max: self.image_bytes.load(Ordering::Relaxed).max(RETAINED_BYTES),
+        };
+        if mem::replace(&mut self.retention, retention) != retention {
+            cx.effects.wal.push(WalTask::Retain(retention));
         }
     }
 }

@@ -3,6 +3,9 @@
 //! raft-rs counts inflight messages, and repeats a probe with its entries after each heartbeat response. So it only finds out
 //! where the log of a follower ends. Its own window is kept shut, and the appends from there on are built here.
 //!
+//! raft-rs only knows the in-memory log. It could fetch entries asynchronously, but not their terms, so probes at earlier
+//! positions are built here too, from what `catch_up` reads from the WAL.
+//!
 //! Invariants:
 //!
 //! * The unacknowledged entries of a follower exceed the window by at most one append.
@@ -17,12 +20,16 @@ use std::{
 };
 
 use raft::{GetEntriesContext, Progress, ProgressState, RaftLog, eraftpb};
-use transport_core::raftpb::{Message, MessageType};
+use transport_core::{
+    MemberId,
+    raftpb::{Message, MessageType},
+};
 
-use super::context::Context;
+use super::{catch_up::CatchUp, context::Context, wal_reads::Fetched};
 use crate::{
     NodeConfig,
     log::{Log, entry_bytes},
+    wal::reader::Start,
 };
 
 /// After a probe, the window has room for this many full appends.
@@ -53,6 +60,10 @@ struct Flow {
     commit: u64,
     /// The position of the last probe.
     probed: Option<u64>,
+    /// Index and term of the last probe or the last entry sent. An empty append needs them even after a compaction.
+    position: Option<(u64, u64)>,
+    /// The index and term hinted by the last rejection. The follower has no higher term up to that index.
+    hint: Option<(u64, u64)>,
     /// The transport has lost a message, and no answer has shown since where the follower's log ends. It gets no entries,
     /// because it would reject those after a gap.
     is_unreachable: bool,
@@ -89,7 +100,9 @@ impl Flows {
 
     /// Returns whether a follower is unreachable or has missed several heartbeats.
     pub(super) fn is_quiet(&self, cx: &Context, id: u64) -> bool {
-        self.silent_ticks(id) > MISSED_HEARTBEATS * cx.config.heartbeat_ticks
+        self.by_id
+            .get(&id)
+            .is_some_and(|flow| flow.is_quiet(&cx.config))
     }
 
     /// Returns whether a follower has received entries that are still waiting for its disk.
@@ -122,6 +135,8 @@ impl Flows {
             MessageType::AppendResponse => {
                 flow.is_unreachable &=
                     !message.reject && message.index < progress.next_idx.saturating_sub(1);
+                let has_hint = message.reject && message.log_term > 0;
+                flow.hint = has_hint.then_some((message.reject_hint, message.log_term));
                 progress.ins.set_cap(0);
                 use_response(progress, message);
             }
@@ -150,43 +165,30 @@ impl Flows {
 
     /// Adds the appends that are due to raft's messages. Call this once before each Ready. `announced` is the commit
     /// index that every follower must receive.
-    pub(super) fn flush_appends(&mut self, cx: &mut Context, now: Duration, announced: u64) {
+    pub(super) fn flush_appends(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        announced: u64,
+        catch_up: &mut CatchUp,
+    ) {
         if !cx.is_leader() {
             return;
         }
-        let raft = &mut cx.raw.raft;
+        let raft = &cx.raw.raft;
         let (own, term) = (raft.id, raft.term);
         let mut appends = Vec::new();
         let mut followers = mem::take(&mut self.followers);
         followers.extend(raft.prs().iter().map(|(id, _)| *id));
         for to in followers.drain(..).filter(|id| *id != own) {
             let flow = self.of(term, to);
-            while let Some(progress) = raft.prs().get(to) {
-                flow.update(now, progress);
-                let (next, log) = (progress.next_idx, &raft.raft_log);
-                let has_room = flow.has_room(&cx.config);
-                let has_news = next <= log.last_index() || flow.commit < announced;
-                if progress.state != ProgressState::Replicate
-                    || !(flow.is_due || has_room && has_news)
-                {
-                    break;
-                }
-                let append = append_at(log, next, has_room.then_some(cx.config.append_bytes_max));
-                let Some(progress) = raft.mut_prs().get_mut(to) else {
-                    break;
-                };
-                let Some(mut append) = append else {
-                    // raft finds that it needs a snapshot.
-                    progress.become_probe();
-                    raft.send_append(to);
-                    break;
-                };
+            while let Some(mut append) = flow.next_append(cx, now, to, announced, catch_up) {
                 (append.from, append.to, append.term) = (own, to, term);
-                flow.add(now, &append, progress);
                 appends.push(append);
             }
         }
         self.followers = followers;
+        let raft = &mut cx.raw.raft;
         let mut messages = mem::take(&mut raft.msgs);
         messages.retain_mut(|message| {
             if message.get_msg_type() != eraftpb::MessageType::MsgAppend || message.term != term {
@@ -206,6 +208,107 @@ impl Flows {
 }
 
 impl Flow {
+    /// Builds and records the follower's next append, if one is due and its entries are available.
+    fn next_append(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        to: u64,
+        announced: u64,
+        catch_up: &mut CatchUp,
+    ) -> Option<eraftpb::Message> {
+        let (progress, log) = (cx.raw.raft.prs().get(to)?, cx.log());
+        self.update(now, progress);
+        let (next, is_probe) = (progress.next_idx, progress.state == ProgressState::Probe);
+        let (is_due, has_room) = match progress.state {
+            ProgressState::Replicate => {
+                let has_room = self.has_room(&cx.config);
+                let has_news = next <= log.last_index() || self.commit < announced;
+                (self.is_due || has_room && has_news, has_room)
+            }
+            // These probes follow the same rules as those in `admit_probe`.
+            ProgressState::Probe if next < log.first_index() && !progress.paused => {
+                let is_first = self.probed != Some(next - 1);
+                (is_first || !self.is_served, is_first)
+            }
+            _ => return None,
+        };
+        if !is_due {
+            return None;
+        }
+        let append = match self.position {
+            Some(position) if !has_room && position.0 + 1 == next => empty_append(log, position),
+            _ if next < log.first_index() => self.fetch(cx, now, to, has_room, catch_up)?,
+            _ => append_at(log, next, has_room.then_some(cx.config.append_bytes_max))?,
+        };
+        let progress = cx.raw.raft.mut_prs().get_mut(to)?;
+        if is_probe {
+            progress.next_idx = append.index + 1;
+            progress.pause();
+            self.add_probe(&append);
+        } else {
+            self.add(now, &append, progress);
+        }
+        Some(append)
+    }
+
+    /// Builds an append from the WAL, or lets raft send a snapshot instead.
+    fn fetch(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        to: u64,
+        has_room: bool,
+        catch_up: &mut CatchUp,
+    ) -> Option<eraftpb::Message> {
+        let progress = cx.raw.raft.prs().get(to)?;
+        if !progress.recent_active || self.is_quiet(&cx.config) {
+            return None;
+        }
+        let (index, is_probe) = (
+            progress.next_idx - 1,
+            progress.state == ProgressState::Probe,
+        );
+        let start = match self.hint {
+            // Skip a divergent tail in one step, as raft does in memory.
+            Some((hinted, term_max))
+                if is_probe && (progress.matched..=hinted).contains(&index) =>
+            {
+                Start {
+                    after: progress.matched..=index,
+                    term_max,
+                }
+            }
+            _ => Start::after(index),
+        };
+        match catch_up.fetch(cx, now, MemberId(to), start) {
+            Fetched::Entries(chunk) => {
+                let mut append = empty_append(cx.log(), chunk.after);
+                if has_room {
+                    let entries = chunk.entries.into_iter().map(eraftpb::Entry::try_from);
+                    let entries: Result<Vec<_>, _> = entries.collect();
+                    append.set_entries(entries.map_err(|error| cx.fatal(error)).ok()?.into());
+                }
+                Some(append)
+            }
+            Fetched::Pending => None,
+            Fetched::Snapshot => {
+                (self.hint, self.probed) = (None, None);
+                if !is_probe {
+                    cx.raw.raft.mut_prs().get_mut(to)?.become_probe();
+                }
+                cx.raw.mut_store().snapshot_receiver = Some(to);
+                cx.raw.raft.send_append(to);
+                cx.raw.mut_store().snapshot_receiver = None;
+                None
+            }
+        }
+    }
+
+    fn is_quiet(&self, config: &NodeConfig) -> bool {
+        self.silent_ticks > MISSED_HEARTBEATS * config.heartbeat_ticks
+    }
+
     /// Forgets the appends that are acknowledged, and those that raft takes for lost.
     fn update(&mut self, now: Duration, progress: &Progress) {
         let is_stored = |sent: &mut Sent| sent.last_index <= progress.matched;
@@ -239,7 +342,7 @@ impl Flow {
         log: &RaftLog<Log>,
         bytes: u64,
     ) -> bool {
-        if self.probed.replace(probe.index) != Some(probe.index) {
+        if self.probed != Some(probe.index) {
             if let Some(mut full) = append_at(log, probe.index + 1, Some(bytes)) {
                 probe.set_entries(full.take_entries());
             }
@@ -248,15 +351,23 @@ impl Flow {
         } else {
             probe.clear_entries();
         }
-        (self.acknowledged, self.commit, self.is_served) = (0, probe.commit, true);
+        self.add_probe(probe);
         true
+    }
+
+    /// Records an outgoing probe.
+    fn add_probe(&mut self, probe: &eraftpb::Message) {
+        (self.probed, self.position) = (Some(probe.index), Some((probe.index, probe.log_term)));
+        (self.acknowledged, self.commit, self.is_served) = (0, probe.commit, true);
     }
 
     /// Records an outgoing append.
     fn add(&mut self, now: Duration, append: &eraftpb::Message, progress: &mut Progress) {
         (self.commit, self.probed) = (append.commit, None);
         (self.is_served, self.is_due) = (true, false);
+        self.position = Some((append.index, append.log_term));
         if let Some(last) = append.entries.last() {
+            self.position = Some((last.index, last.term));
             let (last_index, bytes) = (last.index, append.entries.iter().map(entry_bytes).sum());
             progress.optimistic_update(last_index);
             self.bytes += bytes;
@@ -295,15 +406,21 @@ fn append_at(log: &RaftLog<Log>, next: u64, bytes: Option<u64>) -> Option<eraftp
     if next < log.first_index() {
         return None;
     }
-    let mut append = eraftpb::Message::default();
-    append.set_msg_type(eraftpb::MessageType::MsgAppend);
-    (append.index, append.log_term) = (next - 1, log.term(next - 1).ok()?);
-    append.commit = log.committed;
+    let mut append = empty_append(log, (next - 1, log.term(next - 1).ok()?));
     if let Some(bytes) = bytes {
         let entries = log.entries(next, bytes, GetEntriesContext::empty(false));
         append.set_entries(entries.ok()?.into());
     }
     Some(append)
+}
+
+/// An append without entries that follows `position` (index and term).
+fn empty_append(log: &RaftLog<Log>, position: (u64, u64)) -> eraftpb::Message {
+    let mut append = eraftpb::Message::default();
+    append.set_msg_type(eraftpb::MessageType::MsgAppend);
+    (append.index, append.log_term) = position;
+    append.commit = log.committed;
+    append
 }
 
 #[cfg(test)]

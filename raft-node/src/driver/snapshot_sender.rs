@@ -22,7 +22,7 @@ const FAILURES_KEPT: Duration = Duration::from_secs(60);
 pub(crate) struct SnapshotSender {
     /// See [`Transport::continues_snapshots`](crate::Transport::continues_snapshots).
     pub survives_elections: bool,
-    pub(super) catch_up: CatchUp,
+    pub catch_up: CatchUp,
     /// The members whose transfer could not be started.
     unsent: Vec<MemberId>,
     retries: BTreeMap<MemberId, Retry>,
@@ -83,7 +83,7 @@ impl SnapshotSender {
         self.report_due_failures(cx, now);
     }
 
-    fn report_due_failures(&mut self, cx: &mut Context, now: Duration) {
+    pub(super) fn report_due_failures(&mut self, cx: &mut Context, now: Duration) {
         let raw = &mut cx.raw;
         self.retries.retain(|to, retry| {
             if retry.at <= now && mem::take(&mut retry.is_held) {
@@ -98,10 +98,5 @@ impl SnapshotSender {
         for to in mem::take(&mut self.unsent) {
             cx.raw.report_snapshot(to.0, SnapshotStatus::Failure);
         }
-    }
-
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Duration) {
-        self.report_due_failures(cx, now);
-        self.catch_up.tick(cx, now);
     }
 }

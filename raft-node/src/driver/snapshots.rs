@@ -125,12 +125,8 @@ impl Snapshots {
     }
 
     /// Whether the log must not grow any more, because no snapshot can be written.
-    pub(super) fn is_overdue(&self, cx: &Context, catch_up: &CatchUp) -> bool {
-        let mut bytes_max = cx.config.snapshot_bytes.saturating_mul(2);
-        if cx.raw.store().first() <= catch_up.target {
-            // A snapshot would not free the entries that a follower needs.
-            bytes_max = bytes_max.max(cx.config.kept_bytes_max());
-        }
+    pub(super) fn is_overdue(&self, cx: &Context) -> bool {
+        let bytes_max = cx.config.snapshot_bytes.saturating_mul(2);
         self.failed_at.is_some() && cx.raw.store().bytes() as u64 > bytes_max
     }
 
@@ -233,6 +229,7 @@ impl Snapshots {
         now: Duration,
         snapshot: Option<Box<Snapshot>>,
         persistence: &mut Persistence,
+        catch_up: &mut CatchUp,
     ) {
         self.failed_at = snapshot.is_none().then_some(now);
         let metadata = snapshot.and_then(|s| s.metadata).unwrap_or_default();
@@ -241,19 +238,14 @@ impl Snapshots {
             self.unsaved -= 1;
             return;
         }
+        catch_up.before_snapshot(cx, metadata.index);
         // Recovery ignores the record unless a hard state before it commits its index.
         persistence.write_commit_index(cx);
         cx.effects.wal.push(WalTask::Snapshot(metadata.into()));
     }
 
     /// Compacts the log once the WAL record for a snapshot is durable.
-    pub(super) fn saved(
-        &mut self,
-        cx: &mut Context,
-        now: Duration,
-        index: u64,
-        catch_up: &mut CatchUp,
-    ) {
+    pub(super) fn saved(&mut self, cx: &mut Context, now: Duration, index: u64) {
         self.unsaved -= 1;
         if index <= self.last {
             return;
@@ -262,9 +254,10 @@ impl Snapshots {
         cx.effects.files.push(FileTask::Release(index));
         self.purge_at.get_or_insert(now + PURGE_DELAY);
         let log = cx.raw.store();
-        catch_up.target =
-            log.catch_up_from(index, cx.config.catch_up_entries, cx.config.catch_up_bytes);
-        catch_up.compact(cx);
+        let target = log.catch_up_from(index, cx.config.catch_up_entries, cx.config.catch_up_bytes);
+        if let Err(error) = cx.raw.mut_store().compact(target) {
+            return cx.fatal(error);
+        }
         tracing::info!(
             local_member_id = %cx.id(),
             snapshot_index = index,

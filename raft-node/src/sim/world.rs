@@ -165,7 +165,8 @@ impl World {
             ..NodeConfig::new(MemberId(id), ClusterId(1))
         };
         let machine = Machine::open(member.machine.clone());
-        let storage = member.disk.open();
+        // Half of the seeds prefer the WAL to snapshots.
+        let storage = member.disk.open().catch_up_by_size(seed % 2 == 1);
         if self.scenario.disk_fails {
             member.disk.fail_later(&mut self.rng);
         }

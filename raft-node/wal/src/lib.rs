@@ -24,6 +24,8 @@ mod mark;
 mod metrics;
 mod open;
 mod prepare;
+#[doc(hidden)]
+pub mod reader;
 mod remains;
 mod repair;
 mod replay;
@@ -36,6 +38,8 @@ mod zeros;
 
 pub use metrics::{WalMetrics, declared_metrics};
 pub use replay::{entries, exists, snapshots, verify};
+#[doc(hidden)]
+pub use writer::Retention;
 pub use writer::Wal;
 
 /// etcd's segment size: 64 MB.

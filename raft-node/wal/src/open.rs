@@ -106,7 +106,6 @@ impl Wal {
         let mut log = LogView::new(start);
         let tail = replay::scan(dir, &segments, &mut |kind, data| log.record(kind, data))?;
         log.check()?;
-        let released = &names[..first];
         let position = Position {
             metadata: tail.raw_metadata,
             hard_state: log.hard_state,
@@ -114,7 +113,7 @@ impl Wal {
             crc: tail.crc,
             marks: tail.marks,
             offset: tail.offset,
-            released: released.iter().map(|n| dir.join(n.to_string())).collect(),
+            released: names[..first].to_vec(),
             unrepaired: Some(Unrepaired {
                 unsure: tail.synced..tail.offset,
                 remains: tail.offset..tail.end,

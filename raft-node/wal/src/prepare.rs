@@ -32,7 +32,7 @@ const PAUSE_PER_STEP: u32 = 4;
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 /// Capacity of the background thread's job queue. The caller blocks when the queue is full. One job is queued whenever
-/// a segment is started or a released segment is removed.
+/// a segment is started or released segments are removed.
 const JOBS_MAX: usize = 64;
 
 /// A preallocated segment file that does not have its final name yet. It reads as all zeros.
@@ -104,7 +104,7 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
 enum Job {
     /// Zero-fill more of the next segment.
     Fill,
-    Tidy(Tidy),
+    Tidy(Vec<Tidy>),
 }
 
 /// A cleanup operation on a full or released segment.
@@ -222,10 +222,11 @@ impl Preparer {
         self.shared.remove_spare(&mut self.shared.next.lock());
     }
 
-    /// Truncates or removes a segment, possibly in the background.
-    pub(crate) fn tidy(&self, work: Tidy) -> Result<(), WalError> {
+    /// Truncates or removes segments, possibly in the background.
+    pub(crate) fn tidy(&self, work: Vec<Tidy>) -> Result<(), WalError> {
         match &self.thread {
-            None => work.run(&*self.shared.disk),
+            None => self.shared.tidy(work),
+            Some(_) if work.is_empty() => {}
             Some((jobs, _)) => jobs.send(Job::Tidy(work)).map_err(|_| WalError::Failed)?,
         }
         Ok(())
@@ -256,7 +257,7 @@ impl Shared {
                 None => queue.recv().map_err(RecvTimeoutError::from),
             };
             match job {
-                Ok(Job::Tidy(work)) => work.run(&*self.disk),
+                Ok(Job::Tidy(work)) => self.tidy(work),
                 Ok(Job::Fill) => {}
                 Err(RecvTimeoutError::Timeout) => due = None,
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -290,6 +291,12 @@ impl Shared {
             self.remove_spare(next);
         }
         true
+    }
+
+    fn tidy(&self, work: Vec<Tidy>) {
+        for operation in work {
+            operation.run(&*self.disk);
+        }
     }
 
     fn remove_spare(&self, next: &mut Next) {

@@ -71,6 +71,17 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
+    pub(crate) fn open(
+        disk: &dyn Disk,
+        dir: &Path,
+        name: SegmentName,
+        access: Access,
+    ) -> Result<Segment, DiskError> {
+        let path = dir.join(name.to_string());
+        let file = disk.open(&path, access).during("open", &path)?.into();
+        Ok(Segment { name, path, file })
+    }
+
     pub(crate) fn lock(&self) -> Result<(), WalError> {
         if self.file.try_lock().during("lock", &self.path)? {
             return Ok(());
@@ -104,12 +115,7 @@ pub(crate) fn open(
     names: &[SegmentName],
     access: Access,
 ) -> Result<Vec<Segment>, DiskError> {
-    let open = |name: &SegmentName| {
-        let path = dir.join(name.to_string());
-        let file = disk.open(&path, access).during("open", &path)?.into();
-        let name = *name;
-        Ok(Segment { name, path, file })
-    };
+    let open = |name: &SegmentName| Segment::open(disk, dir, *name, access);
     names.iter().map(open).collect()
 }
 
@@ -191,6 +197,20 @@ impl<'a> SegmentReader<'a> {
             window: BytesMut::new(),
             offset: 0,
         })
+    }
+
+    /// Creates a reader for the synced records from `offset` on. `crc` is the running CRC at that offset.
+    pub(crate) fn resume(segment: &'a Segment, offset: u64, crc: u32) -> Result<Self, WalError> {
+        let reader = SegmentReader::new(segment, false, crc)?;
+        if offset > reader.size {
+            return Err(reader.corrupt(offset, "the file became shorter while it was read"));
+        }
+        Ok(SegmentReader { offset, ..reader })
+    }
+
+    /// Returns the offset of the next record.
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset
     }
 
     pub(crate) fn corrupt(&self, offset: u64, reason: impl Into<String>) -> WalError {

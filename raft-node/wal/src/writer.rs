@@ -3,6 +3,7 @@
 //! Invariant: after a failed write or sync, every later call returns [`WalError::Failed`]. Only [`WalError::Full`] can
 //! be retried. etcd: server/storage/wal/wal.go.
 
+mod purge;
 mod space;
 
 use std::{
@@ -16,6 +17,8 @@ use std::{
 use bytes::Bytes;
 use transport_core::raftpb::{Entry, HardState};
 
+use self::purge::Released;
+pub use self::purge::Retention;
 use super::{
     Prepare, WARNING_INTERVAL, WalError, WalOptions, WalSnapshot,
     frame::{self, ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES},
@@ -23,7 +26,7 @@ use super::{
     prepare::Preparer,
     repair::Unrepaired,
     replay,
-    segment::Segment,
+    segment::{Segment, SegmentName},
     zeros::ZeroStep,
 };
 use crate::disk::{Disk, DiskFile, During, is_gone};
@@ -66,7 +69,8 @@ pub struct Wal {
     /// Locked segments, oldest first. Records are appended to the last one.
     segments: VecDeque<Segment>,
     /// Segments that recovery no longer needs, oldest first.
-    released: VecDeque<PathBuf>,
+    released: VecDeque<Released>,
+    retention: Retention,
     /// End of the records in the last segment.
     offset: u64,
     /// Preallocated size of the last segment.
@@ -106,7 +110,7 @@ pub(super) struct Position {
     pub(super) crc: u32,
     pub(super) marks: Marks,
     pub(super) offset: u64,
-    pub(super) released: Vec<PathBuf>,
+    pub(super) released: Vec<SegmentName>,
     pub(super) unrepaired: Option<Unrepaired>,
 }
 
@@ -129,6 +133,12 @@ impl Wal {
             next,
             options.prepare,
         )?;
+        let bytes = options.segment_bytes;
+        let released = |name| Released {
+            name,
+            bytes,
+            is_recent: true,
+        };
         Ok(Wal {
             disk,
             dir: dir.to_path_buf(),
@@ -138,7 +148,8 @@ impl Wal {
             last_index: position.last_index,
             crc: position.crc,
             segments: segments.into(),
-            released: position.released.into(),
+            released: position.released.into_iter().map(released).collect(),
+            retention: Retention::default(),
             offset: position.offset,
             capacity,
             filled: 0,
@@ -267,6 +278,12 @@ impl Wal {
     /// Returns the index of the last entry, or of the last snapshot if that is higher.
     pub fn last_index(&self) -> u64 {
         self.last_index
+    }
+
+    /// Returns the log's file system and directory, for a [`Reader`](crate::reader::Reader).
+    #[doc(hidden)]
+    pub fn location(&self) -> (Arc<dyn Disk>, PathBuf) {
+        (self.disk.clone(), self.dir.clone())
     }
 
     /// Checks that no segment needed for recovery has been deleted, moved or replaced. Writes to a deleted file

@@ -233,6 +233,9 @@ impl Pages {
             self.history.snapshots += 1;
         } else if text.starts_with("receiving database snapshot") {
             self.history.receivers.push((at, member));
+        } else if text.starts_with("sending entries from the WAL") {
+            self.count("catch-ups from the WAL");
+            self.tell(at, format!("n{member} sends entries from its WAL"));
         } else if text.starts_with("resuming database snapshot") {
             self.count("resumed snapshots");
         } else if text.contains("sending buffer is full") && text.contains("streamMsgAppV2") {

@@ -17,6 +17,7 @@
 //! | `probe-repeats-entries` | each read sends entries again to a disk that hangs | links |
 //! | `window-counts-messages` | 512 appends of any size are in flight | links |
 //! | `entries-kept-briefly` | the entries after a snapshot are kept for a fixed time | links |
+//! | `wal-sends-overwritten` | a leader sends an overwritten entry from its WAL | agreement |
 //! | `election-ends-snapshot` | a leader that is elected again begins its snapshot anew | links |
 //! | `posted-appends-overtake` | the pipeline posts four appends at once | links |
 //! | `blocked-leader-is-ready` | a leader that commits nothing stays ready | health |
@@ -134,6 +135,7 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
         "removal-not-synced" => &["one_or_two"],
         "snap-failure-ignored" => &["full_data_disk"],
         "vote-forgotten" => &["elections"],
+        "wal-sends-overwritten" => &["overwritten_wals"],
         "watch-queue-unbounded" => &["large"],
         "wiped-member-serves" => &["lost_data"],
         _ => &[],

@@ -90,6 +90,11 @@ impl Saved {
         Ok((state, opened.bookmark))
     }
 
+    /// Returns the size of the newest snapshot file.
+    pub(super) fn file_bytes(&self) -> Option<u64> {
+        self.newest.as_ref().map(|(_, file)| file.bytes)
+    }
+
     /// Cancels any snapshot in progress, which drops the view and whatever it shares with the state.
     pub(super) fn cancel(&mut self) {
         (self.writing, self.ready, self.overdue) = (None, None, None);

@@ -1,106 +1,358 @@
-use raft::ProgressState;
-use transport_core::raftpb::{Message, MessageType};
+use std::path::Path;
+
+use transport_core::{
+    ClusterId,
+    raftpb::{HardState, Message, MessageType},
+};
 
 use super::*;
 use crate::{
+    disk::{Disk, fault::FaultDisk},
     driver::harness::{Harness, from},
-    exchange::{ApplyTask, Event},
-    log::ENTRY_BYTES,
+    exchange::{ApplyTask, Event, FileTask},
+    wal::{Metadata, Prepare, Wal, WalOptions},
 };
 
 const LAGGING: MemberId = MemberId(2);
-/// Entries that fit the limit.
-const KEPT_MAX: u64 = 8000;
+const DIR: &str = "wal";
+const TICKS_PER_SECOND: u64 = 10;
 
-fn leader() -> Harness {
-    let bytes = KEPT_MAX / 8 * (ENTRY_BYTES as u64 + 4);
-    let mut harness = Harness::with(3, |config| config.catch_up_bytes = bytes).lead();
-    harness.driver.snapshot_sender.survives_elections = true;
-    harness
+/// A leader with a WAL, which takes a snapshot after every entry and keeps none in memory.
+struct Leader {
+    harness: Harness,
+    disk: FaultDisk,
+    wal: Wal,
 }
 
-/// Commits an entry with member 3 in each tick, as if a snapshot followed each. Returns the base of the log.
-fn write(harness: &mut Harness, ticks: u64) -> u64 {
-    for id in 0..ticks {
-        harness.propose(id);
-        let last = harness.driver.status().last_index;
-        harness.acknowledge(3, last);
-        harness.persist();
-        harness.apply();
-        harness.driver.snapshot_sender.catch_up.target = last;
-        harness.tick();
-        harness.sent.clear();
+#[derive(Debug, PartialEq)]
+enum Sent {
+    EntriesAfter(u64),
+    Snapshot,
+    Nothing,
+}
+
+impl Leader {
+    /// Entry 1 is from term 1, and entries 2 to 32 are from term 2. Member 2 has not responded yet.
+    fn new(catch_up_entries: Option<u64>, image_bytes: u64) -> Leader {
+        let mut harness = Harness::with(3, |config| {
+            config.catch_up_entries = catch_up_entries.unwrap_or(0);
+            config.append_bytes_max = 500;
+        })
+        .elect();
+        let sender = &mut harness.driver.snapshot_sender;
+        sender.survives_elections = true;
+        sender.catch_up.chooses_by_size = catch_up_entries.is_none();
+        sender.catch_up.image_bytes = Arc::new(image_bytes.into());
+        let disk = FaultDisk::new(1);
+        let metadata = Metadata {
+            node_id: MemberId(1),
+            cluster_id: ClusterId(1),
+        };
+        let options = WalOptions {
+            segment_bytes: 1024,
+            prepare: Prepare::Inline,
+            ..WalOptions::default()
+        };
+        let mut wal =
+            Wal::create(Arc::new(disk.clone()), Path::new(DIR), metadata, options).unwrap();
+        wal.append(None, &[testkit::raftpb::entry(1, 1, "")])
+            .unwrap();
+        let mut leader = Leader { harness, disk, wal };
+        leader.write(30);
+        // As after an election, the first probe is at the end of the log.
+        leader
+            .harness
+            .driver
+            .cx
+            .raw
+            .raft
+            .mut_prs()
+            .get_mut(2)
+            .unwrap()
+            .next_idx = 33;
+        leader
     }
-    harness.driver.cx.raw.store().first() - 1
-}
 
-/// Lets member 2 answer that its log is short. Returns whether the state machine is asked for an image.
-fn asks_for_snapshot(harness: &mut Harness) -> bool {
-    let raft = &harness.driver.cx.raw.raft;
-    let (term, index) = (raft.term, raft.prs().get(2).unwrap().next_idx - 1);
-    harness.receive(Message {
-        reject: true,
-        index,
-        reject_hint: 2,
-        ..from(2, MessageType::AppendResponse, term)
-    });
-    let state = harness.driver.cx.raw.raft.prs().get(2).unwrap().state;
-    assert_eq!(state, ProgressState::Snapshot);
-    harness
-        .tasks
-        .drain(..)
-        .any(|task| matches!(task, ApplyTask::Send(_)))
-}
-
-/// A leader that sends a snapshot of index 40. Raft has asked for 32.
-fn sending() -> Harness {
-    let mut harness = leader();
-    assert_eq!(write(&mut harness, 30), 32, "a silent member keeps nothing");
-    assert!(asks_for_snapshot(&mut harness));
-    assert_eq!(write(&mut harness, 8), 32);
-    harness.event(Event::SnapshotImage {
-        to: LAGGING,
-        index: 40,
-    });
-    harness
-}
-
-#[test]
-fn entries_are_kept_as_long_as_the_follower_advances() {
-    let mut harness = sending();
-    assert_eq!(write(&mut harness, 2000), 40);
-    harness.event(Event::SnapshotReport {
-        to: LAGGING,
-        ok: true,
-    });
-    let term = harness.driver.status().term;
-    harness.receive(from(2, MessageType::HeartbeatResponse, term));
-    assert_eq!(harness.sent(MessageType::Append)[0].index, 40);
-    for has in (40..2000).step_by(400) {
-        harness.acknowledge(2, has);
-        assert_eq!(write(&mut harness, 500), has);
-    }
-    assert_eq!(write(&mut harness, 120), harness.driver.status().last_index);
-}
-
-#[test]
-fn the_limit_holds_while_a_snapshot_is_on_the_way() {
-    let mut harness = sending();
-    assert_eq!(write(&mut harness, KEPT_MAX), 40);
-    assert_eq!(write(&mut harness, 5), harness.driver.status().last_index);
-}
-
-#[test]
-fn a_leader_that_is_elected_again_goes_on_with_its_snapshot_if_the_transport_can() {
-    for continues in [true, false] {
-        let mut harness = sending();
-        harness.driver.snapshot_sender.survives_elections = continues;
-        write(&mut harness, 10);
-        while harness.driver.is_leader() {
+    /// Commits an entry with member 3 in each tick. Returns what the WAL is to retain.
+    fn write(&mut self, ticks: u64) -> Retention {
+        let harness = &mut self.harness;
+        for id in 0..ticks {
+            harness.propose(id);
+            let status = harness.driver.status();
+            let (term, commit) = (status.term, status.last_index);
+            let entries: Vec<_> = harness
+                .jobs
+                .iter()
+                .flat_map(|job| job.entries.clone())
+                .collect();
+            self.wal
+                .append(
+                    Some(&HardState {
+                        term,
+                        vote: 1,
+                        commit,
+                    }),
+                    &entries,
+                )
+                .unwrap();
+            harness.acknowledge(3, commit);
+            harness.persist();
+            harness.apply();
+            let driver = &mut harness.driver;
+            driver
+                .snapshot_sender
+                .catch_up
+                .before_snapshot(&mut driver.cx, commit);
+            driver.cx.raw.mut_store().compact(commit).unwrap();
             harness.tick();
+            harness.sent.clear();
         }
-        let mut harness = harness.elect();
-        assert_eq!(asks_for_snapshot(&mut harness), !continues);
-        assert_eq!(write(&mut harness, 30), 40);
+        harness.driver.snapshot_sender.catch_up.retention
+    }
+
+    /// Lets member 2 reject an append, with the index and term at which its log ends.
+    fn reject(&mut self, reject_hint: u64, log_term: u64) -> &mut Self {
+        let raft = &self.harness.driver.cx.raw.raft;
+        let (term, index) = (raft.term, raft.prs().get(2).unwrap().next_idx - 1);
+        self.harness.receive(Message {
+            reject: true,
+            index,
+            reject_hint,
+            log_term,
+            ..from(2, MessageType::AppendResponse, term)
+        });
+        self
+    }
+
+    fn heartbeat(&mut self) -> &mut Self {
+        let term = self.harness.driver.status().term;
+        self.harness
+            .receive(from(2, MessageType::HeartbeatResponse, term));
+        self
+    }
+
+    /// Performs the WAL reads, and returns the appends for member 2.
+    fn appends(&mut self) -> Vec<Message> {
+        while let Some(FileTask::ReadWal(mut read)) = self.harness.files.pop() {
+            assert!(self.harness.files.is_empty(), "one read at a time");
+            read.result = read
+                .reader
+                .read(&self.disk, Path::new(DIR), &read.query)
+                .transpose();
+            self.harness.event(Event::WalRead(read));
+        }
+        let mut appends = self.harness.sent(MessageType::Append);
+        appends.retain(|append| append.to == LAGGING.0);
+        appends
+    }
+
+    fn sent(&mut self) -> Sent {
+        let append = self
+            .appends()
+            .into_iter()
+            .find(|append| !append.entries.is_empty());
+        if self
+            .harness
+            .tasks
+            .drain(..)
+            .any(|task| matches!(task, ApplyTask::Send(_)))
+        {
+            assert_eq!(append, None);
+            return Sent::Snapshot;
+        }
+        append.map_or(Sent::Nothing, |append| Sent::EntriesAfter(append.index))
+    }
+
+    /// A leader that is sending a snapshot at index 40. Raft has asked for 32.
+    fn sending(image_bytes: u64) -> Leader {
+        let mut leader = Leader::new(Some(0), image_bytes);
+        assert_eq!(leader.reject(2, 2).sent(), Sent::Snapshot);
+        assert_eq!(leader.write(8).catching_up, Some(32));
+        leader.harness.event(Event::SnapshotImage {
+            to: LAGGING,
+            index: 40,
+        });
+        leader
+    }
+
+    fn deliver_snapshot(&mut self) {
+        self.harness.event(Event::SnapshotReport {
+            to: LAGGING,
+            ok: true,
+        });
+    }
+}
+
+#[test]
+fn a_returning_follower_gets_entries_or_a_snapshot() {
+    for (case, limit, image_bytes, (index, term), expected) in [
+        (
+            "the entries are smaller",
+            None,
+            5000,
+            (5, 2),
+            Sent::EntriesAfter(5),
+        ),
+        (
+            "the size is unknown",
+            None,
+            0,
+            (5, 2),
+            Sent::EntriesAfter(5),
+        ),
+        (
+            "the snapshot is smaller",
+            None,
+            1000,
+            (5, 2),
+            Sent::Snapshot,
+        ),
+        ("a new member", None, 5000, (0, 0), Sent::Snapshot),
+        (
+            "a new member within the limit",
+            Some(99),
+            5000,
+            (0, 0),
+            Sent::Snapshot,
+        ),
+        (
+            "within the limit",
+            Some(27),
+            1,
+            (5, 2),
+            Sent::EntriesAfter(5),
+        ),
+        ("beyond the limit", Some(26), 5000, (5, 2), Sent::Snapshot),
+        (
+            "a divergent tail",
+            None,
+            5000,
+            (25, 1),
+            Sent::EntriesAfter(1),
+        ),
+        (
+            "diverges beyond the limit",
+            Some(26),
+            5000,
+            (25, 1),
+            Sent::Snapshot,
+        ),
+    ] {
+        let mut leader = Leader::new(limit, image_bytes);
+        assert_eq!(leader.reject(index, term).sent(), expected, "{case}");
+    }
+}
+
+#[test]
+fn each_entry_is_sent_once_and_within_the_window() {
+    let mut leader = Leader::new(None, 0);
+    leader.write(300);
+    let (mut last, mut round_trips) = (5, 0);
+    leader.reject(last, 2);
+    while last < 332 {
+        for append in leader.appends() {
+            assert_eq!((append.index, append.log_term), (last, 2));
+            last += append.entries.len() as u64;
+        }
+        leader.harness.acknowledge(3, 332);
+        leader.harness.tick();
+        assert_eq!(leader.heartbeat().sent(), Sent::Nothing);
+        leader.harness.acknowledge(2, last);
+        round_trips += 1;
+        assert!(round_trips < 10, "appends are pipelined");
+    }
+    assert!(round_trips > 3);
+}
+
+#[test]
+fn a_follower_gets_a_snapshot_if_the_wal_is_corrupt() {
+    let mut leader = Leader::new(None, 0);
+    let names = leader.disk.list(Path::new(DIR)).unwrap();
+    leader
+        .disk
+        .set_content(&Path::new(DIR).join(&names[1]), &[7; 64])
+        .unwrap();
+    assert_eq!(leader.reject(5, 2).sent(), Sent::Snapshot);
+}
+
+#[test]
+fn a_follower_gets_a_snapshot_if_a_read_hangs() {
+    let mut leader = Leader::new(None, 0);
+    leader.reject(5, 2).harness.files.clear();
+    for expected in [Sent::Nothing, Sent::Snapshot] {
+        assert_eq!(leader.write(31 * TICKS_PER_SECOND).catching_up, Some(5));
+        assert_eq!(leader.heartbeat().sent(), expected);
+    }
+}
+
+#[test]
+fn an_absent_follower_causes_no_reads_and_no_extra_retention() {
+    for (limit, absent) in [(None, Some(1)), (Some(10), Some(32)), (Some(0), None)] {
+        let mut leader = Leader::new(limit, 0);
+        let retention = leader.write(10);
+        assert_eq!((retention.absent, retention.catching_up), (absent, None));
+        assert!(leader.harness.files.is_empty());
+    }
+}
+
+#[test]
+fn entries_are_retained_as_long_as_the_follower_advances() {
+    let mut leader = Leader::sending(1);
+    let retention = leader.write(2000);
+    assert_eq!(
+        (retention.catching_up, retention.bytes_max),
+        (Some(40), RETAINED_BYTES)
+    );
+    leader.deliver_snapshot();
+    assert_eq!(leader.heartbeat().sent(), Sent::EntriesAfter(40));
+    for has in (40..2000).step_by(400) {
+        leader.harness.acknowledge(2, has);
+        assert_eq!(leader.sent(), Sent::EntriesAfter(has));
+        assert_eq!(leader.write(50 * TICKS_PER_SECOND).catching_up, Some(has));
+    }
+    assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
+}
+
+#[test]
+fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
+    const BYTES: u64 = 200 * INSTALL_BYTES_PER_SECOND;
+    for catches_up_first in [false, true] {
+        let mut leader = Leader::sending(BYTES);
+        leader.deliver_snapshot();
+        let mut has = 40;
+        if catches_up_first {
+            for _ in 0..3 * TICKS_PER_SECOND {
+                leader.write(1);
+                has += 1;
+                leader.harness.acknowledge(2, has);
+            }
+            assert!(!leader.harness.driver.snapshot_sender.catch_up.has(LAGGING));
+            for _ in 0..3 * TICKS_PER_SECOND {
+                leader.heartbeat().write(1);
+            }
+        }
+        leader.appends();
+        let retention = leader.write(250 * TICKS_PER_SECOND);
+        assert_eq!(
+            (retention.catching_up, retention.bytes_max),
+            (Some(has), BYTES)
+        );
+        assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
+    }
+}
+
+#[test]
+fn a_leader_that_is_elected_again_continues_its_snapshot_if_the_transport_can() {
+    for (continues, expected, retained) in [(true, Sent::Nothing, 40), (false, Sent::Snapshot, 50)]
+    {
+        let mut leader = Leader::sending(1);
+        leader.harness.driver.snapshot_sender.survives_elections = continues;
+        leader.write(10);
+        while leader.harness.driver.is_leader() {
+            leader.harness.tick();
+        }
+        leader.harness = leader.harness.elect();
+        assert_eq!(leader.reject(2, 2).sent(), expected);
+        assert_eq!(leader.write(30).catching_up, Some(retained));
     }
 }

@@ -36,42 +36,6 @@ const SHORTAGE_BYTES: u64 = 4 << 20;
 const GROWTH_BYTES: u64 = 64 << 10;
 
 impl Wal {
-    /// Releases the segments that are not needed to recover from a snapshot at or after `index`. Released segments stay
-    /// on disk until the next call, so that recovery from the previous snapshot remains possible. They are removed
-    /// sooner if the log has more than [`WalOptions::segments_max`](crate::WalOptions::segments_max) segments, or if
-    /// the disk is nearly full.
-    ///
-    /// The snapshot's file and WAL record must both be durable.
-    pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
-        self.usable()?;
-        let max = self.options.segments_max;
-        let mut removed: Vec<_> = match max {
-            0 => Vec::new(),
-            _ => self.released.drain(..).collect(),
-        };
-        let kept_from = match self.segments.iter().position(|s| s.name.index >= index) {
-            Some(i) => i.saturating_sub(1),
-            None => self.segments.len() - 1,
-        };
-        // Dropping the handle releases the lock.
-        self.released
-            .extend(self.segments.drain(..kept_from).map(|segment| segment.path));
-        while max > 0 && self.segments.len() + self.released.len() > max {
-            let Some(oldest) = self.released.pop_front() else {
-                break;
-            };
-            removed.push(oldest);
-        }
-        for path in removed {
-            tracing::info!(path = %path.display(), "removing a released WAL segment");
-            self.preparer.tidy(Tidy::Remove(path))?;
-        }
-        if self.is_short() {
-            self.remove_released();
-        }
-        Ok(())
-    }
-
     /// Frees the space that the log does not currently need: released segments, the preallocated next segment, and most
     /// of the unused part of the last segment. For the next 30 seconds, new segments are small and are not prepared in
     /// advance.
@@ -97,19 +61,8 @@ impl Wal {
         self.remove_released()
     }
 
-    fn is_short(&self) -> bool {
+    pub(super) fn is_short(&self) -> bool {
         self.short_until.is_some_and(|until| Instant::now() < until)
-    }
-
-    /// Removes the released segments immediately, unless all segments are to be retained. Returns whether it removed
-    /// any.
-    fn remove_released(&mut self) -> bool {
-        let removes = self.options.segments_max > 0 && !self.released.is_empty();
-        while let Some(path) = self.released.pop_front_if(|_| removes) {
-            tracing::info!(path = %path.display(), "removing a released WAL segment");
-            Tidy::Remove(path).run(&*self.disk);
-        }
-        removes
     }
 
     /// Writes zeros ahead of the records after a write of `bytes`. If the records have reached the end of the current
@@ -242,7 +195,7 @@ impl Wal {
             .write_bytes
             .increment(head.len() as f64);
         self.preparer
-            .tidy(Tidy::Trim(full_path, full_file, self.offset))?;
+            .tidy(vec![Tidy::Trim(full_path, full_file, self.offset)])?;
         tracing::info!(path = %path.display(), "created a new WAL segment");
         next.path = path;
         self.segments.push_back(next);

@@ -6,6 +6,7 @@ mod damage;
 mod go;
 mod marks;
 mod model;
+mod reader;
 mod salvage;
 mod snap;
 mod space;

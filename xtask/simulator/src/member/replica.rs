@@ -97,8 +97,11 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
     )
     .compare_states_every(Duration::from_secs(3))
     .segment_bytes(64 << 10)
-    .snapshot_after(flag("--snapshot-count", 50), u64::MAX)
-    .catch_up_commands(flag("--snapshot-catchup-entries", 10));
+    .snapshot_after(flag("--snapshot-count", 50), u64::MAX);
+    let builder = match flag("--snapshot-catchup-entries", 10) {
+        0 => builder,
+        commands => builder.catch_up_commands(commands),
+    };
     let initial = initial.into_iter();
     let builder = match number < settings.members {
         _ if is_survivor => builder

@@ -13,6 +13,7 @@ mod members_file;
 mod mistakes;
 mod restarts;
 mod themes;
+mod wal;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 

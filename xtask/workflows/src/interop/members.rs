@@ -30,7 +30,7 @@ const UNSEEN_MAX: Duration = Duration::from_secs(1);
 /// Longest time for the members to reconnect.
 const RECONNECT_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Puts at each member, leadership to Go and back, snapshots both ways, equal hashes.
+/// Puts at each member, leadership to Go and back, snapshots both ways, catching up from the WAL, equal hashes.
 pub fn mixed(server: &Path, go: &GoEtcd) -> Result<()> {
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     if go.version == "3.5.4" {
@@ -42,7 +42,8 @@ pub fn mixed(server: &Path, go: &GoEtcd) -> Result<()> {
     }
     cluster.run(|cluster| {
         leaders(cluster)?;
-        snapshots(cluster)
+        snapshots(cluster)?;
+        caught_up_from_wal(cluster)
     })
 }
 
@@ -107,6 +108,24 @@ pub fn snapshots(cluster: &mut Cluster) -> Result<()> {
         println!("{what}");
     }
     put(cluster, 0, "afterwards", PUTS)?;
+    same_everywhere(cluster)
+}
+
+/// An etcd member that has missed more entries than the leader keeps in memory gets them from the leader's WAL.
+fn caught_up_from_wal(cluster: &mut Cluster) -> Result<()> {
+    move_leader(cluster, 0)?;
+    cluster.members[GO].kill();
+    put(cluster, 0, "missed", FILLING_PUTS)?;
+    let entries_read =
+        |cluster: &Cluster| cluster.members[0].metric("raft_node_wal_entries_read_total");
+    let before = entries_read(cluster);
+    cluster.start(GO)?;
+    cluster.wait_healthy()?;
+    ensure!(
+        entries_read(cluster) > before,
+        "the leader sent no entries from its WAL"
+    );
+    println!("an etcd member caught up from the leader's WAL");
     same_everywhere(cluster)
 }
 

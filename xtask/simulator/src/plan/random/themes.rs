@@ -18,7 +18,8 @@ impl Draft {
             35..55 => ("only_voter", Draft::only_voter),
             55..75 => ("one_or_two", Draft::one_or_two),
             75..95 => ("snapshots", Draft::snapshots),
-            95..125 => ("one_unwell", Draft::one_unwell),
+            95..103 => ("overwritten_wals", Draft::overwritten_wals),
+            103..125 => ("one_unwell", Draft::one_unwell),
             125..130 => ("full_data_disk", Draft::full_data_disk),
             130..142 => ("lost_data", Draft::lost_data),
             142 => ("narrow_link", Draft::narrow_link),
@@ -47,6 +48,10 @@ impl Draft {
             &kinds,
             &[&ELECTION[..], &SNAPSHOT, &MEMBERSHIP, &STORAGE].concat(),
         );
+        if self.random.random_ratio(1, 4) {
+            // The default, with which a restarted leader prefers its WAL to a larger snapshot.
+            self.flags.push("--snapshot-catchup-entries=0");
+        }
         self.one_of(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
     }
 

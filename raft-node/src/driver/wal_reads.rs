@@ -1,0 +1,131 @@
+//! Tracks the WAL reads that the snapshot file loop performs for lagging followers.
+//!
+//! A chunk contains only committed entries, so it remains valid if the term changes while it is being read.
+//!
+//! Invariant: each follower has at most one chunk that is being read or waiting to be sent.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use transport_core::MemberId;
+
+use super::context::Context;
+use crate::{
+    exchange::{FileTask, WalRead},
+    wal::reader::{Chunk, Query, Reader, Start, Unavailable},
+};
+
+/// Timeout for one read, whose size is bounded. An unused reader is dropped after the same time.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What to send to a follower whose next entry is no longer in memory.
+pub(super) enum Fetched {
+    Entries(Chunk),
+    /// Nothing yet, because a read is in progress.
+    Pending,
+    Snapshot,
+}
+
+#[derive(Default)]
+pub(super) struct WalReads {
+    by_id: BTreeMap<MemberId, Slot>,
+}
+
+struct Slot {
+    started_at: Duration,
+    position: u64,
+    /// The last read, or `None` while it is in progress.
+    finished: Option<Box<WalRead>>,
+    is_logged: bool,
+}
+
+impl WalReads {
+    /// Returns the chunk at `start` if it has been read, and otherwise starts reading it.
+    pub(super) fn fetch(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        to: MemberId,
+        start: Start,
+        total_bytes_max: u64,
+    ) -> Fetched {
+        let query = Query {
+            start,
+            anchor: cx.raw.store().base(),
+            total_bytes_max,
+        };
+        let slot = self.by_id.entry(to).or_insert_with(|| Slot {
+            started_at: now,
+            position: 0,
+            finished: Some(Box::new(WalRead {
+                to,
+                reader: Reader::new(cx.config.append_bytes_max),
+                query: query.clone(),
+                result: None,
+            })),
+            is_logged: false,
+        });
+        let Some(read) = &mut slot.finished else {
+            let is_overdue = now >= slot.started_at + TIMEOUT;
+            return if is_overdue {
+                Fetched::Snapshot
+            } else {
+                Fetched::Pending
+            };
+        };
+        let is_current = read.query.start == query.start;
+        match read.result.take().filter(|_| is_current) {
+            None => {
+                slot.position = *query.start.after.end();
+                (read.query, slot.started_at) = (query, now);
+                cx.effects
+                    .files
+                    .extend(slot.finished.take().map(FileTask::ReadWal));
+                Fetched::Pending
+            }
+            Some(Ok(chunk)) => {
+                if !slot.is_logged {
+                    slot.is_logged = true;
+                    tracing::info!(
+                        local_member_id = %cx.id(), remote_peer_id = %to, index = chunk.after.0 + 1,
+                        "sending entries from the WAL to a lagging follower"
+                    );
+                }
+                cx.metrics
+                    .wal_entries_read
+                    .increment(chunk.entries.len() as u64);
+                Fetched::Entries(chunk)
+            }
+            Some(Err(reason)) => {
+                self.by_id.remove(&to);
+                if let Unavailable::Unreadable(error) = reason {
+                    tracing::warn!(
+                        local_member_id = %cx.id(), remote_peer_id = %to, %error,
+                        "failed to read the WAL for a lagging follower; sending a snapshot instead"
+                    );
+                } else {
+                    tracing::info!(
+                        local_member_id = %cx.id(), remote_peer_id = %to, %reason, "a lagging follower needs a snapshot"
+                    );
+                }
+                Fetched::Snapshot
+            }
+        }
+    }
+
+    pub(super) fn finished(&mut self, read: Box<WalRead>) {
+        if let Some(slot) = self.by_id.get_mut(&read.to) {
+            slot.finished = Some(read);
+        }
+    }
+
+    /// Returns the indexes after which entries are being read.
+    pub(super) fn positions(&self) -> impl Iterator<Item = u64> {
+        let pending = self.by_id.values().filter(|slot| slot.finished.is_none());
+        pending.map(|slot| slot.position)
+    }
+
+    pub(super) fn tick(&mut self, now: Duration) {
+        self.by_id
+            .retain(|_, slot| slot.finished.is_none() || now < slot.started_at + TIMEOUT);
+    }
+}
