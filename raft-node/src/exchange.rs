@@ -10,7 +10,14 @@ use transport_core::{
     raftpb::{ConfChange, ConfState, Entry, EntryType, HardState, Message, Snapshot},
 };
 
-use crate::{TransferError, backpressure::Reservation, wal::WalSnapshot};
+use crate::{
+    TransferError,
+    backpressure::Reservation,
+    wal::{
+        Retention, WalSnapshot,
+        reader::{Chunk, Query, Reader, Unavailable},
+    },
+};
 
 /// A local proposal, sent to the raft loop.
 #[derive(Debug)]
@@ -42,6 +49,8 @@ pub(crate) enum Event {
     SnapshotFile(Option<Box<Snapshot>>),
     /// The WAL record for the `.snap` file is durable.
     SnapshotSaved { index: u64 },
+    /// A [`FileTask::ReadWal`] has finished.
+    WalRead(Box<WalRead>),
     /// Messages to a member were lost.
     Unreachable(MemberId),
     /// A member has closed its connections and refuses new ones.
@@ -76,6 +85,8 @@ pub(crate) enum WalTask {
     Ready(Job),
     /// Record a local snapshot whose file is already durable.
     Snapshot(WalSnapshot),
+    /// Change which entries are retained for lagging followers.
+    Retain(Retention),
     /// Free any space that the log does not currently need.
     GiveBackSpace,
 }
@@ -114,7 +125,7 @@ pub(crate) enum ApplyTask {
     ElectedEarly { term: u64 },
 }
 
-/// A task for the loop that manages the `.snap` files.
+/// A task for the snapshot file loop.
 pub(crate) enum FileTask {
     /// Write a snapshot to its file.
     Save(Box<Snapshot>),
@@ -122,4 +133,16 @@ pub(crate) enum FileTask {
     Release(u64),
     /// The WAL has recorded a snapshot at this index, so remove the oldest `.snap` files before it.
     Purge(u64),
+    /// Read entries for a lagging follower.
+    ReadWal(Box<WalRead>),
+}
+
+/// A read from the WAL, which travels to the snapshot file loop and back.
+#[derive(Debug)]
+pub(crate) struct WalRead {
+    pub to: MemberId,
+    pub reader: Reader,
+    pub query: Query,
+    /// `None` as long as the reader has more to scan.
+    pub result: Option<Result<Chunk, Unavailable>>,
 }

@@ -14,6 +14,7 @@ mod mistakes;
 mod refusals;
 mod restarts;
 mod themes;
+mod wal;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
