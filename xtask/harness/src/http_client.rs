@@ -145,8 +145,9 @@ impl<S: Read> Read for Response<S> {
 }
 
 fn line(stream: &mut impl BufRead) -> io::Result<String> {
-    let line = stream.take(TEXT_BYTES_MAX).lines().next();
-    line.ok_or(UnexpectedEof)?
+    let mut line = String::new();
+    stream.take(TEXT_BYTES_MAX).read_line(&mut line)?;
+    Ok(line.strip_suffix("\r\n").ok_or(UnexpectedEof)?.into())
 }
 
 #[cfg(test)]
