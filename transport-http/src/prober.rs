@@ -1,7 +1,7 @@
 //! Probes a peer to measure round-trip time and clock drift.
 //!
 //! Invariant: probe results are only reported, in logs, in peer statistics and in one histogram. They never close a
-//! stream or mark the peer as unreachable. Like any request, a probe that gets no response moves on to the peer's next URL.
+//! stream or mark the peer as unreachable. Like any request, a probe that cannot connect moves on to the peer's next URL.
 //!
 //! etcd: server/etcdserver/api/rafthttp/probing_status.go.
 
@@ -163,10 +163,6 @@ impl Prober {
             Err(error) => measured.error = Some(error),
         }
         *kept = None;
-        // Any response shows that the URL is reachable. A proxy may forward Raft messages but reject probes.
-        if matches!(measured.error, Some(ProbeError::Client(_))) {
-            self.peer.picker.unreachable(&url);
-        }
     }
 
     async fn exchange(
@@ -176,7 +172,10 @@ impl Prober {
     ) -> Result<(jiff::Timestamp, Duration), ProbeError> {
         let open = match HttpConnection::reuse(kept, url).await {
             Some(open) => open,
-            None => self.peer.env.dialer.connect(url).await?,
+            None => {
+                let connected = self.peer.env.dialer.connect(url).await;
+                connected.inspect_err(|_| self.peer.picker.unreachable(url))?
+            }
         };
         let connection = kept.insert(open);
         let within = self.peer.env.config.read_timeout;

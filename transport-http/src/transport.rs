@@ -295,7 +295,7 @@ impl<R: Raft> Transport<R> {
     }
 
     /// Like [`TransportConfig::client`], but the client shares each peer's current URL with the transport: it prefers
-    /// that URL, and a request that fails there moves both on to the next one.
+    /// that URL, and a request that cannot reach it moves both on to the next one.
     #[doc(hidden)]
     pub fn client(&self) -> Client {
         Client::with_order(self.config().dialer(), Arc::new(Arc::downgrade(&self.0)))

@@ -3,7 +3,7 @@
 //! Invariant: the client uses no proxy and follows no redirects. Every wait has a deadline, and every response has a
 //! size limit.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response, StatusCode, uri::InvalidUri};
@@ -110,6 +110,7 @@ impl Client {
             *response.headers_mut() = answer.headers;
             Ok(response)
         };
+        let mut is_connecting = false;
         let exchange = async {
             if let Some(connection) = self.kept.take(&url).await {
                 match on(connection).await {
@@ -119,12 +120,19 @@ impl Client {
                     answered => return answered,
                 }
             }
-            on(self.dialer.connect(&url).await?).await
+            is_connecting = true;
+            let connection = self.dialer.connect(&url).await?;
+            is_connecting = false;
+            on(connection).await
         };
         let answered = timeout(within, exchange).await;
-        answered
-            .unwrap_or_else(|_| Err(deadline(&url, "answer", within)))
-            .inspect_err(|_| self.order.failed(&url))
+        // A slow or invalid response says nothing against the URL, and the next one may be unreachable.
+        let has_gone_silent = matches!(&answered, Ok(Err(ClientError::Broken { source, .. }))
+            if source.kind() == io::ErrorKind::TimedOut);
+        if is_connecting || has_gone_silent {
+            self.order.failed(&url);
+        }
+        answered.unwrap_or_else(|_| Err(deadline(&url, "answer", within)))
     }
 
     /// Sends a GET request with [`send`](Self::send).

@@ -72,6 +72,18 @@ async fn a_client_tries_the_url_that_failed_most_recently_last() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_response_or_a_hang_up_does_not_count_against_the_url() {
+    let urls = ["http://a:1", "http://b:1"].map(String::from);
+    let (near, _far) = tokio::io::duplex(64 << 10);
+    let slow = dialer(Pipe(parking_lot::Mutex::new(Some(near))));
+    for client in [slow, dialer(Hole)].map(Client::new) {
+        let response = client.get(&urls[0], HeaderMap::new(), LIMIT, 0).await;
+        assert!(response.is_err());
+        assert_eq!(client.by_preference(&urls), [&urls[0], &urls[1]]);
+    }
+}
+
 fn dialer(connector: impl Connector) -> Dialer {
     Dialer {
         connector: Arc::new(connector),

@@ -75,7 +75,8 @@ pub(crate) trait UrlOrder: Send + Sync {
     /// Returns the sort key of `url`. The URL with the lowest key is tried first.
     fn rank(&self, url: &str) -> usize;
 
-    /// Records that a request to `url` got no response.
+    /// Records that `url` is unreachable. A client that tries the URLs in turn thereby leaves the one that worked in front.
+    /// Successes are not recorded, because queries to all URLs in parallel would keep changing the order.
     fn failed(&self, url: &PeerUrl);
 }
 
