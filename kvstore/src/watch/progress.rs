@@ -43,6 +43,9 @@ impl Registry {
                 && watchers.all(|key| self.watchers[*key as usize].is_up_to(delivered))
             {
                 entry.queue.push(progress(NO_WATCHER, delivered), wakers);
+                for key in entry.watchers.values() {
+                    self.watchers[*key as usize].resumes_from = delivered + 1;
+                }
             }
             self.streams[*stream as usize].progress_requested = false;
             false
@@ -59,6 +62,7 @@ impl Registry {
             let watcher = &mut self.watchers[*key as usize];
             if watcher.options.progress_notify && watcher.quiet && watcher.is_up_to(delivered) {
                 entry.queue.push(progress(*id, delivered), wakers);
+                watcher.resumes_from = delivered + 1;
             }
             watcher.quiet = true;
         }

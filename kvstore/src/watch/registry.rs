@@ -52,8 +52,8 @@ pub(super) struct Watcher {
     start: i64,
     /// The next revision to send.
     pub next: i64,
-    /// The revision from which the client would resume, judging by the events queued for it. Unlike `next`, it does not
-    /// move past revisions without events.
+    /// The revision from which the client would resume, judging by the events and progress notifications that have been
+    /// queued for it.
     pub resumes_from: i64,
     pub sync_state: SyncState,
     pub options: Options,

@@ -328,6 +328,7 @@ fn final_progress_goes_to_watchers_that_asked_for_it_or_could_not_resume() {
     watched.put("x", "2");
     let old = watched.watch(watch("quiet", "", 0));
     let caught_up = watched.watch(watch("quiet", "", 1));
+    let informed = watched.watch(watch("quiet", "", 0));
     let active = watched.watch(watch("x", "", 0));
     watched.put("x", "3");
     let recent = watched.watch(watch("quiet", "", 0));
@@ -339,13 +340,14 @@ fn final_progress_goes_to_watchers_that_asked_for_it_or_could_not_resume() {
     });
     watched.put("y", "4");
     watched.settle();
+    informed.request_progress();
     watched.compact(3);
     for stream in [old, caught_up, asking] {
         watched.sent(&stream);
         stream.finish();
         assert_eq!(watched.sent(&stream), ["0@4 progress"]);
     }
-    for stream in [active, recent, future] {
+    for stream in [active, informed, recent, future] {
         watched.sent(&stream);
         stream.finish();
         assert!(stream.is_idle());
