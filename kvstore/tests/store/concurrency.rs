@@ -4,12 +4,13 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::*},
+        mpsc,
     },
     time::{Duration, Instant},
 };
 
 use kvstore::{
-    ApplyError, Reader, StoreConfig,
+    ApplyError, Pace, Reader, StoreConfig,
     backend::bolt::BoltBackend,
     pb::etcdserverpb::{RangeRequest, TxnRequest, response_op::Response},
 };
@@ -140,65 +141,41 @@ fn readers_see_whole_revisions_under_load() {
     log.store.close().unwrap();
 }
 
-/// Counting a million keys takes long, but does not delay puts.
+/// The writes are applied between the steps of the count. They split blocks on both sides of its position.
 #[test]
-fn a_count_over_a_million_keys_does_not_hold_up_puts() {
-    const TOTAL: usize = 1_000_000;
-    const PER_TXN: usize = 1000;
-    let dir = tempfile::tempdir().unwrap();
-    let backend = BoltBackend::open(&dir.path().join("db"), 64 << 20).unwrap();
-    let mut log = Log::with(config(), Arc::new(backend));
-    for chunk in 0..TOTAL / PER_TXN {
-        let put = |at: usize| op(put(&format!("/registry/{:08}", chunk * PER_TXN + at), "v"));
-        log.ok(internal(txn(request::txn((0..PER_TXN).map(put)))));
-    }
-    log.store.flush().unwrap();
-    let count = request::count_only(everything(0));
-    let reader = log.store.reader();
-    let began = Instant::now();
-    assert_eq!(reader.range(&count).unwrap().count, TOTAL as i64);
-    let alone = began.elapsed();
-
-    let done = Arc::new(AtomicBool::new(false));
-    let counter = std::thread::spawn({
-        let done = done.clone();
-        move || {
-            let mut counts = 0;
-            while !done.load(Acquire) {
-                let response = reader.range(&count).unwrap();
-                // A count is that of its revision: one key more for each put.
-                let puts = response.header.unwrap().revision - (TOTAL / PER_TXN) as i64 - 1;
-                assert_eq!(response.count, TOTAL as i64 + puts);
-                counts += 1;
-            }
-            counts
-        }
-    });
-    let mut latencies = Vec::new();
-    let until = Instant::now() + (alone * 4).max(Duration::from_secs(2));
-    let mut number = 0;
-    while Instant::now() < until {
-        let began = Instant::now();
-        log.put(&format!("/registry/{:08}x", (number * 7919) % TOTAL), "v");
-        latencies.push(began.elapsed());
-        number += 1;
-        std::thread::sleep(Duration::from_micros(200));
-    }
-    done.store(true, Release);
-    let counts = counter.join().unwrap();
-    latencies.sort();
-    let at = |part: f64| latencies[((latencies.len() - 1) as f64 * part) as usize];
-    println!(
-        "a count alone takes {alone:?}; {counts} counts beside {} puts: median {:?}, p99 {:?}, max {:?}",
-        latencies.len(),
-        at(0.5),
-        at(0.99),
-        at(1.0)
+fn a_count_does_not_hold_up_writes_and_does_not_see_them() {
+    const TOTAL: usize = 20_000;
+    let mut log = Log::new();
+    let key = |number: usize| format!("/registry/{:08}", number % TOTAL);
+    run_txn(
+        &mut log,
+        request::txn((0..TOTAL).map(|at| put(&key(at), "v"))),
     );
-    assert!(counts > 0);
-    // A put that waited for a count would take as long as the count.
-    assert!(at(0.5) < alone / 10, "median {:?} of {alone:?}", at(0.5));
-    assert!(at(0.9) < alone / 2, "p90 {:?} of {alone:?}", at(0.9));
+    let reader = log.store.reader();
+    let count = request::count_only(everything(reader.revision()));
+    // With a new key in every block, the count cannot skip any of them.
+    for number in (0..TOTAL).step_by(50) {
+        log.put(&(key(number) + "x"), "v");
+    }
+    let (pauses, paused) = mpsc::channel();
+    let reader = reader.paced(Pace::new(move |_| {
+        let (resume, resumed) = mpsc::channel();
+        pauses.send(resume).is_ok() && resumed.recv_timeout(Duration::from_secs(60)).is_ok()
+    }));
+    let counter = std::thread::spawn(move || reader.range(&count));
+    let mut steps = 0;
+    for resume in paused {
+        steps += 1;
+        let first = key(steps * 7919);
+        run_txn(
+            &mut log,
+            request::txn((0..70).map(|at| put(&format!("{first}/{at}"), "v"))),
+        );
+        log.delete(&first, "");
+        resume.send(()).unwrap();
+    }
+    assert_eq!(counter.join().unwrap().unwrap().count, TOTAL as i64);
+    assert!(steps >= TOTAL / 256, "{steps}");
 }
 
 /// Each batch adds a role, writes a key, and adds another role.
