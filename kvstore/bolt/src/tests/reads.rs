@@ -329,7 +329,8 @@ fn scattered_deletes_rewrite_few_of_their_neighbours() {
         (760, 1),
         (1080, 2),
         (1250, 1),
-        (1900, 1),
+        // The remaining row is merged with a sibling.
+        (1900, 2),
         (3900, 1),
     ] {
         let (disk, database) = CountingDisk::open(Vec::new());
