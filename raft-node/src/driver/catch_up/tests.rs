@@ -319,12 +319,10 @@ fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
     for catches_up_first in [false, true] {
         let mut leader = Leader::sending(BYTES);
         leader.deliver_snapshot();
-        let mut has = 40;
         if catches_up_first {
             for _ in 0..3 * TICKS_PER_SECOND {
-                leader.write(1);
-                has += 1;
-                leader.harness.acknowledge(2, has);
+                leader.harness.acknowledge(2, 40);
+                leader.harness.tick();
             }
             assert!(!leader.harness.driver.snapshot_sender.catch_up.has(LAGGING));
             for _ in 0..3 * TICKS_PER_SECOND {
@@ -335,7 +333,7 @@ fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
         let retention = leader.write(250 * TICKS_PER_SECOND);
         assert_eq!(
             (retention.catching_up, retention.bytes_max),
-            (Some(has), BYTES)
+            (Some(40), BYTES)
         );
         assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
     }

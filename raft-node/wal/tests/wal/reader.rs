@@ -116,11 +116,14 @@ impl Member {
         .0;
     }
 
-    fn step(&mut self, rng: &mut SmallRng) {
+    fn step(&mut self, rng: &mut SmallRng, reader: &mut Reader) {
         let (replaced, count) = (rng.random_range(0..12), rng.random_range(1..6));
         match rng.random_range(0..30) {
             0 => self.receive_snapshot(replaced, count),
-            1..3 => self.restart(),
+            1..3 => {
+                self.restart();
+                *reader = Reader::new(CHUNK_BYTES);
+            }
             3..6 => self.take_snapshot(),
             6..13 => self.append(replaced, count, rng.random_range(0..200), 20),
             _ => self.append(0, count, rng.random_range(0..200), replaced),
@@ -211,7 +214,7 @@ proptest! {
         let mut member = Member::new(seed, segments_max, is_from_etcd);
         let mut reused = Reader::new(CHUNK_BYTES);
         for _ in 0..steps {
-            member.step(rng);
+            member.step(rng, &mut reused);
             if member.commit == 0 {
                 continue;
             }
@@ -328,7 +331,10 @@ fn a_large_segment_is_scanned_in_steps() {
     let mut member = Member::new(0, 0, false);
     member.append(0, 20, 1 << 20, 0);
     let (mut reader, mut query) = (Reader::new(CHUNK_BYTES), member.query(Start::after(1)));
-    assert_eq!(reader.read(&member.disk, dir(), &query).unwrap(), None);
+    // The first segment has no entries, and the second has all of them.
+    for _ in 0..2 {
+        assert_eq!(reader.read(&member.disk, dir(), &query).unwrap(), None);
+    }
     assert_eq!(member.read(&mut reader, &query).unwrap(), 2);
     query.total_bytes_max = 18 << 20;
     assert!(matches!(
