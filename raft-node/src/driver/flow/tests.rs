@@ -85,12 +85,17 @@ fn a_follower_that_is_back_gets_the_next_entry_at_once() {
 #[test]
 fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
     let mut harness = leader();
+    harness.driver.cx.config.catch_up_entries = 0;
     (0..30).for_each(|id| harness.propose(id));
     appends(&mut harness);
     harness.apply();
     harness.driver.cx.raw.mut_store().compact(25).unwrap();
     harness.tick();
     heartbeat_response(&mut harness);
+    // Its window is full, so it needs nothing until it has responded to an empty append.
+    let empty = appends(&mut harness).remove(0);
+    assert_eq!(empty.entries, []);
+    harness.acknowledge(2, empty.index);
     let state = harness.driver.cx.raw.raft.prs().get(2).unwrap().state;
     assert_eq!(state, ProgressState::Snapshot);
 }

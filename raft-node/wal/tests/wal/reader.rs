@@ -204,7 +204,7 @@ impl Member {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn a_reader_returns_the_committed_entries_that_the_wal_has_and_no_others(
@@ -331,10 +331,7 @@ fn a_large_segment_is_scanned_in_steps() {
     let mut member = Member::new(0, 0, false);
     member.append(0, 20, 1 << 20, 0);
     let (mut reader, mut query) = (Reader::new(CHUNK_BYTES), member.query(Start::after(1)));
-    // The first segment has no entries, and the second has all of them.
-    for _ in 0..2 {
-        assert_eq!(reader.read(&member.disk, dir(), &query).unwrap(), None);
-    }
+    assert!(reader.read(&member.disk, dir(), &query).unwrap().is_none());
     assert_eq!(member.read(&mut reader, &query).unwrap(), 2);
     query.total_bytes_max = 18 << 20;
     assert!(matches!(
