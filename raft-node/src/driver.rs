@@ -222,7 +222,10 @@ impl Driver {
             Event::SnapshotSaved { index } => self.snapshots.saved(cx, now, index),
             Event::WalRead(read) => self.snapshot_sender.catch_up.reads.finished(read),
             Event::Unreachable(id) => self.flows.unreachable(cx, id.0),
-            Event::Refused(id) => self.failover.refused(cx, now, id),
+            Event::Refused(id) => {
+                self.snapshot_sender.catch_up.exited(id);
+                self.failover.refused(cx, now, id);
+            }
             Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),
             Event::SnapshotReport { to, ok } => self.snapshot_sender.finished(cx, now, to, ok),
             Event::Transfer { to, reply } => drop(reply.send(self.transfer(to))),

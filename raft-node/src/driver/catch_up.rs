@@ -51,9 +51,9 @@ pub(crate) struct CatchUp {
     pub image_bytes: Arc<AtomicU64>,
     pub(super) reads: WalReads,
     needs: BTreeMap<MemberId, Need>,
-    /// Until when each follower may be installing a snapshot. It accepts entries until its apply backlog is full, so it
-    /// can appear to have caught up before it stalls.
-    installs: BTreeMap<MemberId, Duration>,
+    /// The snapshot index that each follower may be installing, and until when. It accepts entries until its apply
+    /// backlog is full, so it can appear to have caught up before it stalls.
+    installs: BTreeMap<MemberId, (u64, Duration)>,
     sample: Sample,
     /// Index of the last local snapshot that was passed to the WAL.
     recorded: u64,
@@ -103,9 +103,14 @@ impl CatchUp {
         let need = self.needs.get_mut(&to)?;
         need.advanced_at = Some(now);
         let seconds = self.image_bytes.load(Ordering::Relaxed) / INSTALL_BYTES_PER_SECOND;
-        self.installs
-            .insert(to, now + STALLED_AFTER + Duration::from_secs(seconds));
+        let until = now + STALLED_AFTER + Duration::from_secs(seconds);
+        self.installs.insert(to, (need.index, until));
         Some(need.index)
+    }
+
+    /// The follower's process has exited, so it is not installing a snapshot.
+    pub(super) fn exited(&mut self, id: MemberId) {
+        self.installs.remove(&id);
     }
 
     pub(super) fn failed(&mut self, to: MemberId) {
@@ -130,6 +135,11 @@ impl CatchUp {
                 // The logs diverge earlier than it first seemed.
                 return Fetched::Snapshot;
             }
+            // A member that bootstraps without data writes entries in term 1, and a restore puts its snapshot at the
+            // same position. A match there does not prove that the follower has the restored state.
+            if chunk.after.1 <= 1 && !self.needs.contains_key(&to) {
+                return Fetched::Snapshot;
+            }
             let need = self.needs.entry(to).or_insert(Need { index, advanced_at });
             need.index = need.index.min(index);
         }
@@ -141,6 +151,7 @@ impl CatchUp {
         match self.needs.get(&to) {
             Some(need) if need.advanced_at.is_none() => None,
             Some(need) if index >= need.index => Some(u64::MAX),
+            _ if self.installs.get(&to).is_some_and(|it| index >= it.0) => Some(u64::MAX),
             _ if index < self.absent_index_min(cx) => None,
             _ if !self.chooses_by_size => Some(u64::MAX),
             _ => match self.image_bytes.load(Ordering::Relaxed) {
@@ -199,7 +210,7 @@ impl CatchUp {
         if now < self.sample.at + cx.config.election_timeout() {
             return;
         }
-        self.installs.retain(|id, until| {
+        self.installs.retain(|id, (_, until)| {
             // An etcd member may be silent while it installs, but then it does not appear to catch up first.
             let is_present = self.needs.contains_key(id) || !is_quiet(cx, *id);
             now < *until
@@ -234,9 +245,14 @@ impl CatchUp {
         };
         let absent = slowest.map(|index| index.max(self.absent_index_min(cx)));
         let needs = self.needs.values().map(|need| need.index);
+        let installing = cx.progress().into_iter().filter_map(|(id, matched)| {
+            let (index, _) = self.installs.get(&id)?;
+            Some(matched.max(*index))
+        });
         let retention = Retention {
             absent: absent.filter(is_released),
             catching_up: needs
+                .chain(installing)
                 .chain(self.reads.positions())
                 .min()
                 .filter(is_released),

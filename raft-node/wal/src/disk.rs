@@ -48,6 +48,12 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Returns the free space of a directory's file system, if it is known.
+    #[doc(hidden)]
+    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// How [`Disk::open`] opens a file.

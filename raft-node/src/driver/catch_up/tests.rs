@@ -224,11 +224,11 @@ fn a_returning_follower_gets_entries_or_a_snapshot() {
         ),
         ("beyond the limit", Some(26), 5000, (5, 2), Sent::Snapshot),
         (
-            "a divergent tail",
+            "only the bootstrap entries match",
             None,
             5000,
             (25, 1),
-            Sent::EntriesAfter(1),
+            Sent::Snapshot,
         ),
         (
             "diverges beyond the limit",
@@ -337,6 +337,16 @@ fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
         );
         assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
     }
+}
+
+#[test]
+fn an_installation_ends_when_the_follower_exits() {
+    let mut leader = Leader::sending(1 << 40);
+    leader.deliver_snapshot();
+    leader.appends();
+    assert_eq!(leader.write(70 * TICKS_PER_SECOND).catching_up, Some(40));
+    leader.harness.event(Event::Refused(LAGGING));
+    assert_eq!(leader.write(2 * TICKS_PER_SECOND).catching_up, None);
 }
 
 #[test]

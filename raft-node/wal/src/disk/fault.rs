@@ -263,6 +263,10 @@ fn stopped() -> io::Error {
 }
 
 impl Disk for FaultDisk {
+    fn free_bytes(&self, _: &Path) -> Option<u64> {
+        self.state.lock().free_bytes()
+    }
+
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.running()?;

@@ -36,6 +36,12 @@ fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 pub struct RealDisk;
 
 impl Disk for RealDisk {
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        let sizes = rustix::fs::statvfs(dir).ok()?;
+        // Some file systems do not report their size.
+        (sizes.f_blocks > 0).then(|| sizes.f_bavail.saturating_mul(sizes.f_frsize))
+    }
+
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let is_dir = || uninterrupted(|| path.metadata()).is_ok_and(|found| found.is_dir());
         if is_dir() {

@@ -5,6 +5,10 @@
 use super::Wal;
 use crate::{WalError, prepare::Tidy, segment::SegmentName};
 
+/// Nothing is retained for followers unless this many more segments fit on the disk. The state machine may share the
+/// disk, and the log grows by a few segments between two purges.
+const FREE_SEGMENTS_MIN: u64 = 4;
+
 /// The entries to retain for followers, although a snapshot covers them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
@@ -75,8 +79,10 @@ impl Wal {
                 .unwrap_or(0),
             None => names.len(),
         };
-        let absent = first_needed(self.retention.absent);
-        let catching_up = first_needed(self.retention.catching_up);
+        let reserve = self.options.segment_bytes.saturating_mul(FREE_SEGMENTS_MIN);
+        let has_room = (self.disk.free_bytes(&self.dir)).is_none_or(|free| free >= reserve);
+        let absent = first_needed(self.retention.absent.filter(|_| has_room));
+        let catching_up = first_needed(self.retention.catching_up.filter(|_| has_room));
         let mut bytes: u64 = self.released.iter().map(|segment| segment.bytes).sum();
         let mut count = 0;
         for segment in &self.released {

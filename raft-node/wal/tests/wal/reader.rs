@@ -297,6 +297,27 @@ fn nothing_is_retained_while_the_disk_is_nearly_full() {
     }
 }
 
+#[test]
+fn retained_segments_never_fill_the_disk() {
+    let mut member = Member::new(0, 5, false);
+    member.disk.set_capacity(Some(20 * SEGMENT_BYTES));
+    let retention = Retention {
+        absent: None,
+        catching_up: Some(1),
+        bytes_max: u64::MAX,
+    };
+    member.wal.retain(retention).unwrap();
+    let mut most_segments = 0;
+    for _ in 0..300 {
+        member.append(0, 1, 200, 0);
+        member.take_snapshot();
+        most_segments = most_segments.max(member.segments().len());
+        let free = member.disk.free_bytes(&path_of("")).unwrap();
+        assert!(free >= 2 * SEGMENT_BYTES, "{free}");
+    }
+    assert!(most_segments > 5);
+}
+
 /// The CRC does not cover a record's type or length, so a flipped bit could hide the record that overwrites an entry.
 #[test]
 fn no_flipped_bit_changes_the_entries() {

@@ -15,9 +15,15 @@ impl FaultDisk {
 impl State {
     /// Checks that there is enough space for a file to grow to `size` bytes.
     pub(super) fn check_space(&self, number: u64, size: u64) -> io::Result<()> {
-        let (Some(capacity), before) = (self.capacity, self.size_of(number)) else {
-            return Ok(());
-        };
+        let growth = size.saturating_sub(self.size_of(number));
+        if self.free_bytes().is_some_and(|free| growth > free) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        let capacity = self.capacity?;
         let dirs = self.nodes.values().filter_map(|node| match node {
             Node::Dir(dir) => Some(dir),
             Node::File(_) => None,
@@ -26,10 +32,7 @@ impl State {
             .flat_map(|dir| dir.names.values())
             .map(|number| self.size_of(*number))
             .sum();
-        if size > before && used + size - before > capacity {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        Ok(())
+        Some(capacity.saturating_sub(used))
     }
 
     fn size_of(&self, number: u64) -> u64 {
