@@ -175,8 +175,10 @@ pub async fn compare_periodically(member: Arc<RunningMember>) {
 }
 
 async fn compare_now(member: &RunningMember) -> Result<()> {
+    let start = Instant::now();
     let (before, _) = hash_now(member).await?;
-    let peers = hashes_of_others(member, before.revision).await;
+    let allowance = hashing_time(&member.reader).min(10 * start.elapsed());
+    let peers = hashes_of_others(member, before.revision, allowance).await;
     // After this read, the store is at least as recent as the other members' hashes.
     member.try_linearizable().await?;
     let (after, current) = hash_now(member).await?;
@@ -193,9 +195,14 @@ async fn hash_now(member: &RunningMember) -> Result<(KeyValueHash, i64)> {
     hash.await
 }
 
-async fn hashes_of_others(member: &RunningMember, revision: i64) -> Vec<PeerHash> {
+/// `allowance` is the time for computing the hash, in addition to the request timeout.
+async fn hashes_of_others(
+    member: &RunningMember,
+    revision: i64,
+    allowance: Duration,
+) -> Vec<PeerHash> {
     let members = member.reader.members();
-    let within = member.config.request_timeout() + hashing_time(&member.reader);
+    let within = member.config.request_timeout() + allowance;
     peer_hashes(&member.peers, members, member.id(), revision, within).await
 }
 
@@ -225,7 +232,8 @@ async fn check_compactions(member: &RunningMember, checked: i64) -> i64 {
     let (mut compared, mut checked) = (0, checked);
     for hash in &hashes {
         compared += 1;
-        let peers = hashes_of_others(member, hash.revision).await;
+        // The members computed these hashes when they compacted.
+        let peers = hashes_of_others(member, hash.revision, Duration::ZERO).await;
         match compare_compaction(member.id(), hash, &peers) {
             HashComparison::Equal => {
                 checked = hash.revision;
