@@ -296,6 +296,8 @@ impl<R: Send + 'static> Node<R> {
     ///
     /// Proposals on all members wait until the transfer has succeeded or timed out. A transfer to this member itself
     /// cancels the current one, but followers still wait for the timeout.
+    ///
+    /// After an [early election](Node::report_refused), the transfer starts only once an election timeout has passed.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), TransferError> {
         let (reply, waiting) = oneshot::channel();
         self.event(Event::Transfer { to, reply });

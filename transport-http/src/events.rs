@@ -45,6 +45,7 @@ pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender,
     let events = RaftEvents {
         messages: received,
         reports,
+        refusal_waited: 0,
         stopped: CancellationToken::new(),
     };
     (sender, events)
@@ -68,6 +69,8 @@ pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender,
 pub struct RaftEvents {
     messages: mpsc::Receiver<Message>,
     reports: Arc<Reports>,
+    /// Number of messages that have been delivered while a refusal was pending.
+    refusal_waited: usize,
     pub(crate) stopped: CancellationToken,
 }
 
@@ -98,12 +101,18 @@ impl RaftEvents {
         report.or_else(|| self.messages.try_recv().ok().map(RaftEvent::Message))
     }
 
-    fn take_refusal(&self) -> Option<RaftEvent> {
-        if !self.messages.is_empty() {
+    fn take_refusal(&mut self) -> Option<RaftEvent> {
+        let refused = &mut self.reports.waiting.lock().refused;
+        // Other peers may never let the buffer drain, so wait only for as many messages as it can hold.
+        if !refused.is_empty()
+            && !self.messages.is_empty()
+            && self.refusal_waited < EVENT_MESSAGES_MAX
+        {
+            self.refusal_waited += 1;
             return None;
         }
-        let refused = self.reports.waiting.lock().refused.pop_first();
-        refused.map(RaftEvent::Refused)
+        self.refusal_waited = 0;
+        refused.pop_first().map(RaftEvent::Refused)
     }
 }
 
@@ -246,10 +255,14 @@ mod tests {
         assert_eq!(next(), Some(RaftEvent::Unreachable(PEER)));
         assert_eq!(next(), Some(RaftEvent::Message(message(0))));
         assert_eq!(processing.now_or_never(), Some(Ok(())));
-        for index in 1..=EVENT_MESSAGES_MAX {
+        for index in 1..EVENT_MESSAGES_MAX {
             assert_eq!(next(), Some(RaftEvent::Message(message(index))));
         }
         assert_eq!(next(), Some(RaftEvent::Refused(PEER)));
+        assert_eq!(
+            next(),
+            Some(RaftEvent::Message(message(EVENT_MESSAGES_MAX)))
+        );
         assert_eq!(next(), None);
     }
 

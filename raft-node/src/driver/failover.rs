@@ -12,6 +12,7 @@
 //!
 //! * No term changes because of a suspicion while a majority neither suspects the leader nor has timed out.
 //! * A vote is granted early only to a candidate that tells its state machine about the early election if it wins.
+//! * The winner starts no leadership transfer for an election timeout, because its successor might not know about it.
 //! * The suspected leader is still reported to the application until the term changes or the election timeout expires.
 //! * The ordinary election timer keeps running during a suspicion. Without pre-vote there are no suspicions.
 
@@ -33,6 +34,8 @@ use super::context::Context;
 const EARLY: &[u8] = b"CampaignEarly";
 /// Followers campaign in the order of their IDs, this many per tick.
 const SLOTS_PER_TICK: u32 = 10;
+/// How long a member that grants a pre-vote postpones its own. A tick is meant to cover a round trip.
+const SUPPORT_TICKS: u32 = 2;
 /// Number of election timeouts that a deposed leader can take to step down.
 const OVERLAP_TIMEOUTS: usize = 2;
 /// Maximum interval between two suspicions while refusals continue, in election timeouts.
@@ -55,7 +58,7 @@ struct Suspicion {
     /// Ticks until the election timeout, counted from the leader's last message.
     remaining_ticks: usize,
     since: Duration,
-    /// When to start the next pre-vote, or `None` once this member supports another candidate.
+    /// When to start the next pre-vote, or `None` if a membership change has ruled it out.
     campaign_at: Option<Duration>,
 }
 
@@ -133,7 +136,12 @@ impl Failover {
     }
 
     /// Returns whether a vote or pre-vote request may be passed to raft.
-    pub(super) fn admits_request(&mut self, cx: &mut Context, request: &Message) -> bool {
+    pub(super) fn admits_request(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        request: &Message,
+    ) -> bool {
         let is_early = request.context == EARLY;
         let is_pre_vote = request.kind() == Some(MessageType::RequestPreVote);
         if is_early && !is_pre_vote {
@@ -163,7 +171,7 @@ impl Failover {
             raft.become_follower(term, INVALID_ID);
             raft.election_elapsed = elapsed;
         }
-        suspicion.campaign_at = None;
+        suspicion.campaign_at = Some(now + cx.config.tick * SUPPORT_TICKS);
         true
     }
 
@@ -181,6 +189,11 @@ impl Failover {
     /// Returns whether a leader that was deposed early may still believe that it leads.
     pub(super) fn may_overlap(&self) -> bool {
         self.overlap_ticks > 0
+    }
+
+    /// Returns the ticks until an ordinary election could have replaced a leader that was deposed early.
+    pub(super) fn saved_ticks(&self, cx: &Context) -> usize {
+        self.overlap_ticks.saturating_sub(cx.config.election_ticks)
     }
 
     pub(super) fn tick(&mut self) {

@@ -78,7 +78,7 @@ impl Driver {
         let cx = &mut self.cx;
         match kind {
             MessageType::RequestPreVote | MessageType::RequestVote
-                if !self.failover.admits_request(cx, &message) =>
+                if !self.failover.admits_request(cx, now, &message) =>
             {
                 return;
             }

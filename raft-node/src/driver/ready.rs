@@ -50,6 +50,7 @@ impl Driver {
             if cx.is_leader() && self.failover.may_overlap() {
                 let term = cx.term();
                 cx.effects.apply.push(ApplyTask::ElectedEarly { term });
+                self.transfer.postpone(self.failover.saved_ticks(cx));
             }
         }
     }

@@ -34,6 +34,8 @@ pub(super) struct Transfer {
     ticks: usize,
     /// The tick until which the last transfer counts as recent.
     recent_until: usize,
+    /// The tick before which no transfer is announced.
+    earliest: usize,
     /// Forwarded proposals, each with the tick at which it expires.
     held: VecDeque<(usize, Message)>,
     held_bytes: usize,
@@ -43,6 +45,8 @@ pub(super) struct Transfer {
 enum State {
     #[default]
     Idle,
+    /// The leader works normally until the transfer may be announced.
+    Postponed { to: u64, term: u64 },
     /// The leader still accepts proposals. A follower responds after it has sent its last one, so when nobody is `awaited`
     /// any more, they are normally all in the log that the successor inherits.
     Announcing {
@@ -67,6 +71,10 @@ impl Transfer {
             self.state = State::Idle;
             return;
         }
+        if self.ticks < self.earliest {
+            self.state = State::Postponed { to, term };
+            return;
+        }
         let members = cx.progress().into_iter().map(|(id, _)| id.0);
         let awaited: Vec<u64> = members.filter(|id| *id != from).collect();
         announce(cx, &awaited);
@@ -85,10 +93,15 @@ impl Transfer {
         };
     }
 
+    /// Postpones any transfer that is requested during the next `ticks` until they have passed.
+    pub(super) fn postpone(&mut self, ticks: usize) {
+        self.earliest = self.ticks + ticks;
+    }
+
     /// Returns the member to which this leader is transferring leadership.
     pub(super) fn target(&self, cx: &Context) -> Option<u64> {
         match self.state {
-            State::Announcing { to, .. } => Some(to),
+            State::Postponed { to, .. } | State::Announcing { to, .. } => Some(to),
             _ => cx.raw.raft.lead_transferee,
         }
     }
@@ -114,8 +127,18 @@ impl Transfer {
         flows: &Flows,
         commits: &mut CommitNotifier,
     ) {
+        if let State::Postponed { to, term } = self.state
+            && self.ticks >= self.earliest
+            && cx.is_leader()
+            && cx.term() == term
+        {
+            self.state = State::Idle;
+            self.begin(cx, to);
+        }
         match &self.state {
-            State::Announcing { term, .. } if !cx.is_leader() || cx.term() != *term => {
+            State::Postponed { term, .. } | State::Announcing { term, .. }
+                if !cx.is_leader() || cx.term() != *term =>
+            {
                 self.state = State::Idle
             }
             State::Announcing {

@@ -308,3 +308,32 @@ fn the_winner_of_an_early_election_always_knows_that_it_was_early() {
     }
     assert!(early > SEEDS.end / 2);
 }
+
+#[test]
+fn the_winner_keeps_serving_and_postpones_a_transfer_for_an_election_timeout() {
+    let mut harness = refused(Harness::new(3)).lead();
+    harness.driver.transfer(MemberId(3)).unwrap();
+    for _ in 0..10 {
+        harness.acknowledge(3, harness.driver.status().last_index);
+        assert_eq!(harness.sent(MessageType::TimeoutNow), []);
+        assert!(!harness.driver.holds_proposals());
+        harness.tick();
+    }
+    assert_eq!(harness.sent(MessageType::TimeoutNow).len(), 1);
+}
+
+#[test]
+fn a_member_campaigns_after_all_if_the_candidate_that_it_supports_fails() {
+    let mut harness = refused(Harness::new(5));
+    harness.receive(Message {
+        index: 1,
+        log_term: 1,
+        context: EARLY.into(),
+        ..from(3, MessageType::RequestPreVote, 3)
+    });
+    for requests in [0, 4] {
+        harness.tick();
+        harness.persist();
+        assert_eq!(harness.sent(MessageType::RequestPreVote).len(), requests);
+    }
+}

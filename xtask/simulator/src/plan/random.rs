@@ -17,7 +17,9 @@ mod themes;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{CLOCK_RATES, Fault, Plan, Settings, Step, Strike, Task, Volume, What, Work};
+use super::{
+    CLOCK_RATES, Connections, Fault, Plan, Settings, Step, Strike, Task, Volume, What, Work,
+};
 
 /// Length of the part of a run in which clients work and faults happen.
 const LENGTH_MS: u64 = 60_000;
@@ -327,6 +329,8 @@ impl Draft {
             Fault::PacketLoss { percent },
             Fault::Narrow { mb: 1 },
             Fault::Reset,
+            Fault::Reject(Connections::Both),
+            Fault::Reject(Connections::Inbound),
             Fault::Kill,
             Fault::PowerLoss,
             Fault::PowerLoss,

@@ -21,7 +21,7 @@ impl Draft {
             95..125 => ("one_unwell", Draft::one_unwell),
             125..130 => ("full_data_disk", Draft::full_data_disk),
             130..142 => ("lost_data", Draft::lost_data),
-            184..200 => ("refusals", Draft::refusals),
+            192..200 => ("refusals", Draft::refusals),
             142 => ("narrow_link", Draft::narrow_link),
             143..146 => (
                 "reads_beside_a_hanging_disk",
