@@ -12,12 +12,11 @@ use super::{
     load::{IndexedBackend, load, open_error},
 };
 use crate::{
-    backend::{Backend, Batch},
+    backend::{Backend, BackendError, Batch, View, bolt::BoltBackend},
     bolt::UncheckedDatabase,
-    config::StoreConfig,
-    error::OpenError,
+    error::{OpenError, RestoreError},
     files::sync_parent,
-    mvcc::deferred::RetiredKeyspace,
+    mvcc::{deferred::RetiredKeyspace, restore::check_key},
     own_file::OwnFile,
     position::Position,
 };
@@ -34,14 +33,39 @@ impl Store {
         received: &Path,
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
-        let file = UncheckedDatabase::open_existing(received, self.config.backend_cache_bytes);
-        let indexed = IndexedBackend::of_file(&self.config, file)?;
+        // The caller may not have prepared the file, and a damaged one must not replace the database.
+        let file = self.open_received(received)?;
+        BoltBackend::check(file, |key, value| check_key(key, value).map(drop))
+            .map_err(|error| open_error(&self.config.path, error))?;
+        self.install_prepared(received, metadata)
+    }
+
+    /// Like [`Store::install`], but reads the file once instead of twice. The file must have passed
+    /// [`prepare_received`](crate::prepare_received), because damage is only noticed after the old file is gone.
+    #[doc(hidden)]
+    pub fn install_prepared(
+        &mut self,
+        received: &Path,
+        metadata: &SnapshotMetadata,
+    ) -> Result<(), OpenError> {
+        let file = self.open_received(received)?;
         failpoint!("applyAfterOpenSnapshot");
-        check_index(&self.config, &*indexed.backend, metadata.index)?;
+        file.peek(|view| check_index(view, metadata.index))
+            .map_err(|error| self.backend_error(error))??;
         // Discard the pending changes, because the snapshot already contains them.
         drop(self.threads.stop(true));
+        // Rename before indexing. If two indexes do not fit into memory, the next start then only builds the new one.
         put_in_place(&self.shared.file, received, &self.config.path)?;
-        self.switch_to(indexed, metadata)
+        self.switch_to(IndexedBackend::of_file(&self.config, Ok(file))?, metadata)
+    }
+
+    fn open_received(&self, received: &Path) -> Result<UncheckedDatabase, OpenError> {
+        UncheckedDatabase::open_existing(received, self.config.backend_cache_bytes)
+            .map_err(|error| self.backend_error(error))
+    }
+
+    fn backend_error(&self, error: impl Into<BackendError>) -> OpenError {
+        open_error(&self.config.path, RestoreError::from(error.into()))
     }
 
     /// Like [`Store::install`], but takes an already opened backend.
@@ -50,7 +74,8 @@ impl Store {
         backend: Arc<dyn Backend>,
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
-        check_index(&self.config, &*backend, metadata.index)?;
+        let view = backend.view().map_err(|error| self.backend_error(error));
+        check_index(&*view?, metadata.index)?;
         drop(self.threads.stop(true));
         self.switch_to(IndexedBackend::new(&self.config, backend)?, metadata)
     }
@@ -80,14 +105,8 @@ impl Store {
     }
 }
 
-fn check_index(
-    config: &StoreConfig,
-    backend: &dyn Backend,
-    expected: u64,
-) -> Result<(), OpenError> {
-    let view = backend.view();
-    let view = view.map_err(|error| open_error(&config.path, error.into()))?;
-    let found = Position::read(&*view).map_or(0, |position| position.index);
+fn check_index(view: &dyn View, expected: u64) -> Result<(), OpenError> {
+    let found = Position::read(view).map_or(0, |position| position.index);
     if found != expected {
         return Err(OpenError::IndexMismatch { expected, found });
     }

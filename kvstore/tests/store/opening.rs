@@ -1,4 +1,4 @@
-//! How often a database file is read when a store opens or installs it.
+//! How a store opens or installs a database file.
 
 use std::fs;
 
@@ -37,7 +37,7 @@ fn checking_installing_and_opening_each_read_the_file_once() {
 
     let ((), checking) = bytes_read(|| prepare_received(&received, &snapshot).unwrap());
     let (mut store, metadata) = (open(), snapshot.metadata.unwrap());
-    let ((), installing) = bytes_read(|| store.install(&received, &metadata).unwrap());
+    let ((), installing) = bytes_read(|| store.install_prepared(&received, &metadata).unwrap());
     assert!(keys(&store) == keys(&log.store));
     store.close().unwrap();
     let (store, opening) = bytes_read(open);
@@ -48,4 +48,30 @@ fn checking_installing_and_opening_each_read_the_file_once() {
             "{read} of {size}"
         );
     }
+}
+
+#[test]
+fn a_file_is_renamed_before_it_is_indexed_but_not_before_it_is_validated() {
+    let mut log = Log::new();
+    log.put("key", &"v".repeat(3000));
+    log.store.flush().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let [received, db] = ["received", "db"].map(|name| dir.path().join(name));
+    let (image, mut content) = (log.store.image().unwrap(), Vec::new());
+    image.write_to(&mut content).unwrap();
+    // The damage stops the indexing, as running out of memory would.
+    let value = content.windows(64).position(|it| it == [b'v'; 64]);
+    content[value.unwrap()] = b'w';
+    fs::write(&received, &content).unwrap();
+    let metadata = raftpb::metadata(image.index(), 1, None);
+    let mut store = Store::open(StoreConfig::new(db.clone())).unwrap();
+
+    store.install(&received, &metadata).unwrap_err();
+    let wrong = raftpb::metadata(image.index() + 1, 1, None);
+    store.install_prepared(&received, &wrong).unwrap_err();
+    assert!(received.exists());
+    store.flush().unwrap();
+
+    store.install_prepared(&received, &metadata).unwrap_err();
+    assert!(!received.exists() && fs::read(&db).unwrap() == content);
 }

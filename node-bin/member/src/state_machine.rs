@@ -361,7 +361,7 @@ impl StateMachine for KvStateMachine {
             "applying snapshot"
         );
         failpoint!("applyBeforeOpenSnapshot");
-        if let Err(error) = self.store.install(&database, &metadata) {
+        if let Err(error) = self.store.install_prepared(&database, &metadata) {
             self.install_damage = damage::of_store(&error);
             return Err(failed(&error));
         }

@@ -152,7 +152,7 @@ fn force_new_cluster(
     // Repair the log first, because the store must only apply entries that are durable in the log.
     log.repair()?;
     if let Some((database, metadata)) = to_install(config, log, store.applied().0)? {
-        store.install(&database, &metadata)?;
+        store.install_prepared(&database, &metadata)?;
     }
     // The last entries may add, promote or remove this member.
     let mut is_readmitted = catch_up(store, log)?;
