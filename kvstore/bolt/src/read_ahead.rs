@@ -79,7 +79,8 @@ impl<'f> ReadAhead<'f> {
         if *height == Some(depth) {
             return Some(());
         }
-        let page = self.file.page(number, self.starts.high_water()).ok()?;
+        // Bypass the cache, which would otherwise fill up with branches that no request needs.
+        let page = self.file.load(number, self.starts.high_water()).ok()?;
         if page.is_leaf {
             return (*height.get_or_insert(depth) == depth).then_some(());
         }

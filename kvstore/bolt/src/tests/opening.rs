@@ -158,3 +158,11 @@ fn a_bad_sector_only_matters_in_a_page_that_is_in_use() {
         }
     }
 }
+
+#[test]
+fn opening_leaves_the_cache_empty() {
+    let database = empty();
+    put(&database, (0..1000).map(|key| (key, 4000)));
+    let opened = Database::on(MemoryDisk::new(image_of(&database.view())), 64 << 20).unwrap();
+    assert!((0..opened.size() / PAGE).all(|page| opened.file.cache.get(page).is_none()));
+}
