@@ -208,6 +208,10 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the total size in bytes of the pages that are in use as of the last commit.
     fn size_in_use(&self) -> u64;
 
+    /// Announces the store's quota, so that the backend can save space as it gets close.
+    #[doc(hidden)]
+    fn set_quota(&self, _bytes: Option<u64>) {}
+
     /// Runs one step of a defragmentation, which makes at most one commit and changes no rows. Returns `true` when the
     /// defragmentation is complete. The default implementation completes immediately.
     fn defragment(&self, _progress: &mut Defragmentation) -> Result<bool, BackendError> {

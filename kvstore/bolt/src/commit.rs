@@ -67,6 +67,8 @@ pub(super) struct Writer {
     pub has_failed: bool,
     /// Total time that this writer has spent syncing and truncating the file.
     pub disk_time: Duration,
+    /// The size in bytes that the file should stay below.
+    pub quota: Option<u64>,
 }
 
 /// A run of pages that has been freed, but cannot be reused while an older transaction still refers to it.
@@ -281,6 +283,12 @@ impl<'a> Transaction<'a> {
             || space.free_pages() <= FRAGMENTED_PAGES_MIN.max(end / FRAGMENTED_SHARE)
             || space.place_for(to as u64) < end
             || space.place_for(from as u64) == end
+    }
+
+    /// Returns whether saving space matters more than keeping leaves cheap to rewrite.
+    pub(crate) fn packs_densely(&self) -> bool {
+        let size = self.writer.space.high_water() * self.page_size() as u64;
+        self.packs_tightly || self.writer.quota.is_some_and(|quota| size >= quota / 2)
     }
 
     /// Returns the freelist, which also records where each used page starts.

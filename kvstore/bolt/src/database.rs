@@ -97,6 +97,12 @@ impl Database {
         UncheckedDatabase::on(disk, cache_bytes)?.check()
     }
 
+    /// Makes commits pack rows as densely as possible once the file has reached half of `bytes`. This enforces no limit.
+    #[doc(hidden)]
+    pub fn set_quota(&self, bytes: Option<u64>) {
+        self.writer.lock().quota = bytes;
+    }
+
     /// Applies the changes atomically. They are durable when this method returns.
     ///
     /// # Errors

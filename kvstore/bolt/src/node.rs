@@ -36,7 +36,7 @@ const ROW_WASTE_SHARE: usize = 4;
 const LEAF_WASTE_SHARE: usize = 32;
 /// A row of at least this many pages gets its own leaf. That wastes little space, and reads of adjacent rows do not
 /// have to load it.
-const ALONE_PAGES: usize = 48;
+pub(super) const ALONE_PAGES: usize = 48;
 
 /// An element of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,14 +225,17 @@ pub(super) struct Packer {
     /// sizes of the last two nodes.
     full: Option<Node>,
     filling: Node,
+    /// Whether to widen leaves however little space that saves. See [`SLACK_SHARE`].
+    pub is_dense: bool,
 }
 
 impl Packer {
-    pub(crate) fn new(page_size: usize) -> Packer {
+    pub(crate) fn new(page_size: usize, is_dense: bool) -> Packer {
         Packer {
             page_size,
             full: None,
             filling: Node::default(),
+            is_dense,
         }
     }
 
@@ -275,7 +278,8 @@ impl Packer {
         let grown = (bytes + GAP + TRAILER).div_ceil(page_size);
         let average = (bytes - PAGE_HEADER) / (node.len() + 1);
         let has_slack = (pages * page_size - node.bytes()) * SLACK_SHARE > pages * page_size;
-        let is_wide = has_slack && average * WIDE_SHARE > page_size && grown <= WIDE_PAGES;
+        let is_wide =
+            (self.is_dense || has_slack) && average * WIDE_SHARE > page_size && grown <= WIDE_PAGES;
         grown == pages || ((is_wide || node.is_wasteful(page_size)) && may_grow(pages, grown))
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     BoltError,
     commit::Transaction,
-    node::{Element, Kind, Node, Packer},
+    node::{ALONE_PAGES, Element, Kind, Node, Packer},
     page::Page,
 };
 
@@ -189,7 +189,7 @@ struct Run {
 impl Run {
     fn new(txn: &Transaction<'_>) -> Run {
         Run {
-            packer: Packer::new(txn.page_size()),
+            packer: Packer::new(txn.page_size(), txn.packs_densely()),
             written: Vec::new(),
             grandchildren: Vec::new(),
             may_shrink: false,
@@ -210,6 +210,9 @@ impl Run {
         page: &Page,
         changes: &[Change<'_>],
     ) -> Result<(), BoltError> {
+        // If a wide leaf were split into short ones, deleting rows could increase the number of pages.
+        self.packer.is_dense |= page.pages(txn.page_size()) > 1
+            && changes.iter().all(|change| change.edit == Edit::Delete);
         let mut place = 0;
         for change in changes {
             while place < page.len() && page.key(place) < change.key {
@@ -283,7 +286,7 @@ fn pack_branches(
         }
         return Ok(());
     }
-    let mut packer = Packer::new(txn.page_size());
+    let mut packer = Packer::new(txn.page_size(), false);
     let mut bytes = 0;
     for child in &children {
         // Only a child without siblings can be unwritten.
@@ -333,6 +336,21 @@ fn join_small(
 
 /// Repacks two adjacent siblings together.
 fn join(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, BoltError> {
+    let mut sibling = match (&a, &b) {
+        (Child::Written { page, .. }, Child::Leaf(_))
+        | (Child::Leaf(_), Child::Written { page, .. }) => Some(txn.read(*page)?),
+        _ => None,
+    };
+    // The packer adds no rows to a very long leaf, so that leaf would be rewritten for nothing.
+    if let Some(page) = &sibling
+        && page.pages(txn.page_size()) > ALONE_PAGES as u64
+    {
+        let keep_apart = |child| match child {
+            Child::Leaf(node) => write(txn, &node),
+            other => Ok(other),
+        };
+        return [a, b].into_iter().map(keep_apart).collect();
+    }
     let mut run = Run::new(txn);
     run.may_shrink = true;
     for child in [a, b] {
@@ -344,7 +362,8 @@ fn join(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, Bol
             }
             Child::Branch(inner) => run.grandchildren.extend(inner),
             Child::Written { page, .. } => {
-                let page = txn.remove_page(page)?;
+                let page = sibling.take().map_or_else(|| txn.read(page), Ok)?;
+                txn.discard(page.number, page.pages(txn.page_size()));
                 if page.is_leaf {
                     run.leaf(txn, &page, &[])?;
                 } else {

@@ -91,6 +91,10 @@ impl Backend for BoltBackend {
         self.0.size()
     }
 
+    fn set_quota(&self, bytes: Option<u64>) {
+        self.0.set_quota(bytes);
+    }
+
     fn size_in_use(&self) -> u64 {
         self.0.size_in_use()
     }

@@ -88,6 +88,7 @@ pub(super) fn load(
         position.conf_state = Some(machine.state.membership.conf_state().into());
         position.write(&mut machine.batch);
     }
+    backend.set_quota(machine.quota.limit());
     machine.state.keyspace.sizes.measure(&*backend);
     metrics.sized(&machine.state.keyspace.sizes);
     let threads = Threads::start(Background {

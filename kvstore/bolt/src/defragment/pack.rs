@@ -153,7 +153,7 @@ fn measure(
     branch: &Page,
     first: usize,
 ) -> Result<(usize, u64, u64), BoltError> {
-    let (mut packer, page_size) = (Packer::new(file.page_size), file.page_size);
+    let (mut packer, page_size) = (Packer::new(file.page_size, true), file.page_size);
     let (mut place, mut pages, mut packed) = (first, 0, 0);
     while place < branch.len() && pages < STRETCH_PAGES {
         let places = place..branch.len();

@@ -137,3 +137,43 @@ fn scattered_deletes_do_not_leave_a_page_for_each_row() {
         assert_near_bbolt(database.size_in_use(), live.iter().map(|_| 1250), "");
     }
 }
+
+#[test]
+fn defragmentation_packs_densely_and_deletes_do_not_undo_it() {
+    // Four of these rows fit into one page, and eighteen into four pages.
+    let (database, dense) = (empty(), 800 * PAGE as u64);
+    put(&database, (0..3600).map(|key| (key, 880)));
+    assert!(database.size_in_use() > dense * 110 / 100);
+    // This leaves 64 pages to work with, as many as a full file gets under a quota of 25 MiB or more.
+    let limit = database.size() + 128 * PAGE as u64;
+    defragment(&database, Defragmentation::patient().below(limit), "");
+    let packed = database.size_in_use();
+    assert!(packed < dense * 105 / 100, "{packed} of {dense}");
+    delete(&database, (0..3600).step_by(50));
+    assert!(database.size_in_use() <= packed);
+}
+
+#[test]
+fn a_lone_row_is_not_joined_with_a_huge_sibling() {
+    for lengths in [[1500, 1500, 1 << 20], [1 << 20, 1500, 1500]] {
+        let database = empty();
+        put(&database, (0..).zip(lengths));
+        let (size, mut expected) = (database.size(), rows(&database.view()));
+        delete(&database, [1]);
+        expected.remove(1);
+        assert!(database.size() <= size + 3 * PAGE as u64, "{lengths:?}");
+        assert!(rows(&open(&image_of(&database.view())).unwrap()) == expected);
+    }
+}
+
+#[test]
+fn new_rows_are_packed_densely_from_half_of_the_quota() {
+    let database = empty();
+    database.set_quota(Some(800 * PAGE as u64));
+    for (keys, expected) in [(0..1800, 450..460), (1800..3600, 400..410)] {
+        let before = database.size_in_use();
+        put(&database, keys.map(|key| (key, 880)));
+        let pages = (database.size_in_use() - before) / PAGE as u64;
+        assert!(expected.contains(&pages), "{pages}");
+    }
+}
