@@ -223,7 +223,7 @@ impl Driver {
             Event::WalRead(read) => self.snapshot_sender.catch_up.reads.finished(read),
             Event::Unreachable(id) => self.flows.unreachable(cx, id.0),
             Event::Refused(id) => {
-                self.snapshot_sender.catch_up.exited(id);
+                self.snapshot_sender.catch_up.exited(now, id);
                 self.failover.refused(cx, now, id);
             }
             Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),

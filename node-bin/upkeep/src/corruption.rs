@@ -177,7 +177,9 @@ pub async fn compare_periodically(member: Arc<RunningMember>) {
 async fn compare_now(member: &RunningMember) -> Result<()> {
     let start = Instant::now();
     let (before, _) = hash_now(member).await?;
-    let allowance = hashing_time(&member.reader).min(10 * start.elapsed());
+    // Another member may have a cold cache, but a hung one should not delay the result for hours.
+    let limit = (10 * start.elapsed()).max(Duration::from_secs(600));
+    let allowance = hashing_time(&member.reader).min(limit);
     let peers = hashes_of_others(member, before.revision, allowance).await;
     // After this read, the store is at least as recent as the other members' hashes.
     member.try_linearizable().await?;

@@ -108,9 +108,13 @@ impl CatchUp {
         Some(need.index)
     }
 
-    /// The follower's process has exited, so it is not installing a snapshot.
-    pub(super) fn exited(&mut self, id: MemberId) {
-        self.installs.remove(&id);
+    /// The follower's process has exited, so it is not installing a snapshot. It has [`STALLED_AFTER`] to return.
+    pub(super) fn exited(&mut self, now: Duration, id: MemberId) {
+        if self.installs.remove(&id).is_some()
+            && let Some(need) = self.needs.get_mut(&id)
+        {
+            need.advanced_at = need.advanced_at.and(Some(now));
+        }
     }
 
     pub(super) fn failed(&mut self, to: MemberId) {
@@ -137,7 +141,7 @@ impl CatchUp {
             }
             // A member that bootstraps without data writes entries in term 1, and a restore puts its snapshot at the
             // same position. A match there does not prove that the follower has the restored state.
-            if chunk.after.1 <= 1 && !self.needs.contains_key(&to) {
+            if chunk.after.1 <= 1 && self.needs.get(&to).is_none_or(|need| index < need.index) {
                 return Fetched::Snapshot;
             }
             let need = self.needs.entry(to).or_insert(Need { index, advanced_at });

@@ -346,7 +346,18 @@ fn an_installation_ends_when_the_follower_exits() {
     leader.appends();
     assert_eq!(leader.write(70 * TICKS_PER_SECOND).catching_up, Some(40));
     leader.harness.event(Event::Refused(LAGGING));
-    assert_eq!(leader.write(2 * TICKS_PER_SECOND).catching_up, None);
+    assert_eq!(leader.write(50 * TICKS_PER_SECOND).catching_up, Some(40));
+    assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
+}
+
+#[test]
+fn an_empty_member_that_loses_its_snapshot_gets_another() {
+    let mut leader = Leader::new(None, 5000);
+    assert_eq!(leader.reject(1, 1).sent(), Sent::Snapshot);
+    leader.deliver_snapshot();
+    leader.write(5 * TICKS_PER_SECOND);
+    leader.heartbeat().appends();
+    assert_eq!(leader.reject(1, 1).sent(), Sent::Snapshot);
 }
 
 #[test]
