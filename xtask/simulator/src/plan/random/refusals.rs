@@ -26,7 +26,7 @@ impl Draft {
             inbound,
             outbound,
         ];
-        if self.random.random() {
+        if self.one_of(&[true, true, true, false]) {
             // With the longest permitted interval, a deposed leader trusts its last confirmation for longest.
             self.flags.push("--heartbeat-interval=200");
         }
@@ -37,7 +37,9 @@ impl Draft {
             };
             let for_ms = self.one_of(&[15, 150, 1000, 1000, 2000]);
             self.strike(at_ms, for_ms, strike);
-            self.client_in(at_ms - 150, 500, Task::RoamingLease, 20);
+            // Half of the leases are granted just before the fault, and half just after it. Many are needed, because a
+            // lease is only at risk if the deposed leader renews it last, and well after the new leader did.
+            self.client_in(at_ms - 150, 250, Task::RoamingLease, 100);
         }
         if self.random.random_ratio(1, 3) {
             self.usual();
