@@ -352,12 +352,12 @@ fn an_installation_ends_when_the_follower_exits() {
 
 #[test]
 fn an_empty_member_that_loses_its_snapshot_gets_another() {
-    let mut leader = Leader::new(None, 5000);
-    assert_eq!(leader.reject(1, 1).sent(), Sent::Snapshot);
+    let mut leader = Leader::new(None, 0);
+    assert_eq!(leader.reject(25, 1).sent(), Sent::Snapshot);
     leader.deliver_snapshot();
     leader.write(5 * TICKS_PER_SECOND);
     leader.heartbeat().appends();
-    assert_eq!(leader.reject(1, 1).sent(), Sent::Snapshot);
+    assert_eq!(leader.reject(25, 1).sent(), Sent::Snapshot);
 }
 
 #[test]
