@@ -61,10 +61,8 @@ mod tests {
                 && has(|what| matches!(what, What::Fault(strike) if strike.fault == Fault::Kill))
                 && has(|what| matches!(what, What::Client(work) if work.client == Task::Watch))
         };
-        let short = shrink(Plan::of(3), |plans| {
-            Ok::<_, ()>(plans.into_iter().find(fails))
-        })
-        .unwrap();
+        let failing = (1..).map(Plan::of).find(fails).unwrap();
+        let short = shrink(failing, |plans| Ok::<_, ()>(plans.into_iter().find(fails))).unwrap();
         assert!(fails(&short));
         assert_eq!(
             (
