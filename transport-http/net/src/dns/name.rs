@@ -4,7 +4,9 @@ use domain::base::Name;
 
 use super::resolv_conf::Settings;
 
+/// Maximum length of a name in text form, without its final dot (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;
+/// Maximum length of one label of a name.
 const LABEL_BYTES_MAX: usize = 63;
 
 /// Whether `name` is a host name (RFC 1123), except that underscores are allowed. It must not be entirely numeric.

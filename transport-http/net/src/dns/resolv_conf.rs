@@ -16,6 +16,7 @@ use crate::system_files::{self, parse_address};
 const PORT: u16 = 53;
 /// Maximum number of name servers (`MAXNS` in the C library).
 const SERVERS_MAX: usize = 3;
+/// Larger values of the `ndots` option are reduced to this, as in Go.
 const NDOTS_MAX: usize = 15;
 /// Larger option values are reduced to this one.
 const NUMBER_MAX: usize = 0xff_ffff;
