@@ -3,7 +3,10 @@
 use kvstore::{Request, Response, auth::Identity};
 use node_member_core::{backend::ServerBackend, error::MemberError};
 
-use crate::{error::ServerError, services::Call};
+use crate::{
+    error::{Result, ServerError},
+    services::Call,
+};
 
 /// Recovers the type of a fault that a released function returned as text. The server's own faults never take this path,
 /// because it calls the `try_` functions; the other errors pass through unchanged.
