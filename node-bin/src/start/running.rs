@@ -54,7 +54,7 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
 
 /// Returns another member that leads before this one is ready. If this member bootstrapped its cluster alone, no client
 /// can have added that leader yet. This catches an old cluster that replicates its member list faster than
-/// [`founder::old_member`] polls for strangers.
+/// [`founder::old_member`] polls for unknown peers.
 async fn early_leader(
     member: &RunningMember,
     mut ready: watch::Receiver<bool>,

@@ -11,7 +11,7 @@ use crate::{
     plan::CLOCK_RATES,
 };
 
-/// Longest time from the end of a lease to its revocation. A new leader adds up to two election timeouts.
+/// Maximum delay between a lease's expiry and its revocation. A new leader adds up to two election timeouts.
 pub const REVOCATION_MAX: Duration = Duration::from_secs(3);
 
 pub fn lives(history: &History, model: &Model) -> Checked {
