@@ -39,7 +39,7 @@ fn a_cpu_profile_names_functions() {
         recording.join().unwrap()
     });
     let text = String::from_utf8_lossy(&profile);
-    assert!(text.contains("node_api::"), "{text}");
+    assert!(text.contains("node_http::"), "{text}");
     // Scrapers ask for these too.
     assert!(!get_gzip(port, "/debug/pprof/heap").1.is_empty());
     assert_eq!(get(port, "/debug/pprof/trace").0, 404);
