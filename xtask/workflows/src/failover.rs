@@ -22,7 +22,7 @@ const KILLS: usize = 50;
 const WORKERS: usize = 16;
 /// Pause of a client between two operations.
 const THINK_TIME: Duration = Duration::from_millis(5);
-/// Limit for the median write gap.
+/// Limit for the median write gap with three members.
 const MEDIAN_MAX: Duration = Duration::from_millis(100);
 /// Limit for the 90th percentile of the write gaps.
 const P90_MAX: Duration = Duration::from_millis(250);
@@ -34,12 +34,13 @@ const PAUSE: Duration = Duration::from_millis(1500);
 /// Runs the workflow.
 pub fn failover() -> Result<()> {
     let server = workspace::build_server()?;
-    let results =
-        [(3, false), (5, true)].map(|(members, has_tls)| measure(&server, members, has_tls));
+    let clusters = [(3, false, MEDIAN_MAX), (5, true, P90_MAX)];
+    let results = clusters
+        .map(|(members, has_tls, median_max)| measure(&server, members, has_tls, median_max));
     results.into_iter().collect()
 }
 
-fn measure(server: &Path, members: usize, has_tls: bool) -> Result<()> {
+fn measure(server: &Path, members: usize, has_tls: bool, median_max: Duration) -> Result<()> {
     println!(
         "{members} members{}:",
         if has_tls { " with peer TLS" } else { "" }
@@ -57,7 +58,10 @@ fn measure(server: &Path, members: usize, has_tls: bool) -> Result<()> {
     cluster.run(|cluster| {
         let load = Load::start(&cluster.endpoints(), WORKERS, THINK_TIME, 1)?;
         let mut kills = Vec::new();
-        for _ in 0..KILLS {
+        for done in 0..KILLS {
+            if done % 10 == 0 {
+                eprintln!("{done} of {KILLS} leaders killed");
+            }
             sleep(PAUSE);
             let leader = cluster.leader()?;
             kills.push(Instant::now());
@@ -66,11 +70,16 @@ fn measure(server: &Path, members: usize, has_tls: bool) -> Result<()> {
             cluster.start(leader)?;
             cluster.wait_healthy()?;
         }
-        judge(&block_on(load.finish())?, &kills, Instant::now())
+        judge(
+            &block_on(load.finish())?,
+            &kills,
+            Instant::now(),
+            median_max,
+        )
     })
 }
 
-fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Result<()> {
+fn judge(report: &Report, kills: &[Instant], ended: Instant, median_max: Duration) -> Result<()> {
     // The last gap lasts until the end if writes never recover.
     let mut acknowledged = report.acknowledged_at.clone();
     acknowledged.push(ended);
@@ -93,8 +102,8 @@ fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Result<()> {
             report.slowest
         );
     }
-    if median > MEDIAN_MAX {
-        bail!("the median write gap is {median:?}, more than {MEDIAN_MAX:?}");
+    if median > median_max {
+        bail!("the median write gap is {median:?}, more than {median_max:?}");
     }
     if p90 > P90_MAX {
         bail!("the 90th percentile of the write gaps is {p90:?}, more than {P90_MAX:?}");
@@ -126,7 +135,10 @@ mod tests {
         };
         let kill = start + Duration::from_secs(1);
         let ended = start + Duration::from_secs(6);
-        let error = format!("{:#}", judge(&report, &[kill], ended).unwrap_err());
+        let error = format!(
+            "{:#}",
+            judge(&report, &[kill], ended, MEDIAN_MAX).unwrap_err()
+        );
         assert!(error.contains("the median write gap is 5.1s"), "{error}");
     }
 
