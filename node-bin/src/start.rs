@@ -157,6 +157,10 @@ pub(crate) async fn launch(
         check_marker()?;
     }
     let founded_alone = lost_data::has_founded_alone(&log);
+    // No leader has term 1, so such a log has only the entries of a bootstrap.
+    if log.snapshot().is_none() && log.term(log.last_index()) == Some(1) {
+        gate.set_bootstrapped();
+    }
 
     let ended = Arc::new(watch::Sender::new(None));
     let opening = Instant::now();

@@ -26,7 +26,7 @@ use node_member_core::{
     server::RunningMember,
 };
 use node_telemetry::{metrics::Metrics, profiles};
-use node_upkeep::{founder, tasks};
+use node_upkeep::{founder, partial_restore, tasks};
 use raft_node::Trouble;
 use tokio::{
     net::TcpListener,
@@ -108,7 +108,12 @@ impl ClientUrls {
         }
         let mut publishing = pin!(async {
             self.stop.run_until_cancelled(gate.admitted()).await;
-            tasks::publish(&self.member, &self.stop).await
+            tasks::publish(&self.member, &self.stop).await?;
+            if gate.has_bootstrapped() {
+                let checking = partial_restore::check(&self.member);
+                self.stop.run_until_cancelled(checking).await.transpose()?;
+            }
+            Ok::<(), BootError>(())
         });
         let isolated = async {
             tasks::cannot_get_ready(&self.member).await;

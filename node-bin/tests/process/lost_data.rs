@@ -7,8 +7,8 @@ use testkit::request;
 
 use crate::{
     cluster::{Cluster, wait_for_cluster_version},
-    member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
-    tool::output_of,
+    member::{MemberProcess, Ports, SERVING, command, eventually, program, refusal, url},
+    tool::{output, output_of},
 };
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
@@ -149,6 +149,46 @@ fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_d
     let note = reason.split(' ').find(|word| word.ends_with(".lost"));
     fs::remove_file(note.expect("the file")).unwrap();
     MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
+}
+
+/// Restores a snapshot on all but the last member of a cluster.
+fn empty_member_of_a_restored_cluster_stays_down(restore_flags: &[&str]) {
+    let cluster = Cluster::new(3, &[]);
+    let backup = cluster.path(9).display().to_string();
+    let source = MemberProcess::fresh(&[]);
+    source.put("key", "restored").unwrap();
+    let endpoint = url(source.ports.client);
+    output_of(&["snapshot", "save", "--endpoints", &endpoint, &backup]);
+    for (at, ports) in cluster.ports[..2].iter().enumerate() {
+        let mut restore = program("snapshot restore");
+        restore.arg(&backup).args(restore_flags);
+        restore.arg("--data-dir").arg(cluster.path(at));
+        restore.args(["--name", &format!("n{at}")]);
+        restore.args(["--initial-cluster", &cluster.list()]);
+        output(restore.args(["--initial-advertise-peer-urls", &url(ports.peer)]));
+    }
+    // The empty member starts first, so it cannot ask its peers before it bootstraps.
+    let mut empty = cluster.spawn(2);
+    empty.until("starting local member");
+    let mut restored = [0, 1].map(|at| cluster.spawn(at));
+    let (log, code) = empty.end();
+    let serves = |line: &Value| line["msg"] == SERVING;
+    assert!(code == Some(1) && !log.iter().any(serves), "{log:#?}");
+    let reason = refusal(cluster.command(2));
+    assert!(reason.contains("restored on every member"), "{reason}");
+    restored[0].until(SERVING);
+    let found = eventually("read", || restored[0].call(request::get("key")).ok());
+    assert_eq!(found.count, 1);
+}
+
+#[test]
+fn a_member_that_was_left_out_of_a_restore_exits() {
+    empty_member_of_a_restored_cluster_stays_down(&[]);
+}
+
+#[test]
+fn a_member_that_was_left_out_of_a_compacted_restore_exits() {
+    empty_member_of_a_restored_cluster_stays_down(&["--bump-revision=1000", "--mark-compacted"]);
 }
 
 pub(crate) fn copy(from: &Path, to: &Path) {

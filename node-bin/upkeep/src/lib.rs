@@ -11,6 +11,7 @@ mod disk;
 pub mod election;
 pub mod files;
 pub mod founder;
+pub mod partial_restore;
 pub mod space;
 pub mod tasks;
 pub mod versions;

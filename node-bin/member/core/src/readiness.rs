@@ -24,6 +24,7 @@ pub struct ReadinessGate {
     admission: watch::Sender<Admission>,
     has_opened_early: AtomicBool,
     may_be_outdated: AtomicBool,
+    has_bootstrapped: AtomicBool,
     /// Whether the member is ready only once it is a voter.
     pub requires_promotion: bool,
 }
@@ -102,6 +103,16 @@ impl ReadinessGate {
     /// Allows or forbids a sole voter to elect itself.
     pub fn set_may_campaign_alone(&self, may: bool) {
         self.may_be_outdated.store(!may, SeqCst);
+    }
+
+    /// Records that the member's log held only the initial membership when it started.
+    pub fn set_bootstrapped(&self) {
+        self.has_bootstrapped.store(true, SeqCst);
+    }
+
+    /// Whether the member started empty, and must check that its peers did too.
+    pub fn has_bootstrapped(&self) -> bool {
+        self.has_bootstrapped.load(SeqCst)
     }
 
     /// Whether the member is a learner that has yet to be promoted. Until it is, no other member should be taken down.
