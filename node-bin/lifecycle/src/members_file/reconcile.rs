@@ -35,6 +35,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a learner may be unavailable before it has to give up its slot. This covers a pod restart followed by 30 s
 /// of stale DNS records.
 const LEARNER_GRACE: Duration = Duration::from_secs(45);
+/// The grace period also allows for opening the database at this rate.
+const OPEN_BYTES_PER_SECOND: u64 = 32 << 20;
 
 pub(super) fn view<'a>(
     member: &RunningMember,
@@ -141,7 +143,8 @@ impl<'a> Reconciler<'a> {
         let learners = view.learners().filter(|learner| !view.supports(learner));
         let since = |id| (id, *self.unavailable.get(&id).unwrap_or(&Instant::now()));
         self.unavailable = learners.map(|learner| since(learner.id)).collect();
-        let grace = LEARNER_GRACE / self.member.config.upkeep_speed;
+        let opening = Duration::from_secs(self.member.reader.size() / OPEN_BYTES_PER_SECOND);
+        let grace = LEARNER_GRACE / self.member.config.upkeep_speed + opening;
         let stalled = (self.unavailable.iter()).filter(|(_, since)| since.elapsed() >= grace);
         stalled.map(|(id, _)| *id).collect()
     }
