@@ -81,6 +81,8 @@ pub fn note(note: &Note) {
                 tracing::warn!(
                     quota_size_bytes = bytes,
                     quota_maximum_size_bytes = recommended,
+                    help = "this maximum is etcd's recommendation; node-bin has been measured with up to 32 GB, \
+                            see node-bin/docs/sizing.md",
                     "{message}"
                 );
             }
