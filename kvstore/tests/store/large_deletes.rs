@@ -3,7 +3,7 @@
 use std::{
     ops::ControlFlow,
     sync::{Arc, atomic::Ordering::Acquire, mpsc},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kvstore::{
@@ -14,7 +14,7 @@ use kvstore::{
     },
     bolt::disk::MemoryDisk,
 };
-use testkit::request;
+use testkit::{request, wait::eventually};
 
 use crate::common::*;
 
@@ -135,11 +135,7 @@ fn crash(backend: &dyn Backend) -> Arc<dyn Backend> {
 
 /// Waits for the compaction at `at`, and returns the keys of the rows that remain in the `key` bucket.
 fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, at: i64) -> Vec<Vec<u8>> {
-    let deadline = Instant::now() + DEADLINE;
-    while store.reader().finished_compaction() < at {
-        assert!(Instant::now() < deadline, "the compaction hangs");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    eventually("compacted", || store.reader().finished_compaction() >= at);
     store.flush().unwrap();
     let mut rows = Vec::new();
     let scanned = backend
