@@ -42,8 +42,8 @@ pub(crate) fn hash_kv(
     } else {
         revision
     };
-    // As in etcd, the history before the first revision is empty.
-    let keeps_any = revision > 0 && keyspace.index.keeps_any(revision, false)?;
+    // As in etcd, the history up to the first revision is empty.
+    let keeps_any = revision > FIRST_REVISION && keyspace.index.keeps_any(revision, false)?;
     let hash = hash_rows(
         keyspace,
         &view,

@@ -128,7 +128,8 @@ impl ClientUrls {
                 }
                 self.open(clients, http_only);
             }
-            () = isolated => {
+            // A member that starts empty has nothing worth serving.
+            () = isolated, if !gate.has_bootstrapped() => {
                 tracing::warn!("this member is not ready; serving only status requests, snapshots and serializable reads");
                 self.open(clients, http_only);
                 publishing.await?;

@@ -6,13 +6,15 @@
 //! Invariant: after a linearizable read, a member's store has reached every revision and compaction that a peer reported
 //! before that read. Only a violation of this stops the member; a peer that does not respond proves nothing.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use kvstore::membership::Member;
 use node_member_core::{
     backend::ServerBackend,
     bootstrap::{
         boot::{BootError, blocking},
-        join::BOOTSTRAP_TIME,
+        join::{BOOTSTRAP_TIME, described_by},
         lost_data,
     },
     peers::hash::HashError,
@@ -20,8 +22,9 @@ use node_member_core::{
 };
 use raft_node::DurableLogError;
 
-/// The revision of an empty store, and so the cheapest one to hash.
+/// The revision of an empty store. There is nothing to hash at it, although etcd still scans its keys.
 const FIRST_REVISION: i64 = 1;
+const READ_RETRY: Duration = Duration::from_secs(1);
 
 /// Fails, and prevents further starts, if a peer has data that did not come from the Raft log.
 pub async fn check(member: &RunningMember) -> Result<(), BootError> {
@@ -33,7 +36,7 @@ pub async fn check(member: &RunningMember) -> Result<(), BootError> {
     };
     let reason = format!(
         "this member has lost data: it started empty, but member {} started with data, probably from a restored \
-         snapshot; a snapshot must be restored on every member",
+         snapshot; a snapshot must be restored on every member (see node-bin/docs/runbooks/restored-member.md)",
         peer.id
     );
     let (config, id) = (member.config.clone(), member.id());
@@ -42,16 +45,44 @@ pub async fn check(member: &RunningMember) -> Result<(), BootError> {
 }
 
 async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
-    let (client, reader) = (&member.peers, &member.reader);
-    let Some(url) = client.by_preference(&peer.peer_urls).into_iter().next() else {
+    let Some(url) = responding_url(member, peer).await else {
         return false;
     };
+    let is_compacted = || member.reader.compact_revision() >= FIRST_REVISION;
+    // Revision 0 stands for the current one.
+    let revision = if is_compacted() { 0 } else { FIRST_REVISION };
     // This is the only peer endpoint at which etcd reports its revision.
-    let response = client.hash_kv(url, FIRST_REVISION, BOOTSTRAP_TIME).await;
+    let within = member.config.request_timeout();
+    let response = member.peers.hash_kv(url, revision, within).await;
     let is_ahead = || match &response {
-        Ok(hash) => hash.header.revision > reader.revision(),
-        Err(HashError::Compacted) => reader.compact_revision() < FIRST_REVISION,
-        Err(_) => false,
+        Ok(hash) => hash.header.revision > member.reader.revision(),
+        Err(HashError::Compacted) => !is_compacted(),
+        Err(error) => {
+            tracing::warn!(remote_peer_id = %peer.id, %error, "cannot check whether a peer was restored from a snapshot");
+            false
+        }
     };
-    is_ahead() && member.try_linearizable().await.is_ok() && is_ahead()
+    // Do not give up: other empty members that exit may take the quorum with them.
+    while is_ahead() {
+        match member.try_linearizable().await {
+            Ok(_) => return is_ahead(),
+            Err(error) => {
+                tracing::warn!(remote_peer_id = %peer.id, %error, "waiting to reach a peer's revision before serving clients");
+                tokio::time::sleep(READ_RETRY).await;
+            }
+        }
+    }
+    false
+}
+
+/// Returns a URL at which the peer responds as a member of this cluster. Early etcd 3.5 releases would return their hash
+/// to any cluster.
+async fn responding_url<'a>(member: &RunningMember, peer: &'a Member) -> Option<&'a String> {
+    for url in member.peers.by_preference(&peer.peer_urls) {
+        let cluster = described_by(&member.peers, url, BOOTSTRAP_TIME).await;
+        if cluster.is_some_and(|cluster| cluster.id == member.ids.cluster_id) {
+            return Some(url);
+        }
+    }
+    None
 }
