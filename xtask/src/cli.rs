@@ -142,6 +142,9 @@ pub enum Workflow {
         /// Run the shorter version that CI uses.
         #[arg(long)]
         short: bool,
+        /// Test this prebuilt server.
+        #[arg(long, value_name = "PROGRAM")]
+        server: Option<PathBuf>,
     },
     /// Check that corrupt or full members recover under load (default: `uniform`, then `mixed`).
     #[command(after_help = cost("Linux and Go", "an hour"))]

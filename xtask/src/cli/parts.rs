@@ -211,6 +211,9 @@ pub struct Suites {
     /// Run half of the tests, without the two that take minutes; not with `robustness`.
     #[arg(long, value_name = "SEED", global = true)]
     pub sample: Option<u64>,
+    /// Test this prebuilt server; not with `robustness`, which needs a build with failpoints.
+    #[arg(long, value_name = "PROGRAM", global = true, conflicts_with = "go")]
+    pub server: Option<PathBuf>,
     /// Test etcd instead of node-bin.
     #[arg(long, global = true)]
     pub go: bool,

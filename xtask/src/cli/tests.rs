@@ -7,7 +7,7 @@ const LINES: &str = "
     alone; alone transport-http raft-node --minimal; alone --light; alone --abort; alone --oldest
     check-crates --light; sbom folder; build-go-tools; soak uniform; bench restarts --no-baseline
     deny; deny --no-advisories; contents folder; tutorial; book
-    layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short
+    layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short; crash --server file
     simulate; simulate --seeds 0..500 --twice; simulate --seconds 3600; simulate --planted --seeds 0..9
     simulate --replica --seed 1; simulate --heal; simulate --mistakes; simulate --backup; simulate --here none
     simulate --plan file --bug name --log
@@ -16,7 +16,7 @@ const LINES: &str = "
     compare faults '' --server file --short; compare clients --short --server file --seed 3
     compare clients --seeds 0..9 --jobs 1; clients --short; clients faults; clients faults k3s --sample 1
     interop; interop members --short; interop dns
-    suites; suites TestKV --go; suites common --sample 1; suites e2e TestCtl --tools; suites proxy
+    suites; suites TestKV --go; suites common --sample 1; suites e2e TestCtl --tools; suites proxy --server file
     suites robustness Issue --rounds 5 --release 3.7.3; suites kubernetes; suites kubernetes TestWatch --go
     monitoring; monitoring alerts Leader; monitoring doctor '' --server file; monitoring console; monitoring lint
     monitoring layouts '' --server file --sample 1; monitoring idle; monitoring screenshot
@@ -102,6 +102,8 @@ fn bad_arguments_are_refused() {
         "bench storms store",
         "bench watch --short",
         "suites e2e --rounds 2",
+        "suites --go --server file",
+        "suites --go e2e --server file",
         "monitoring lint text",
         "interop nothing",
         "helm",

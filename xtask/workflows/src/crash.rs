@@ -71,9 +71,9 @@ const FLAGS: &[&str] = &[
 ];
 
 /// Runs the workflow.
-pub fn crash(seed: u64, short: bool) -> Result<()> {
+pub fn crash(seed: u64, short: bool, server: Option<&Path>) -> Result<()> {
     let size = if short { SHORT } else { LONG };
-    let server = workspace::build_server()?;
+    let server = workspace::given_or_built_server(server)?;
     // Without Go's client, our own puts the records.
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
     println!("seed {seed}");

@@ -60,7 +60,11 @@ fn run(workflow: Workflow) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start a runtime")?;
     let _entered = runtime.enter();
     match workflow {
-        Workflow::Crash { seed, short } => crash::crash(seed.unwrap_or_else(new_seed), short),
+        Workflow::Crash {
+            seed,
+            short,
+            server,
+        } => crash::crash(seed.unwrap_or_else(new_seed), short, server.as_deref()),
         Workflow::Soak(options) => soak::soak(options),
         Workflow::Failover => failover::failover(),
         Workflow::Compare(options) => compare::compare(options),

@@ -28,6 +28,7 @@ pub fn suites(options: cli::Suites) -> Result<()> {
     }
     let (with_go, with_tools, sample) = (options.go, options.tools, options.sample);
     let (wanted, filter) = (options.release, options.test);
+    let given = options.server.as_deref();
     let mut releases = SUITE_RELEASES.into_iter();
     let (release, before) = releases
         .find(|(release, _)| wanted.as_ref().is_none_or(|wanted| wanted == release))
@@ -48,26 +49,31 @@ pub fn suites(options: cli::Suites) -> Result<()> {
                 !with_tools && wanted.is_none(),
                 "the suite `kubernetes` takes neither --tools nor --release"
             );
-            return kubernetes::kubernetes(&filter.unwrap_or_default(), sample, with_go);
+            return kubernetes::kubernetes(&filter.unwrap_or_default(), sample, with_go, given);
         }
         Some(Suite::Robustness { rounds }) => {
             ensure!(
                 !with_tools && sample.is_none(),
                 "the suite `robustness` takes neither --tools nor --sample"
             );
+            ensure!(
+                given.is_none(),
+                "the suite `robustness` does not take --server, because it builds the server with failpoints"
+            );
             return robustness::robustness((release, before), filter, rounds, with_go);
         }
     };
     let go = GoEtcd::obtain(release)?;
     let tests = Release::new(release, release)?;
+    let node_bin = || workspace::given_or_built_server(given);
     let server = match with_go {
         true => go.etcd.clone(),
-        false => workspace::build_server()?,
+        false => node_bin()?,
     };
     tests.link("etcd", &server)?;
     let (etcdctl, etcdutl) = match with_tools {
         // Our server is also these tools.
-        true => (workspace::build_server()?, workspace::build_server()?),
+        true => (node_bin()?, node_bin()?),
         false => (go.etcdctl.clone(), go.etcdutl()?),
     };
     tests.link("etcdctl", &etcdctl)?;

@@ -39,7 +39,12 @@ const PREDECESSORS: [(&str, &str); 1] = [(
 const SERVER_VARIABLE: &str = "EMBED_SERVER";
 
 /// Runs the tests whose names contain `filter`, against upstream etcd if `with_go` is set.
-pub fn kubernetes(filter: &str, sample: Option<u64>, with_go: bool) -> Result<()> {
+pub fn kubernetes(
+    filter: &str,
+    sample: Option<u64>,
+    with_go: bool,
+    server: Option<&Path>,
+) -> Result<()> {
     // An unreachable module proxy is a reason to skip the suite, but a compile error is a failure.
     let downloaded = workspace::run(&mut go_etcd::go(MODULE, "mod download")?);
     if workspace::or_skip(downloaded.context("cannot download Kubernetes' tests"))?.is_none() {
@@ -49,7 +54,7 @@ pub fn kubernetes(filter: &str, sample: Option<u64>, with_go: bool) -> Result<()
         // Kubernetes uses `RangeStream`, which etcd has had since 3.7.
         GoEtcd::obtain(MEASURED)?.etcd
     } else {
-        workspace::build_server()?
+        workspace::given_or_built_server(server)?
     };
     let dir = workspace::folder("suites/kubernetes")?;
     // The tests start hundreds of servers, and a concurrent build must not replace the binary between them.
