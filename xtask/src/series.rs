@@ -43,19 +43,8 @@ pub struct Series {
 }
 
 impl Series {
-    /// Opens `target/FOLDER/COMMIT`. With uncommitted changes, no earlier result counts.
-    pub fn open(folder: &str) -> Result<Series> {
-        let commit = clean_commit()?;
-        let folder = format!("{folder}/{}", commit.as_deref().unwrap_or(UNCOMMITTED));
-        if commit.is_none() {
-            // There may be none.
-            let _ = fs::remove_dir_all(workspace::target().join(&folder));
-        }
-        Series::across_commits(&folder)
-    }
-
     /// Opens `target/FOLDER`, which has the results of any commit.
-    pub fn across_commits(folder: &str) -> Result<Series> {
+    pub fn open(folder: &str) -> Result<Series> {
         Ok(Series {
             dir: workspace::folder(folder)?,
             program: env::current_exe().context("cannot find this program")?,
@@ -81,17 +70,10 @@ impl Series {
         })
     }
 
-    /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error, but a
-    /// change of the sources is.
+    /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error.
     pub fn run(&self, name: &str, more: &[&Path]) -> Result<()> {
         let mut command = workspace::program(&self.program);
-        self.record(name, name, command.args(name.split(' ')).args(more))?;
-        if self.commit.is_some() && clean_commit()? != self.commit {
-            // The figures of a benchmark would count for the commit.
-            let _ = fs::remove_file(self.file(name, "json"));
-            bail!("the sources have changed while `{name}` ran");
-        }
-        Ok(())
+        self.record(name, name, command.args(name.split(' ')).args(more))
     }
 
     /// Runs a command line of this program, and keeps its result under a name. A failure of it is no error.
@@ -153,7 +135,8 @@ pub fn select<'a>(names: &[&'a str], text: &str) -> Result<Vec<&'a str>> {
     }
 }
 
-fn clean_commit() -> Result<Option<String>> {
+/// The current commit, or `None` if the work tree has uncommitted changes.
+pub fn clean_commit() -> Result<Option<String>> {
     let ask = |line| workspace::output_of(&mut workspace::command(line));
     let changes = ask("git status --porcelain")?;
     let commit = ask("git rev-parse --short=8 HEAD")?;

@@ -29,7 +29,7 @@ pub struct Bench {
 /// The subcommands of `bench`.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum Benchmark {
-    /// Run every benchmark on the performance pages and update them; takes no options.
+    /// Run every benchmark on the performance pages and update them; takes only --server.
     #[command(after_help = cost(
         "Linux, root, Go, curl, micromamba, OpenSSL's headers, 24 GB of disk, and a clean work tree",
         "more than an hour"
@@ -81,7 +81,7 @@ pub enum Benchmark {
     /// Leases.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Lease,
-    /// etcdctl and etcdutl commands; takes only --json.
+    /// etcdctl and etcdutl commands; does not support --case or --against.
     #[command(after_help = cost("Linux and Go", "2 minutes"))]
     Tools,
     /// The overhead of `du` and of accounting for `top`; pass a build without accounting to --against.

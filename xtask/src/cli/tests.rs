@@ -20,7 +20,7 @@ const LINES: &str = "
     suites robustness Issue --rounds 5 --release 3.7.3; suites kubernetes; suites kubernetes TestWatch --go
     monitoring; monitoring alerts Leader; monitoring doctor '' --server file; monitoring console; monitoring lint
     monitoring layouts '' --server file --sample 1; monitoring idle; monitoring screenshot
-    bench --json file; bench all; bench all watch; bench tls --case put --server a --against b --json file
+    bench --json file; bench all; bench all watch --server a; bench tls --case put --server a --against b --json file
     bench generator; bench kubernetes; bench backup; bench transport; bench links; bench replica; bench ranges
     bench nodes; bench quiet; bench watch; bench lease; bench tools; bench store --keys 800000 --value-bytes 10000 --only-ours
     bench storms --short --seconds 1 --workers 2 --container --only-ours

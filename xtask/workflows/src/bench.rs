@@ -77,8 +77,8 @@ pub fn bench(options: cli::Bench) -> Result<()> {
     let part = case.as_deref().unwrap_or_default();
     let measure = |cases, secure, report| rounds::measure(cases, part, secure, &programs, report);
     match what {
-        Some(Benchmark::All { text }) if has_no_options && json.is_none() => {
-            return all::bench(&text.unwrap_or_default());
+        Some(Benchmark::All { text }) if names_no_other && json.is_none() => {
+            return all::bench(&text.unwrap_or_default(), &programs);
         }
         Some(Benchmark::Storms(options)) => {
             storms::bench(&options.into(), part, &programs, &mut report)
@@ -105,7 +105,7 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         Some(Benchmark::Kubernetes) if case.is_none() => kubernetes::bench(&programs, &mut report),
         Some(Benchmark::Backup) if names_no_other => backup::bench(&programs, &mut report),
         Some(Benchmark::Links) => links::bench(part, &programs, &mut report),
-        Some(Benchmark::Tools) if has_no_options => tools::bench(&mut report),
+        Some(Benchmark::Tools) if names_no_other => tools::bench(&programs, &mut report),
         Some(Benchmark::Transport) if has_no_options => transport::bench(&mut report),
         Some(Benchmark::Replica) if has_no_options => replica::bench(&mut report),
         _ => bail!("`{name}` does not take these options"),

@@ -1,13 +1,14 @@
-//! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix on one commit and writes them, along
-//! with the performance page's chart and the README's headline figures.
+//! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix with one server binary and writes them,
+//! along with the performance page's chart and the README's headline figures.
 //!
-//! The figures of each part stay in `target/bench/COMMIT/`, so a later call measures only what is missing. A part that has
-//! failed a check keeps its figures: to repeat it until it passes would put the luckiest run on the page.
+//! The figures of each part stay in `target/bench/HASH/`, named after the binary's SHA-256, so a later call measures only
+//! what is missing. A part that has failed a check keeps its figures: to repeat it until it passes would put the luckiest
+//! run on the page.
 
-use std::thread::available_parallelism;
+use std::{fs, path::Path, thread::available_parallelism};
 
 use anyhow::{Context, Result, bail};
-use xtask::series::{Series, select};
+use xtask::series::{Series, clean_commit, select};
 
 use super::{
     chart,
@@ -16,6 +17,7 @@ use super::{
         Layout::{self, Grid, List},
     },
     report,
+    rounds::Programs,
 };
 use crate::{go_etcd::MEASURED, workspace};
 
@@ -44,6 +46,9 @@ const PARTS: [(&str, Layout); 18] = [
     ),
 ];
 
+/// These parts run no server. They measure libraries that are built from the work tree.
+const LIBRARY_PARTS: [&str; 2] = ["bench transport", "bench replica"];
+
 /// The rows of the README: the title, and the part, case and figure in the appendix.
 #[rustfmt::skip]
 const HEADLINES: [[&str; 4]; 5] = [
@@ -55,22 +60,47 @@ const HEADLINES: [[&str; 4]; 5] = [
 ];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
-pub fn bench(text: &str) -> Result<()> {
-    let (series, names) = (Series::open("bench")?, PARTS.map(|(name, _)| name));
-    let Some(commit) = &series.commit else {
+pub fn bench(text: &str, programs: &Programs) -> Result<()> {
+    let names = PARTS.map(|(name, _)| name);
+    let selected = select(&names, text)?;
+    if clean_commit()?.is_none() {
         bail!("the page names a commit, so commit your changes first");
-    };
+    }
     if workspace::uses_test_builds() {
         bail!("the page is about an optimised server, so unset SERVER_PROFILE");
     }
+    let original = programs.server()?;
+    let hash = short_hash(&original)?;
+    let folder = format!("bench/{hash}");
+    let series = Series::open(&folder)?;
+    // Measure a copy, because a later build may replace the original between two parts.
+    let server = workspace::folder(&folder)?.join("node-bin");
+    if !short_hash(&server).is_ok_and(|copied| copied == hash) {
+        fs::copy(&original, &server).context("cannot copy the server")?;
+    }
+    let version = workspace::output_of(workspace::program(&server).arg("--version"))?;
+    let mut origin = server_origin(&version, &hash)?;
+    println!("{origin}\nTo resume, pass --server {}", server.display());
+
     let figures = |name: &str| {
         let json = workspace::read(&series.file(name, "json")).ok()?;
-        series.result(name)?;
+        let record = series.result(name)?;
+        // The page could not say which sources were measured.
+        if LIBRARY_PARTS.contains(&name) && record.commit.is_none() {
+            return None;
+        }
         report::cells(&serde_json::from_str(&json).ok()?)
     };
-    for name in select(&names, text)? {
+    for name in selected {
         if figures(name).is_none() {
-            series.run(name, &["--json".as_ref(), &series.file(name, "json")])?;
+            let json = series.file(name, "json");
+            // If this run fails, it must not inherit the figures of a discarded one.
+            let _ = fs::remove_file(&json);
+            let mut options = vec![Path::new("--json"), json.as_path()];
+            if !LIBRARY_PARTS.contains(&name) {
+                options.extend([Path::new("--server"), server.as_path()]);
+            }
+            series.run(name, &options)?;
         }
     }
     if let Some(tables) = names.into_iter().map(figures).collect::<Option<Vec<_>>>() {
@@ -78,8 +108,11 @@ pub fn bench(text: &str) -> Result<()> {
         let mut readme = workspace::read(&readme_path)?;
         let mut overview = workspace::read(&page::overview_path())?;
         let mut page = workspace::read(&page::path())?;
-        let origin =
-            format!("The figures are for commit `{commit}`, built with the `dist` profile.");
+        for name in LIBRARY_PARTS {
+            if let Some(commit) = series.result(name).and_then(|record| record.commit) {
+                origin += &format!("\n`{name}` measured the library at commit `{commit}`.");
+            }
+        }
         page::replace(&mut overview, "method", &method(&origin, &machine()?))?;
         for ((name, layout), cells) in PARTS.into_iter().zip(tables) {
             page::replace(&mut page, name, &page::render(&cells, layout))?;
@@ -94,6 +127,24 @@ pub fn bench(text: &str) -> Result<()> {
         println!("\nThe pages stay as they are until all parts have figures.");
     }
     series.conclude(&names)
+}
+
+fn short_hash(file: &Path) -> Result<String> {
+    let printed = workspace::output_of(workspace::program("sha256sum").arg(file))?;
+    Ok(format!("{printed:.12}"))
+}
+
+/// Identifies the measured build from its `--version` output, because the work tree may be at another commit.
+fn server_origin(version: &str, hash: &str) -> Result<String> {
+    let build = version
+        .lines()
+        .find_map(|line| line.strip_prefix("Git SHA: node-bin-"));
+    let (release, commit) = build
+        .and_then(|build| build.split_once('+'))
+        .context("the server's --version does not name a node-bin commit")?;
+    Ok(format!(
+        "The figures are for `node-bin` {release}, built from commit `{commit}`. The binary's SHA-256 starts with `{hash}`."
+    ))
 }
 
 fn method(origin: &str, machine: &str) -> String {
@@ -138,6 +189,16 @@ fn headlines(page: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_origin_names_the_commit_of_the_binary() {
+        let version = "etcd Version: 3.6.18\nGit SHA: node-bin-0.1.3+0123456789-dirty\n";
+        let origin = server_origin(version, "abc").unwrap();
+        assert!(origin.contains("0.1.3, built from commit `0123456789-dirty`"));
+        for version in ["Git SHA: node-bin-0.1.3\n", "Git SHA: 0123456\n"] {
+            assert!(server_origin(version, "abc").is_err(), "{version}");
+        }
+    }
 
     #[test]
     fn the_page_and_the_readme_are_as_the_command_writes_them() {

@@ -5,7 +5,7 @@ use std::{path::Path, time::Instant};
 
 use anyhow::Result;
 
-use super::{figure::Kind::Cost, report::Report, writing::load};
+use super::{figure::Kind::Cost, report::Report, rounds::Programs, writing::load};
 use crate::{
     client::block_on,
     cluster::Cluster,
@@ -21,11 +21,8 @@ const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 const RUNS: usize = 20;
 
 /// Runs the workflow.
-pub fn bench(report: &mut Report) -> Result<()> {
-    let (server, go) = (
-        workspace::build_measured_server()?,
-        GoEtcd::obtain(MEASURED)?,
-    );
+pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
+    let (server, go) = (programs.server()?, GoEtcd::obtain(MEASURED)?);
     let etcdutl = go.etcdutl()?;
     let mut cluster = Cluster::new(&[&server], FLAGS)?;
     cluster.start_all()?;
