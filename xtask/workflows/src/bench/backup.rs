@@ -50,13 +50,13 @@ pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
                 wait_backed_up(with)?;
                 theirs.push(round(&mut without, case, None, &clients)?);
             }
-            // Only the rate has a limit.
-            for figure in ours
-                .iter_mut()
-                .flatten()
-                .filter(|figure| figure.kind != Kind::Rate)
-            {
-                figure.kind = Kind::Plain;
+            // Only the rate has a limit. The per-thread figures are published for `bench` alone.
+            for figure in ours.iter_mut().flatten() {
+                figure.kind = match figure.kind {
+                    Kind::Rate => Kind::Rate,
+                    Kind::Cost | Kind::NoisyCost => Kind::Plain,
+                    Kind::Plain | Kind::Detail => Kind::Detail,
+                };
             }
             report.add(case.name, &ours, &theirs);
         }

@@ -1,19 +1,34 @@
 //! The CPU time and the memory of a member's process, as Linux reports them.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use anyhow::{Context, Result};
 use xtask::{cluster::Member, process::Process};
 
 use crate::workspace;
 
+/// Linux reports CPU times in ticks of this length.
+const TICKS_PER_SECOND: f64 = 100.0;
+
 /// CPU time so far, user and system.
 pub fn cpu_seconds(member: &Member) -> Result<f64> {
-    /// Linux reports CPU times in ticks of this length.
-    const TICKS_PER_SECOND: f64 = 100.0;
     let stat = workspace::read(&proc_file(member.process()?, "stat"))?;
     let ticks = process_ticks(&stat).with_context(|| format!("no times in {stat}"))?;
     Ok(ticks / TICKS_PER_SECOND)
+}
+
+/// CPU time so far of the member's live threads, summed by thread name.
+pub fn thread_cpu_seconds(member: &Member) -> Result<BTreeMap<String, f64>> {
+    let tasks = fs::read_dir(proc_file(member.process()?, "task"));
+    let mut seconds = BTreeMap::<String, f64>::new();
+    for task in tasks.context("cannot list the member's threads")? {
+        // A thread may exit after it was listed.
+        let stat = workspace::read(&task?.path().join("stat")).unwrap_or_default();
+        if let (Some(name), Some(ticks)) = (thread_name(&stat), process_ticks(&stat)) {
+            *seconds.entry(name.to_owned()).or_default() += ticks / TICKS_PER_SECOND;
+        }
+    }
+    Ok(seconds)
 }
 
 /// Bytes read from the disk so far, including readahead.
@@ -69,6 +84,11 @@ fn proc_file(process: &Process, name: &str) -> PathBuf {
     format!("/proc/{}/{name}", process.child.id()).into()
 }
 
+/// Field 2 of `/proc/PID/task/TID/stat`.
+fn thread_name(stat: &str) -> Option<&str> {
+    Some(stat.split_once(" (")?.1.rsplit_once(") ")?.0)
+}
+
 /// The sum of fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain blanks and parentheses.
 fn process_ticks(stat: &str) -> Option<f64> {
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
@@ -85,5 +105,6 @@ mod tests {
     fn process_times_are_found_behind_an_odd_name() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 5 6 7";
         assert_eq!(process_ticks(stat), Some(300.0));
+        assert_eq!(thread_name(stat), Some("a) b"));
     }
 }
