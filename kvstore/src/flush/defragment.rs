@@ -18,6 +18,8 @@ use crate::{
 const READERS_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often a blocked defragmentation checks whether it can continue.
 const POLL: Duration = Duration::from_millis(20);
+/// Interval between log messages, because a large database takes many minutes.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason that a defragmentation is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +53,7 @@ pub(super) struct Defragmenting {
     callers: usize,
     compacted: i64,
     began: Instant,
+    logged: Instant,
     /// The last time that the defragmentation was not blocked by readers.
     advanced: Instant,
     is_waiting: bool,
@@ -109,6 +112,9 @@ impl Background {
             *running = None;
             self.log_sizes("finished defragmenting directory");
             self.backlog.defragmented(outcome);
+        } else if run.logged.elapsed() >= LOG_INTERVAL {
+            run.logged = Instant::now();
+            self.log_sizes("defragmentation is in progress");
         }
         Ok(())
     }
@@ -131,6 +137,7 @@ impl Background {
             callers: self.backlog.defragmenting(),
             compacted: self.keyspace.compacted(),
             began: Instant::now(),
+            logged: Instant::now(),
             advanced: Instant::now(),
             is_waiting: false,
         }
