@@ -58,6 +58,8 @@ const FLAGS: &[&str] = &["--snapshot-count=2000", "--snapshot-catchup-entries=15
 const SMALL_PUTS: usize = 3600;
 /// Our leader compacts its log once the database has committed the entries, which can take a second.
 const COMPACTION_WAIT: Duration = Duration::from_secs(3);
+/// A leader retains entries for a follower until it has noticed that the follower has caught up.
+const CAUGHT_UP_WAIT: Duration = Duration::from_secs(3);
 const PUTTERS: usize = 64;
 const PUT_TIME: Duration = Duration::from_secs(3);
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(120);
@@ -225,6 +227,7 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             }
         };
         let by_entries = catch_up(entries(values, row.bytes), 4, false)?;
+        thread::sleep(CAUGHT_UP_WAIT);
         let small = txn(vec![(0, Bytes::new())]);
         let by_snapshot = catch_up(vec![small; SMALL_PUTS], PUTTERS, true)?;
         let puts = block_on(puts_beside(&url, PUTTERS, async {
