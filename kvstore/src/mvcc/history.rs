@@ -304,11 +304,9 @@ impl History {
         })
     }
 
-    /// Returns whether the key's last change in main revision `at` was a delete.
+    /// Returns whether main revision `at` deleted the key, even if it then created the key again.
     pub(crate) fn ends_at(&self, at: i64) -> bool {
-        let last = self.up_to(at).checked_sub(1);
-        let last = last.map(|place| self.get(place));
-        last.is_some_and(|mark| mark.is_tombstone() && mark.main() == at)
+        (self.up_to(at - 1)..self.up_to(at)).any(|place| self.get(place).is_tombstone())
     }
 
     /// Returns whether a compaction at `at` would remove anything.

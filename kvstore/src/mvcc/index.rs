@@ -171,12 +171,19 @@ impl Index {
         walked.is_ok() && seen <= keys
     }
 
-    /// Returns whether any key exists at revision `at`. If `or_ends` is set, a key deleted at exactly `at` also counts,
-    /// because a compaction at `at` keeps its tombstone.
+    /// Returns whether any key exists at revision `at`. A key deleted at exactly `at` counts only if `or_ends` is set,
+    /// because a compaction at `at` keeps its tombstone. As in etcd, that also applies if `at` created the key again.
     pub(crate) fn keeps_any(&self, at: i64, or_ends: bool) -> Result<bool, BelowFloor> {
         let mut any = false;
         self.walk(KeyInterval::From(b""), at, |block, place| {
-            any = block.at(place, at).is_some() || (or_ends && block.history(place).ends_at(at));
+            let (exists, ends) = (block.at(place, at).is_some(), || {
+                block.history(place).ends_at(at)
+            });
+            any = if or_ends {
+                exists || ends()
+            } else {
+                exists && !ends()
+            };
             match any {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),

@@ -18,7 +18,7 @@ use kvstore::{
 };
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use testkit::wait::eventually;
+use testkit::{request, wait::eventually};
 
 use crate::common::*;
 
@@ -181,6 +181,19 @@ impl Twins {
             answered(&history, compact, current)
         );
     }
+}
+
+#[test]
+fn a_key_that_is_deleted_and_recreated_in_the_hashed_revision_counts_as_deleted() {
+    let mut twins = Twins::new();
+    let compact = twins.put("a", "old");
+    twins.log.compact(compact).unwrap();
+    for log in [&mut twins.log, &mut twins.whole] {
+        run_txn(log, request::txn([delete("a", "\0"), put("a", "new")]));
+    }
+    // etcd finds no row to keep, so it also hashes the superseded one.
+    let expected = checksum(&twins.history(), compact, twins.current(), &BTreeSet::new());
+    assert_eq!(twins.hash(0).unwrap().hash, expected);
 }
 
 #[test]
