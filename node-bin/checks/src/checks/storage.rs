@@ -144,7 +144,9 @@ fn different_hashes(cluster: &Cluster, notes: &mut Notes) {
             )
             .because(format!(
                 "Its hash differs from that of {right} at the same revision."
-            ));
+            ))
+            .step("Save a snapshot from it first. If it was restored from a snapshot and the others were not, it has \
+             the only copy of those keys: restore every member instead of taking the next steps.");
         replace(finding, context, member);
     }
 }
