@@ -108,12 +108,15 @@ impl ClientUrls {
         }
         let mut publishing = pin!(async {
             self.stop.run_until_cancelled(gate.admitted()).await;
-            tasks::publish(&self.member, &self.stop).await?;
-            if gate.has_bootstrapped() {
-                let checking = partial_restore::check(&self.member);
-                self.stop.run_until_cancelled(checking).await.transpose()?;
-            }
-            Ok::<(), BootError>(())
+            let checking = async {
+                if !gate.has_bootstrapped() {
+                    return Ok(());
+                }
+                let check = partial_restore::check(&self.member);
+                self.stop.run_until_cancelled(check).await.unwrap_or(Ok(()))
+            };
+            // Publishing can wait seconds for an absent member, and a restart in that time would skip a later check.
+            tokio::try_join!(tasks::publish(&self.member, &self.stop), checking).map(drop)
         });
         let isolated = async {
             tasks::cannot_get_ready(&self.member).await;

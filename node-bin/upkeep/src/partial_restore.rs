@@ -24,10 +24,14 @@ use raft_node::DurableLogError;
 
 /// The revision of an empty store. There is nothing to hash at it, although etcd still scans its keys.
 const FIRST_REVISION: i64 = 1;
-const READ_RETRY: Duration = Duration::from_secs(1);
+const READ_RETRY: Duration = Duration::from_millis(200);
 
-/// Fails, and prevents further starts, if a peer has data that did not come from the Raft log.
+/// Waits for a leader. Then fails, and prevents further starts, if a peer has data that did not come from the Raft log.
 pub async fn check(member: &RunningMember) -> Result<(), BootError> {
+    let mut leadership = member.node.leadership();
+    let _ = leadership.wait_for(|now| now.leader.is_some()).await;
+    // The store does not list the peers until it has applied the first entries.
+    catch_up(member).await;
     let mut peers = member.reader.members();
     peers.retain(|peer| peer.id != member.id());
     let results = join_all(peers.iter().map(|peer| has_other_data(member, peer))).await;
@@ -62,17 +66,19 @@ async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
             false
         }
     };
-    // Do not give up: other empty members that exit may take the quorum with them.
-    while is_ahead() {
-        match member.try_linearizable().await {
-            Ok(_) => return is_ahead(),
-            Err(error) => {
-                tracing::warn!(remote_peer_id = %peer.id, %error, "waiting to reach a peer's revision before serving clients");
-                tokio::time::sleep(READ_RETRY).await;
-            }
-        }
+    if !is_ahead() {
+        return false;
     }
-    false
+    catch_up(member).await;
+    is_ahead()
+}
+
+/// Waits for a linearizable read. It must not give up, because other empty members that exit may take the quorum with them.
+async fn catch_up(member: &RunningMember) {
+    while let Err(error) = member.try_linearizable().await {
+        tracing::warn!(%error, "waiting for a quorum in order to compare this member's revision with its peers'");
+        tokio::time::sleep(READ_RETRY).await;
+    }
 }
 
 /// Returns a URL at which the peer responds as a member of this cluster. Early etcd 3.5 releases would return their hash
