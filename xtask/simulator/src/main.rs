@@ -47,8 +47,8 @@ cfg_if::cfg_if! {
         use search::Search;
         use xtask::workspace;
 
-        /// Longest real time of a run.
-        const RUN_SECONDS_MAX: u32 = 300;
+        /// Maximum CPU time of a run.
+        const RUN_SECONDS_MAX: u16 = 300;
         /// Each planted bug must be found by one of these seeds.
         const PLANTED_SEEDS: Range<u64> = 0..1000;
     } else {

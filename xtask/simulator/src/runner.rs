@@ -70,7 +70,10 @@ impl Runner {
         let (printed, last) = stdout.trim_end().rsplit_once('\n').unwrap_or(("", &stdout));
         let verdict = serde_json::from_str(last).unwrap_or_else(|_| {
             let rule = match output.status.signal() {
-                Some(libc::SIGALRM) => "liveness: a thread never waits".into(),
+                Some(libc::SIGPROF) => "liveness: a thread never waits".into(),
+                Some(libc::SIGALRM) => {
+                    "liveness: a thread is blocked outside the simulation".into()
+                }
                 _ => format!("the simulation has ended with {}", output.status),
             };
             let page = String::from_utf8_lossy(&output.stderr).into();

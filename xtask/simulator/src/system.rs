@@ -133,10 +133,18 @@ pub fn fix_addresses() -> io::Result<()> {
     }
 }
 
-/// Ends this program after so many real seconds: a thread that never waits stops simulated time.
-pub fn end_after(seconds: u32) {
+/// Ends this program after this much CPU time, because a thread that never waits stops simulated time. A thread that blocks
+/// in the real kernel does too, but the limit on real time is much longer, so that a busy machine fails no run.
+pub fn end_after(seconds: u16) {
+    let time = |tv_sec| libc::timeval { tv_sec, tv_usec: 0 };
+    let timer = libc::itimerval {
+        it_interval: time(0),
+        it_value: time(seconds.into()),
+    };
+    // SAFETY: `timer` outlives the call, and the pointer for the old value may be null.
+    unsafe { libc::setitimer(libc::ITIMER_PROF, &raw const timer, std::ptr::null_mut()) };
     // SAFETY: it has no pointers.
-    unsafe { libc::alarm(seconds) };
+    unsafe { libc::alarm(10 * u32::from(seconds)) };
 }
 
 /// Keeps this thread, and the threads and programs that it starts, on one of its processors. A change of threads is
