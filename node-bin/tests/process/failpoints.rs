@@ -9,7 +9,7 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{DefragmentRequest, LeaseRevokeRequest};
-use testkit::free_port;
+use testkit::{free_port, request};
 
 use crate::{
     cluster::Cluster,
@@ -159,9 +159,10 @@ fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
         eventually("written", || other.revision() > revision + 1);
         // A stream renews its leases one after the other, so they must not wait for a write each.
         let applied = || {
-            members[0]
-                .process
-                .metric("etcd_server_proposals_applied_total")
+            // A metrics scrape could itself take as long as a write on a busy machine.
+            let read = request::serializable(request::get("key"));
+            let response = members[0].process.call(read).unwrap();
+            response.header.unwrap().revision
         };
         let waits = |_: &u8| {
             let before = applied();
