@@ -70,7 +70,15 @@ fn expires(history: &History, lease: &Lease) -> Checked {
     let renewed = renewals.fold(lease.granted, |last, call| last.max(call.ended));
     let time = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX;
     // A fault may bring a new leader, which gives each lease its whole time again.
-    let mut faults: Vec<_> = history.faults.iter().map(|(time, _)| time).collect();
+    let mut faults: Vec<_> = history
+        .faults
+        .iter()
+        .map(|(time, _)| time.clone())
+        .collect();
+    // Without pre-vote, a member with a short log can disturb any number of elections.
+    if history.settings.flag("--pre-vote") == Some("false") {
+        faults.extend(history.unrest.iter().map(|(at, _)| *at..*at));
+    }
     faults.sort_by_key(|fault| fault.start);
     let deadline = faults.iter().fold(renewed + time, |deadline, fault| {
         match fault.start < deadline {

@@ -322,6 +322,15 @@ fn a_lease_lives_for_its_time() {
         h.applied.pop();
         h.fault(Fault::Kill, &[0], 9, 50);
     });
+    let loses_elections = |h: &mut History| {
+        h.applied.pop();
+        h.unrest.extend((9..=50).map(|at| (s(at), 0)));
+    };
+    rejects("does not expire", loses_elections);
+    accepts(|h| {
+        h.settings.flags.push("--pre-vote=false".into());
+        loses_elections(h);
+    });
 }
 
 #[test]
