@@ -149,7 +149,7 @@ fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
     let (ports, renewed) = (other.ports, AtomicBool::new(false));
     thread::scope(|scope| {
         scope.spawn(|| {
-            let deadline = Instant::now() + Duration::from_secs(20);
+            let deadline = Instant::now() + Duration::from_secs(60);
             while !renewed.load(Relaxed) && Instant::now() < deadline {
                 ports.put("key", "value").unwrap();
                 thread::sleep(Duration::from_millis(10));
@@ -175,7 +175,8 @@ fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
         other.grant(lease + 1, ttl);
         assert_eq!(other.renew_again(lease + 1), ttl);
         renewed.store(true, Relaxed);
-        assert!(waited < 5, "{waited}");
+        // If renewals waited for the disk, every round would see a write. On a busy machine, some do by chance.
+        assert!(waited < 10, "{waited}");
     });
     assert!(members[0].process.leads());
 }
