@@ -29,6 +29,17 @@ pub(super) fn tls(config: &Config, audience: Audience, error: &TlsError) {
     }
 }
 
+/// Logs that `--force-new-cluster` has failed because the database has applied entries that are missing from the WAL.
+/// This is a separate function because [`StartError`] does not carry the two indexes.
+pub(super) fn database_ahead_of_wal(applied: u64, last_index: u64, error: &DurableLogError) {
+    tracing::error!(
+        adjusted_commit_index = applied,
+        last_wal_entry_index = last_index,
+        "adjusted commit index is ahead of the last WAL entry"
+    );
+    bootstrap_failed(error);
+}
+
 /// Logs the messages that etcd would log before exiting with the same error. Logs nothing if etcd would instead start,
 /// hang or panic.
 pub(crate) fn exiting(config: &Config, error: &StartError) {

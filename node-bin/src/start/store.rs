@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
 
-use super::{StartError, running::report_end};
+use super::{StartError, failure_log, running::report_end};
 
 /// Hashing reads the whole database at every compaction. Above this size, it is only done for `CompactHashCheck`.
 const HASHED_BYTES_MAX: u64 = 256 << 20;
@@ -85,6 +85,12 @@ pub(super) fn check(
     let fits = history::check(config, log, &stored);
     if fits.is_err() && stored.applied().0 < log.snapshot().map_or(0, Snapshot::index) {
         check_meta_pages(config.database_path())?;
+    }
+    if let Err(error) = &fits
+        && config.force_new_cluster
+        && stored.applied().0 > log.last_index()
+    {
+        failure_log::database_ahead_of_wal(stored.applied().0, log.last_index(), error);
     }
     fits?;
     let membership = stored.corrected_membership(log.snapshot(), log.entries())?;

@@ -133,6 +133,31 @@ fn a_log_that_ends_before_the_database_is_not_repaired() {
 }
 
 #[test]
+fn a_new_cluster_cannot_be_forced_if_the_database_is_ahead_of_the_log() {
+    const MESSAGE: &str = "adjusted commit index is ahead of the last WAL entry";
+    let split = Split::used(&[]);
+    split.zero("key08", 100_000);
+    let before = contents(split.home.path());
+
+    let forced = split.command(&["--force-new-cluster"]);
+    let (log, code) = MemberProcess::spawn(forced, split.ports).end();
+    assert_eq!(code, Some(1));
+    assert!(contents(split.home.path()) == before, "a file has changed");
+    let line = log.iter().find(|line| line["msg"] == MESSAGE).unwrap();
+    assert_eq!(line["level"], "error");
+    let applied = line["adjusted-commit-index"].as_u64().unwrap();
+    let last = line["last-wal-entry-index"].as_u64().unwrap();
+    let reason = format!("ends at index {last}, but the database has applied index {applied}");
+    let fatal = log.last().unwrap().to_string();
+    assert!(fatal.contains(&reason), "{fatal}");
+
+    // etcd logs the message only for a forced start.
+    let (log, code) = MemberProcess::spawn(split.command(&[]), split.ports).end();
+    assert_eq!(code, Some(1));
+    assert!(log.iter().all(|line| line["msg"] != MESSAGE));
+}
+
+#[test]
 fn an_old_log_is_not_applied_to_a_restored_database() {
     let split = Split::used(&[]);
     // As the mount point of a new disk.
