@@ -20,7 +20,11 @@ pub const COMPARED: &str = "3.6.18";
 /// The release that the benchmarks measure. It is faster than [`COMPARED`].
 pub const MEASURED: &str = "3.7.5";
 /// The releases of etcd's own tests, each with the release before it. The first is the default.
-pub const SUITE_RELEASES: [(&str, &str); 2] = [("3.6.14", "3.5.35"), ("3.7.3", "3.6.18")];
+pub const SUITE_RELEASES: [(&str, &str); 3] = [
+    ("3.6.14", "3.5.35"),
+    ("3.7.5", "3.6.18"),
+    ("3.7.3", "3.6.18"),
+];
 /// The programs in `xtask/peers/` that use Go's client library.
 pub const CLIENTS: [&str; 2] = ["clientv3", "clientv3-3.5.0"];
 /// The program in `xtask/peers/` with the clients of `compare clients`.
@@ -28,7 +32,7 @@ pub const MIXES: &str = "mixes";
 
 /// Builds the Go programs that CI runs. Each workflow builds what it needs anyway; this can run while Rust builds.
 pub fn build_for_ci() -> Result<()> {
-    let [(release, before), _] = SUITE_RELEASES;
+    let [(release, before), ..] = SUITE_RELEASES;
     for release in [COMPARED, release] {
         GoEtcd::obtain(release)?.etcdutl()?;
     }

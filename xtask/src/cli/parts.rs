@@ -205,7 +205,7 @@ pub struct Suites {
     /// Run only the tests whose names contain this text.
     #[arg(global = true)]
     pub test: Option<String>,
-    /// Use the tests from this etcd release, such as 3.7.3 (default: 3.6.14); not with `kubernetes`.
+    /// Use the tests from this etcd release, such as 3.7.5 (default: 3.6.14); not with `kubernetes`.
     #[arg(long, value_name = "VERSION", global = true)]
     pub release: Option<String>,
     /// Run half of the tests, without the two that take minutes; not with `robustness`.

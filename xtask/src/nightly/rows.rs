@@ -40,9 +40,9 @@ const WITH_CLIENTS: Lane = &[
     "compare --seed SEED --sequences 300",
     "compare certificates --seed SEED",
     "compare settings",
-    "suites e2e --release 3.6.14|3.7.3 --sample SEED",
+    "suites e2e --release 3.6.14|3.7.5 --sample SEED",
     "suites proxy --sample SEED",
-    "suites common --release 3.7.3 --sample SEED",
+    "suites common --release 3.7.5 --sample SEED",
     "suites kubernetes",
     "clients",
     "clients faults --sample SEED",
@@ -75,7 +75,7 @@ const ALONE: Lane = &[
     "monitoring doctor",
     "soak space --short",
     "check-crates --oldest",
-    "suites robustness Exploratory|Regression --release 3.6.14|3.7.3",
+    "suites robustness Exploratory|Regression --release 3.6.14|3.7.5",
 ];
 
 /// The full lengths. Some judge timings, so nothing runs side by side.
@@ -101,10 +101,10 @@ pub const LONG: &[Stage] = &[&[&[
     "clients faults",
     "suites",
     "suites proxy",
-    "suites --release 3.7.3",
+    "suites --release 3.7.5",
     "suites kubernetes",
     "suites robustness --rounds 5",
-    "suites robustness --rounds 5 --release 3.7.3",
+    "suites robustness --rounds 5 --release 3.7.5",
     "compare",
     "compare certificates",
     "compare settings",
