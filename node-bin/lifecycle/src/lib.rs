@@ -16,6 +16,7 @@ mod data;
 mod data_dir;
 mod decision;
 mod error;
+pub mod fuzzing;
 mod learner;
 mod list;
 mod listener;

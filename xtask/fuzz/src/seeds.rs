@@ -4,6 +4,7 @@
 
 pub mod certificates;
 mod clients;
+pub mod members;
 
 use std::{fs, path::Path};
 
@@ -35,6 +36,12 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "gateway" => clients::json_requests(),
         "jwt" => clients::tokens(&root.join("node-bin/auth/tests/fixtures/jwt/tokens.txt")),
         "yaml" => clients::configurations(),
+        "pem" => whole(&root.join("transport-http/tls/core/tests/fixtures"), "pem"),
+        "private_key" => certificates::keys(&root.join("node-bin/auth/tests/fixtures/jwt")),
+        "crl" => certificates::revocation_files(),
+        "members_file" => vec![("list".into(), members::LIST.into())],
+        "peer_report" => members::reports(),
+        "metrics" => vec![("scrape".into(), members::METRICS.into())],
         _ => Vec::new(),
     }
 }

@@ -9,8 +9,10 @@ mod client_port;
 mod decoders;
 mod files;
 mod jwt;
+mod members;
 mod peer_port;
 mod salvage;
+mod tls_files;
 mod x509;
 mod yaml;
 
@@ -41,6 +43,12 @@ pub const TARGETS: &[Target] = &[
     ("gateway", client_port::gateway),
     ("jwt", jwt::jwt),
     ("yaml", yaml::yaml),
+    ("pem", tls_files::pem),
+    ("private_key", tls_files::private_key),
+    ("crl", tls_files::crl),
+    ("members_file", members::members_file),
+    ("peer_report", members::peer_report),
+    ("metrics", members::metrics),
 ];
 
 /// Runs the target of this name.

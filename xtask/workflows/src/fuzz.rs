@@ -44,6 +44,12 @@ const TARGETS: &[&str] = &[
     "gateway",
     "jwt",
     "yaml",
+    "pem",
+    "private_key",
+    "crl",
+    "members_file",
+    "peer_report",
+    "metrics",
 ];
 /// Longest input, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;

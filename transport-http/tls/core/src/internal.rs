@@ -1,5 +1,6 @@
 //! Internal API, which may change in any version. It exposes path validation without a handshake, which fuzzing and
-//! differential tests against Go use. It also exposes the key parsers, which the server uses for its JWT keys.
+//! differential tests against Go use. It also exposes the key parsers, which the server uses for its JWT keys, and
+//! the CRL parser for fuzzing.
 
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ pub use super::private_key::{Curve, PrivateKey};
 use super::{
     authorities::Authorities,
     certificate,
+    crl::RevokedSerials,
     pem::PemFile,
     refusal::with_reason,
     verify::{CertificateRules, Verifier},
@@ -54,4 +56,9 @@ pub fn first_pem_block(file: &[u8]) -> Option<Vec<u8>> {
 /// Extracts the DER SubjectPublicKeyInfo from a DER certificate.
 pub fn public_key_of(certificate: &[u8]) -> Option<Vec<u8>> {
     certificate::public_key(certificate).ok()
+}
+
+/// Whether a CRL file lists a serial number, given without leading zeros. Returns `None` if the file is invalid.
+pub fn is_revoked(file: &[u8], serial: &[u8]) -> Option<bool> {
+    Some(RevokedSerials::parse(file).ok()?.contains(serial))
 }

@@ -1,15 +1,21 @@
-//! Seeds for the target `x509`: a chain with every extension that the parser knows, and certificates with other keys.
+//! Seeds for the TLS targets: a chain with every extension that the parser knows, other certificates, keys and CRLs.
 
 use std::{path::Path, sync::LazyLock};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use rcgen::{
-    BasicConstraints, CertificateParams, CrlDistributionPoint, CustomExtension, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CrlDistributionPoint,
+    CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair,
+    KeyUsagePurpose, RevokedCertParams, date_time_ymd,
 };
+use transport_http_tls_core::internal::first_pem_block;
 
 /// The host name of the chain.
 pub const NAME: &str = "a.example";
+/// One of the serial numbers in [`revocation_list`].
+pub const REVOKED: u8 = 9;
+/// The PEM label of a CRL.
+pub const CRL_LABEL: &str = "X509 CRL";
 
 /// The key of all certificates of the chain: Ed25519 in PKCS #8.
 pub static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
@@ -102,6 +108,49 @@ pub fn chain() -> Vec<Vec<u8>> {
         signed.unwrap().der().to_vec()
     };
     links.map(issue).into()
+}
+
+/// The keys of the fixtures, in DER.
+pub fn keys(fixtures: &Path) -> Vec<(String, Vec<u8>)> {
+    super::files(fixtures)
+        .into_iter()
+        .filter_map(|(name, file)| Some((name, first_pem_block(&file)?)))
+        .collect()
+}
+
+/// A file with two CRLs, in each encoding.
+pub fn revocation_files() -> Vec<(String, Vec<u8>)> {
+    let list = revocation_list();
+    vec![
+        ("der".into(), list.repeat(2)),
+        ("pem".into(), pem_block(CRL_LABEL, &list).repeat(2)),
+    ]
+}
+
+/// A CRL in DER, with unsorted serial numbers.
+pub fn revocation_list() -> Vec<u8> {
+    let entry = |serial: u64| RevokedCertParams {
+        serial_number: serial.into(),
+        revocation_time: date_time_ymd(2020, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let params = CertificateRevocationListParams {
+        this_update: date_time_ymd(2020, 1, 1),
+        next_update: date_time_ymd(2100, 1, 1),
+        crl_number: 1_u64.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![entry(0x8001), entry(REVOKED.into()), entry(3)],
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    let issuer = Issuer::new(CertificateParams::default(), &*KEY);
+    params.signed_by(&issuer).unwrap().der().to_vec()
+}
+
+/// Encodes one PEM block.
+pub fn pem_block(label: &str, der: &[u8]) -> Vec<u8> {
+    let base64 = BASE64_STANDARD.encode(der);
+    format!("-----BEGIN {label}-----\n{base64}\n-----END {label}-----\n").into_bytes()
 }
 
 fn authority(name: &str, extensions: impl Into<Vec<CustomExtension>>) -> CertificateParams {
