@@ -74,7 +74,7 @@ fn part(text: &str) -> Option<(u128, &str)> {
     let mut digit_scale = scale;
     for digit in fraction.chars() {
         digit_scale /= 10;
-        nanos += u128::from(digit.to_digit(10)?) * digit_scale;
+        nanos = nanos.checked_add(u128::from(digit.to_digit(10)?) * digit_scale)?;
     }
     (nanos <= MAX_NS).then_some((nanos, rest))
 }
@@ -144,6 +144,7 @@ mod tests {
             "-1s",
             "1h-2m",
             "9999999999h",
+            "340282366920938463463374607431768211.999us",
             "1e3s",
             "1..5s",
             "+",
