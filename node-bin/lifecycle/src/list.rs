@@ -65,7 +65,9 @@ impl MemberList {
     pub(super) fn parse(text: &str) -> Result<MemberList, String> {
         let (mut members, mut seen) = (Vec::<ListedMember>::new(), BTreeSet::new());
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
-        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        for (number, line) in (1..).zip(text.lines()) {
+            // If files have been concatenated, each of them may start with a byte order mark.
+            let line = line.trim_start_matches('\u{feff}');
             let entries = line.split('#').next().unwrap_or_default().split(',');
             for entry in entries.map(str::trim).filter(|entry| !entry.is_empty()) {
                 let (name, url) = parse_entry(entry).ok_or_else(|| {
@@ -234,7 +236,7 @@ mod tests {
     #[test]
     fn order_spacing_comments_and_line_endings_do_not_change_a_list() {
         let plain = MemberList::parse("a=http://a:1,a=http://a:2,b=https://b:1").unwrap();
-        let text = "\u{feff}# Ansible managed\r\n b = https://b:1, # rack 2\r\n\r\n# CR\ra=http://a:2\na=http://a:1";
+        let text = "\u{feff}# Ansible managed\r\n b = https://b:1, # rack 2\r\n\r\n# CR\ra=http://a:2\n\u{feff}a=http://a:1";
         let edited = MemberList::parse(text).unwrap();
         assert_eq!(edited.digest(), plain.digest());
         assert_eq!(edited.0[0].name, "b");

@@ -14,7 +14,7 @@ pub fn members_file(data: &[u8]) {
     };
     assert_eq!(InitialCluster::parse(&list).unwrap().to_string(), list);
     let reversed: Vec<&str> = list.rsplit(',').collect();
-    let edited = format!("# Members\n{}", reversed.join(" # a, b\r\n "));
+    let edited = format!("# Members\n {}", reversed.join(" # a, b\r\n "));
     assert_eq!(canonical_list(&edited), Some(list));
 }
 
