@@ -16,6 +16,8 @@ use super::{
     error::ParseError,
 };
 
+const PEM_BEGIN: &str = "-----BEGIN X509 CRL";
+
 /// The serial numbers of revoked certificates, without leading zeros. A list may have millions, so they share one buffer.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct RevokedSerials {
@@ -46,9 +48,13 @@ impl RevokedSerials {
     /// a list would admit revoked clients.
     fn from_pem(file: &[u8]) -> Result<RevokedSerials, ParseError> {
         let text = String::from_utf8_lossy(file);
-        let expected = text.matches("-----BEGIN X509 CRL").count();
+        let expected = text.matches(PEM_BEGIN).count();
         if expected == 0 {
             return Err(ParseError::NoCrl);
+        }
+        // The PEM parser would skip a DER list like a comment. Every such list has this tag, which text never contains.
+        if file.contains(&BIT_STRING) {
+            return Err(ParseError::MixedCrls);
         }
         let (mut revoked, mut found) = (RevokedSerials::default(), 0);
         for list in CertificateRevocationListDer::pem_slice_iter(file) {
@@ -62,15 +68,17 @@ impl RevokedSerials {
         Ok(revoked)
     }
 
-    /// Parses consecutive DER-encoded lists. As in Go, trailing bytes that are not a list, such as a line feed, are
-    /// ignored.
+    /// Parses consecutive DER-encoded lists, which may be separated by whitespace. As in Go, trailing bytes that are
+    /// not a list are ignored.
     fn add_lists(&mut self, der: &[u8]) -> Option<()> {
         let mut lists = Elements(der);
-        self.add_list(lists.read(SEQUENCE)?)?;
-        while lists.is_at(SEQUENCE) {
+        loop {
             self.add_list(lists.read(SEQUENCE)?)?;
+            lists.0 = lists.0.trim_ascii_start();
+            if !lists.is_at(SEQUENCE) {
+                return (!String::from_utf8_lossy(lists.0).contains(PEM_BEGIN)).then_some(());
+            }
         }
-        Some(())
     }
 
     fn add_list(&mut self, mut list: Elements<'_>) -> Option<()> {
@@ -156,11 +164,21 @@ mod tests {
         let (first, second) = (list(&[0x8001, 9, 3]), list(&[5]));
         let der = [&first.der()[..], second.der(), list(&[]).der(), b"\n"].concat();
         let pem = first.pem().unwrap() + &second.pem().unwrap();
-        for file in [&der, pem.as_bytes()] {
+        let lines = [&first.der()[..], b"\r\n", second.der()].concat();
+        for file in [&der, &lines, pem.as_bytes()] {
             let revoked = RevokedSerials::parse(file).unwrap();
             let found = (0..=u8::MAX).filter(|serial| revoked.contains(&[*serial]));
             assert_eq!(found.collect::<Vec<_>>(), [3, 5, 9]);
             assert!(revoked.contains(&[0x80, 1]));
+        }
+    }
+
+    #[test]
+    fn a_file_that_mixes_der_and_pem_is_an_error() {
+        let (first, second) = (list(&[1]), list(&[2]).pem().unwrap());
+        let (der, pem) = (&first.der()[..], second.as_bytes());
+        for file in [[der, pem].concat(), [pem, der].concat()] {
+            assert_eq!(RevokedSerials::parse(&file), Err(ParseError::MixedCrls));
         }
     }
 

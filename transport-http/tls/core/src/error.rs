@@ -30,6 +30,8 @@ pub(super) enum ParseError {
     Pem,
     #[error("the file contains no complete CRL in DER or PEM format")]
     NoCrl,
+    #[error("the file mixes DER and PEM; convert all CRLs to one format with `openssl crl`")]
+    MixedCrls,
 }
 
 /// An error in the TLS settings or files.
