@@ -68,7 +68,7 @@ pub struct CheckCrates {
 pub struct Nightly {
     /// Run only the workflows whose command lines contain this text, even if they have already passed.
     pub text: Option<String>,
-    /// Run the full-length checks required for a release.
+    /// Run the checks at their full length.
     #[arg(long)]
     pub long: bool,
 }
