@@ -68,8 +68,8 @@ pub enum Benchmark {
     /// Puts during full keyspace scans.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
     Ranges,
-    /// Failed requests, waits and duplicates under etcd's Go client, during 30 graceful restarts.
-    #[command(after_help = cost("Linux and Go", "10 minutes; two with --no-baseline"))]
+    /// Client errors during 30 graceful restarts; with a baseline, also failover and catch-up times.
+    #[command(after_help = cost("Linux and Go", "15 minutes; two with --no-baseline"))]
     Restarts {
         /// Benchmark only node-bin, without the baseline.
         #[arg(long = "no-baseline", alias = "only-ours")]

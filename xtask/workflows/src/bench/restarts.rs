@@ -3,6 +3,10 @@
 //! The 16 clients in `peers/restarts` put, watch, read, renew leases, take a lock and log in. Meanwhile, one member at a
 //! time gets SIGTERM and is started again, and the history is compacted between restarts. The run fails if `node-bin`
 //! fails a request or applies a put twice.
+//!
+//! With a baseline, [`recovery`] also measures failover and catch-up times.
+
+mod recovery;
 
 use std::{path::Path, thread, time::Duration};
 
@@ -30,7 +34,12 @@ const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn bench(part: &str, only_ours: bool, programs: &Programs, report: &mut Report) -> Result<()> {
     let mut cases = vec![("plain", false), ("TLS and authentication", true)];
     cases.retain(|(name, _)| name.contains(part));
-    ensure!(!cases.is_empty(), "no case contains `{part}`");
+    // Recovery times are judged only by their ratio to the baseline.
+    let has_recovery = !only_ours && recovery::CASES.iter().any(|name| name.contains(part));
+    ensure!(
+        has_recovery || !cases.is_empty(),
+        "no case contains `{part}`"
+    );
     let (server, clients) = (programs.server()?, go_etcd::build_peer("restarts")?);
     for (name, is_secure) in cases {
         let ours = run(&server, &clients, is_secure)?;
@@ -49,6 +58,9 @@ pub fn bench(part: &str, only_ours: bool, programs: &Programs, report: &mut Repo
             Conclusion::Failed
         };
         report.count(conclusion, format!("{name}: {ours}"));
+    }
+    if has_recovery {
+        recovery::bench(&server, &programs.baseline()?.program, report)?;
     }
     Ok(())
 }

@@ -1,0 +1,142 @@
+//! Recovery times of a three-member cluster with default settings: leader failover and follower catch-up.
+//!
+//! Each round uses a new cluster, because etcd suspends log compaction for 30 s after it has sent a snapshot. In a
+//! shared cluster, only some rounds would need one.
+
+use std::{
+    path::Path,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, bail};
+use tokio::task::JoinSet;
+
+use crate::{
+    bench::{
+        figure::{
+            Figure,
+            Kind::{NoisyCost, Plain},
+        },
+        report::Report,
+        writing::{key_name, load},
+    },
+    client::{CALL_DEADLINE, Client, block_on},
+    cluster::Cluster,
+    workers::spread,
+};
+
+/// The row names. All three cases share a cluster, so they always run together.
+pub const CASES: [&str; 3] = [
+    "failover after kill -9",
+    "catch-up after 2000 missed puts, 200 MB of data",
+    "catch-up after 20 000 missed puts, 200 MB of data",
+];
+/// etcd retains 5000 log entries, so it needs a snapshot only for the longer absence.
+const MISSED_PUTS: [u64; 2] = [2000, 20_000];
+const KEYS: u64 = 200_000;
+const VALUE_BYTES: usize = 1000;
+const PUTTERS: usize = 64;
+const ROUNDS: usize = 3;
+const KILLS_PER_ROUND: usize = 3;
+/// Time for the members to reconnect and finish background work before one of them is stopped.
+const SETTLING: Duration = Duration::from_secs(2);
+/// The resolution of the failover time.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const TIME: &str = "recovery time (ms)";
+
+/// The figures of every measurement, for each of [`CASES`].
+type Samples = [Vec<Vec<Figure>>; 3];
+
+/// Measures both servers alternately.
+pub fn bench(server: &Path, baseline: &Path, report: &mut Report) -> Result<()> {
+    let (mut ours, mut theirs) = (Samples::default(), Samples::default());
+    for _ in 0..ROUNDS {
+        round(server, &mut ours)?;
+        round(baseline, &mut theirs)?;
+    }
+    for ((name, ours), theirs) in CASES.into_iter().zip(ours).zip(theirs) {
+        report.add(name, &ours, &theirs);
+    }
+    Ok(())
+}
+
+fn round(server: &Path, samples: &mut Samples) -> Result<()> {
+    eprintln!("measuring the recovery of {}", server.display());
+    let [failovers, catch_ups @ ..] = samples;
+    Cluster::new(&[server; 3], &[])?.run(|cluster| {
+        for _ in 0..KILLS_PER_ROUND {
+            failovers.push(fail_over(cluster)?);
+        }
+        let leader = cluster.leader()?;
+        let url = &cluster.members[leader].client_url;
+        block_on(load(url, 0..KEYS, VALUE_BYTES))?;
+        for (case, missed_puts) in catch_ups.iter_mut().zip(MISSED_PUTS) {
+            case.push(catch_up(cluster, missed_puts)?);
+        }
+        Ok(())
+    })
+}
+
+/// Measures the time from killing the leader until a surviving member acknowledges a new put.
+fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
+    sleep(SETTLING);
+    let leader = cluster.leader()?;
+    let survivor = Client::lazy(&cluster.members[(leader + 1) % 3].client_url)?;
+    // Connect before the clock starts.
+    block_on(survivor.put("probe", ""))?;
+    let started = Instant::now();
+    cluster.members[leader].kill();
+    block_on(probe_until_writable(&survivor))?;
+    let time = NoisyCost.of(TIME, started.elapsed().as_secs_f64() * 1e3);
+    cluster.start_all()?;
+    Ok(vec![time])
+}
+
+/// Sends overlapping puts until one succeeds. etcd holds a put that it forwarded to the dead leader until the request
+/// times out, so sequential puts would measure that timeout instead of the election.
+async fn probe_until_writable(client: &Client) -> Result<()> {
+    let (started, mut puts) = (Instant::now(), JoinSet::new());
+    while started.elapsed() < CALL_DEADLINE {
+        let client = client.clone();
+        puts.spawn(async move { client.put("probe", "").await.is_ok() });
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        while let Some(succeeded) = puts.try_join_next() {
+            if succeeded? {
+                return Ok(());
+            }
+        }
+    }
+    bail!("no put succeeded within {CALL_DEADLINE:?} of killing the leader")
+}
+
+/// Measures the time from starting a follower that has missed some puts until it serves a linearizable read.
+fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
+    sleep(SETTLING);
+    let leader = cluster.leader()?;
+    let follower = (leader + 1) % 3;
+    wait_caught_up(cluster, follower)?;
+    cluster.members[follower].terminate()?;
+
+    let clients = vec![Client::lazy(&cluster.members[leader].client_url)?; PUTTERS];
+    let put = |client: Client, key: u64| async move {
+        let value = [b'w'; VALUE_BYTES];
+        client.put(key_name(key), value).await.map(drop)
+    };
+    block_on(spread(clients, 0..missed_puts, put))?;
+
+    let started = Instant::now();
+    cluster.start(follower)?;
+    wait_caught_up(cluster, follower)?;
+    let time = NoisyCost.of(TIME, started.elapsed().as_secs_f64() * 1e3);
+    let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
+    let snapshots = Plain.of("snapshots received", snapshots.unwrap_or_default());
+    Ok(vec![time, snapshots])
+}
+
+fn wait_caught_up(cluster: &mut Cluster, member: usize) -> Result<()> {
+    cluster.wait_healthy()?;
+    let client = Client::lazy(&cluster.members[member].client_url)?;
+    block_on(client.get("probe"))?;
+    Ok(())
+}
