@@ -142,7 +142,11 @@ impl Background {
 
     /// Commits a batch and its packed tombstones atomically. If the disk is full, this waits for free space.
     fn write_packed(&self, batch: &Batch, runs: &[Arc<Tombstones>]) -> Result<Fit, FatalError> {
-        let part = |index: usize| runs[index].to_batch();
+        let part = |index: usize| {
+            // The commit takes as long as the delete is large, which must not be mistaken for a stalled disk.
+            self.backlog.note_progress();
+            runs[index].to_batch()
+        };
         self.retry_while_full(false, || {
             self.backend.commit_parts(batch, runs.len(), &part)?;
             Ok(Fit::Committed)

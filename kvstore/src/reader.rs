@@ -441,7 +441,8 @@ impl Reader {
         self.shared.file.is_gone()
     }
 
-    /// Returns how long the commit in progress has taken so far, or zero if there is none.
+    /// Returns how long the commit in progress has taken so far, or zero if there is none. A large delete is written
+    /// in parts, and only the current part counts.
     pub fn commit_duration(&self) -> Duration {
         self.shared.load().backlog.commit_duration()
     }

@@ -220,6 +220,11 @@ impl Backlog {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
+    /// Restarts the clock of [`Self::commit_duration`].
+    pub(super) fn note_progress(&self) {
+        self.state.lock().working_since = Some(Instant::now());
+    }
+
     /// Requests a commit, and waits until all changes that are currently pending or in flight have been committed.
     fn wait_for_commit(&self, mut state: MutexGuard<'_, State>) -> Result<(), FatalError> {
         let last = state.last_batch();

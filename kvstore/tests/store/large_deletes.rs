@@ -2,12 +2,13 @@
 
 use std::{
     ops::ControlFlow,
-    sync::{Arc, atomic::Ordering::Acquire, mpsc},
-    time::Duration,
+    sync::{Arc, Mutex, atomic::Ordering::Acquire, mpsc},
+    thread,
+    time::{Duration, Instant},
 };
 
 use kvstore::{
-    EventKind, Revision, Store, StoreConfig,
+    EventKind, Reader, Revision, Store, StoreConfig,
     backend::{
         Backend, BackendError, Batch, Bucket, Fit, View, WHOLE, bolt::BoltBackend,
         memory::MemoryBackend,
@@ -83,6 +84,8 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
 struct Stepped {
     inner: BoltBackend,
     batches: mpsc::Sender<mpsc::Sender<Fit>>,
+    /// If set, the next large delete is written slowly, and must report its progress to this reader.
+    observer: Mutex<Option<Reader>>,
 }
 
 impl Backend for Stepped {
@@ -105,7 +108,15 @@ impl Backend for Stepped {
         parts: usize,
         part: &dyn Fn(usize) -> Batch,
     ) -> Result<(), BackendError> {
-        self.inner.commit_parts(batch, parts, part)
+        let Some(reader) = self.observer.lock().unwrap().take() else {
+            return self.inner.commit_parts(batch, parts, part);
+        };
+        self.inner.commit_parts(batch, parts, &|index| {
+            thread::sleep(Duration::from_millis(20));
+            let (started, part) = (Instant::now(), part(index));
+            assert!(reader.commit_duration() <= started.elapsed());
+            part
+        })
     }
 
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {
@@ -123,6 +134,22 @@ impl Backend for Stepped {
 
 fn backend_of(file: Vec<u8>) -> BoltBackend {
     BoltBackend::on(MemoryDisk::new(file), 1 << 20).unwrap()
+}
+
+#[test]
+fn a_large_delete_that_makes_progress_does_not_look_like_a_stalled_commit() {
+    let backend = Arc::new(Stepped {
+        inner: backend_of(Vec::new()),
+        batches: mpsc::channel().0,
+        observer: Mutex::default(),
+    });
+    let mut log = Log::with(on_request(), backend.clone());
+    let puts = (0..1500).map(|key| put(&format!("{key:04}"), "value"));
+    run_txn(&mut log, request::txn(puts));
+    *backend.observer.lock().unwrap() = Some(log.store.reader().clone());
+    run_txn(&mut log, request::txn([delete("0", "z")]));
+    log.store.flush().unwrap();
+    assert!(backend.observer.lock().unwrap().is_none());
 }
 
 /// Returns what a crash would leave of a backend.
@@ -157,6 +184,7 @@ fn a_compaction_batch_may_coincide_with_a_large_delete() {
         let backend = Arc::new(Stepped {
             inner: backend_of(Vec::new()),
             batches,
+            observer: Mutex::default(),
         });
         let mut log = Log::with(
             StoreConfig {
