@@ -294,6 +294,13 @@ fn recover_follower(cluster: &mut Cluster, keys: u64, report: &mut Report) -> Re
             ("peak memory (MB)", peak_mb(&cluster.members)?),
         ];
         add(report, name, &figures);
+        let shortfall = 1.0 - rate / f64::from(writes.0);
+        at_most(
+            report,
+            "share of the write rate that was not reached",
+            shortfall.max(0.0),
+            0.05,
+        );
         let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
         let snapshots = snapshots.unwrap_or_default();
         at_most(report, "snapshots", snapshots, is_replaced.into());
