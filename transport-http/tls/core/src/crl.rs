@@ -50,10 +50,16 @@ impl RevokedSerials {
         let text = String::from_utf8_lossy(file);
         let expected = text.matches(PEM_BEGIN).count();
         if expected == 0 {
-            return Err(ParseError::NoCrl);
+            let first = Elements(file).read(SEQUENCE);
+            return Err(
+                match first.and_then(|list| RevokedSerials::default().add_list(list)) {
+                    Some(()) => ParseError::Invalid("data after the first CRL"),
+                    None => ParseError::NoCrl,
+                },
+            );
         }
-        // The PEM parser would skip a DER list like a comment. Every such list has this tag, which text never contains.
-        if file.contains(&BIT_STRING) {
+        // The PEM parser would skip a DER list like a comment.
+        if may_contain_der(file) {
             return Err(ParseError::MixedCrls);
         }
         let (mut revoked, mut found) = (RevokedSerials::default(), 0);
@@ -68,15 +74,16 @@ impl RevokedSerials {
         Ok(revoked)
     }
 
-    /// Parses consecutive DER-encoded lists, which may be separated by whitespace. As in Go, trailing bytes that are
-    /// not a list are ignored.
+    /// Parses consecutive DER-encoded lists, which may be separated by whitespace. As in Go, trailing bytes are
+    /// ignored, but not if they could hold another list.
     fn add_lists(&mut self, der: &[u8]) -> Option<()> {
         let mut lists = Elements(der);
         loop {
             self.add_list(lists.read(SEQUENCE)?)?;
             lists.0 = lists.0.trim_ascii_start();
             if !lists.is_at(SEQUENCE) {
-                return (!String::from_utf8_lossy(lists.0).contains(PEM_BEGIN)).then_some(());
+                let has_pem = String::from_utf8_lossy(lists.0).contains(PEM_BEGIN);
+                return (!has_pem && !may_contain_der(lists.0)).then_some(());
             }
         }
     }
@@ -110,6 +117,11 @@ impl RevokedSerials {
         self.serials.push(start..self.bytes.len().try_into().ok()?);
         Some(())
     }
+}
+
+/// Every DER list has this tag, for its signature, whereas text never contains it.
+fn may_contain_der(bytes: &[u8]) -> bool {
+    bytes.contains(&BIT_STRING)
 }
 
 fn serial_at<'a>(bytes: &'a [u8], at: &Range<u32>) -> &'a [u8] {
@@ -188,6 +200,11 @@ mod tests {
         for cut in 0..list.der().len() {
             assert!(RevokedSerials::parse(&list.der()[..cut]).is_err(), "{cut}");
         }
+        let separated = [&list.der()[..], b"\n# second CA\n", list.der()].concat();
+        assert_eq!(
+            RevokedSerials::parse(&separated),
+            Err(ParseError::Invalid("data after the first CRL"))
+        );
         let pem = list.pem().unwrap();
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::default().self_signed(&key).unwrap();
