@@ -442,7 +442,7 @@ impl Reader {
     }
 
     /// Returns how long the commit in progress has taken so far, or zero if there is none. A large delete is written
-    /// in parts, and only the current part counts.
+    /// in parts, and only the current part counts. The last part includes the sync of all of them.
     pub fn commit_duration(&self) -> Duration {
         self.shared.load().backlog.commit_duration()
     }
