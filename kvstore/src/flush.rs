@@ -143,7 +143,7 @@ impl Background {
     /// Commits a batch and its packed tombstones atomically. If the disk is full, this waits for free space.
     fn write_packed(&self, batch: &Batch, runs: &[Arc<Tombstones>]) -> Result<Fit, FatalError> {
         let part = |index: usize| {
-            // The commit takes as long as the delete is large, which must not be mistaken for a stalled disk.
+            // The commit time grows with the size of the delete, so a long commit does not imply a stalled disk.
             self.backlog.note_progress();
             runs[index].to_batch()
         };
