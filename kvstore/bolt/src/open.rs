@@ -3,10 +3,7 @@
 //! Invariant: both this crate and bbolt can safely write to any file that opens successfully. Opening never modifies or
 //! repairs the file.
 
-use std::{
-    thread::{self, Scope},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use super::{
     BoltError, NO_FREELIST,
@@ -16,7 +13,7 @@ use super::{
     meta::{Meta, read_metas},
     node::Kind,
     page::Page,
-    read_ahead::{PlannedPages, ReadAhead},
+    read_ahead::ReadAhead,
     space::Space,
     state::{Bucket, State},
     tree::Root,
@@ -40,17 +37,31 @@ pub(super) fn open(
 ) -> Result<(State, Writer), BoltError> {
     let (newest, older) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     let reserved = file.disk.size()?;
-    let (state, list, mut space) = thread::scope(|scope| {
-        let mut walk = Walk::new(file, &newest, reserved)?;
-        let state = walk.state(&newest)?;
-        walk.buckets(&state, scope, visit)?;
-        Ok::<_, BoltError>((state, walk.list, walk.space))
-    })?;
+    let mut walk = Walk::new(file, &newest, reserved)?;
+    let state = walk.state(&newest)?;
+    for bucket in &state.buckets {
+        if let Root::Tree(root) = bucket.root {
+            walk.pages.plan(root);
+        }
+    }
+    for bucket in &state.buckets {
+        let mut visit = |leaf: &Page| visit(&bucket.name, leaf);
+        match &bucket.root {
+            Root::Inline(leaf) => visit(leaf),
+            Root::Tree(root) => {
+                let mut tree = Tree {
+                    visit: Some(&mut visit),
+                    ..Tree::default()
+                };
+                walk.tree(&mut tree, *root)?;
+            }
+        }
+    }
     let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
-    let mut writer = Writer::new(list, reserved, ends);
+    let mut writer = Writer::new(walk.list, reserved, ends);
     // If bbolt stored a freelist, its pages must not be reused yet. After a crash, the meta page that points to them
     // may become the current one again.
-    let mut pending = Vec::new();
+    let (mut space, mut pending) = (walk.space, Vec::new());
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
         if !space.occupy(newest.freelist, pages) {
@@ -113,7 +124,7 @@ struct Walk<'f> {
     space: Space,
     /// Pages of the bucket list, as (first page, length).
     list: Vec<(u64, u64)>,
-    pages: PlannedPages<'f>,
+    pages: ReadAhead<'f>,
     /// Number of branches and leaves loaded so far.
     loaded: u64,
     /// When the progress was last logged.
@@ -142,7 +153,7 @@ impl<'f> Walk<'f> {
             high_water: meta.high_water,
             space,
             list: Vec::new(),
-            pages: PlannedPages::none(file, meta.high_water),
+            pages: ReadAhead::new(file, meta.high_water),
             loaded: 0,
             logged: Instant::now(),
         })
@@ -167,36 +178,6 @@ impl<'f> Walk<'f> {
             high_water: meta.high_water,
             buckets,
         })
-    }
-
-    /// Validates the tree of each bucket.
-    fn buckets(
-        &mut self,
-        state: &State,
-        scope: &'f Scope<'f, '_>,
-        visit: &mut VisitLeaf<'_>,
-    ) -> Result<(), BoltError> {
-        let mut read_ahead = ReadAhead::new(self.file, self.high_water);
-        for bucket in &state.buckets {
-            if let Root::Tree(root) = bucket.root {
-                read_ahead.plan(root);
-            }
-        }
-        self.pages = read_ahead.start(scope)?;
-        for bucket in &state.buckets {
-            let mut visit = |leaf: &Page| visit(&bucket.name, leaf);
-            match &bucket.root {
-                Root::Inline(leaf) => visit(leaf),
-                Root::Tree(root) => {
-                    let mut tree = Tree {
-                        visit: Some(&mut visit),
-                        ..Tree::default()
-                    };
-                    self.tree(&mut tree, *root)?;
-                }
-            }
-        }
-        Ok(())
     }
 
     fn tree(&mut self, tree: &mut Tree<'_>, root: u64) -> Result<(), BoltError> {

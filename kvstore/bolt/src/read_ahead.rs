@@ -3,20 +3,12 @@
 //! Trees are validated in key order, which in an aged file is not the order on disk. The kernel's read-ahead then
 //! fetches neighbouring pages that are evicted before their turn, and every jump waits for the disk. Instead, this
 //! module lists all pages from the branches, which are about 1% of a file, and prefetches them in the order of use.
-//! Reading takes about as much CPU time as validating, so a large file is read on a second thread.
 //!
-//! Invariant: [`PlannedPages::load`] returns the same as [`PageFile::load`]. A wrong or incomplete list only costs time.
+//! Invariant: [`ReadAhead::load`] returns the same as [`PageFile::load`]. A wrong or incomplete list only costs time.
 //!
 //! Invariant: the planned reads do not overlap.
 
-use std::{
-    collections::VecDeque,
-    io,
-    iter::{self, Peekable},
-    ops::Range,
-    sync::mpsc::sync_channel,
-    thread::{Builder, Scope},
-};
+use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
 
@@ -35,63 +27,6 @@ const READ_BYTES: u64 = 256 << 10;
 const LEAF_BYTES_MAX: u64 = 2 << 20;
 /// Linux may truncate a longer hint to the device's read-ahead size, whose default this is.
 const HINT_BYTES: u64 = 128 << 10;
-/// Pages are handed over in batches of about this size, because waking a thread costs more than reading a leaf.
-const BATCH_BYTES: u64 = 1 << 20;
-/// Number of batches that may be queued between the threads.
-const BATCHES_QUEUED: usize = 2;
-
-/// A page that has not been validated yet.
-struct RawPage {
-    number: u64,
-    /// `None` if the planned read failed or did not cover the whole page.
-    content: Option<(Header, Bytes)>,
-}
-
-/// Loads pages, which is fastest in the order that a [`ReadAhead`] has planned.
-pub(super) struct PlannedPages<'f> {
-    file: &'f PageFile,
-    high_water: u64,
-    upcoming: Peekable<Box<dyn Iterator<Item = RawPage> + 'f>>,
-    planned: usize,
-    loaded: usize,
-}
-
-impl<'f> PlannedPages<'f> {
-    /// Reads every page on demand.
-    pub(crate) fn none(file: &'f PageFile, high_water: u64) -> Self {
-        Self::new(file, high_water, 0, Box::new(iter::empty()))
-    }
-
-    fn new(
-        file: &'f PageFile,
-        high_water: u64,
-        planned: usize,
-        pages: Box<dyn Iterator<Item = RawPage> + 'f>,
-    ) -> Self {
-        PlannedPages {
-            file,
-            high_water,
-            upcoming: pages.peekable(),
-            planned,
-            loaded: 0,
-        }
-    }
-
-    /// Returns the share of the planned branches and leaves that has been loaded.
-    pub(crate) fn percent(&self) -> usize {
-        self.loaded * 100 / self.planned.max(1)
-    }
-
-    /// Reads and validates a page.
-    pub(crate) fn load(&mut self, number: u64) -> Result<Page, BoltError> {
-        let page = self.upcoming.next_if(|page| page.number == number);
-        self.loaded += usize::from(page.is_some());
-        match page.and_then(|page| page.content) {
-            Some((header, bytes)) if number >= 2 => Page::parse(number, header, bytes),
-            _ => self.file.load(number, self.high_water),
-        }
-    }
-}
 
 /// Reads the pages of the trees given to [`Self::plan`], which are expected to be loaded in preorder.
 pub(super) struct ReadAhead<'f> {
@@ -111,8 +46,6 @@ pub(super) struct ReadAhead<'f> {
     /// Number of pages that have been read, and that have turned out to be in use.
     read_pages: u64,
     used_pages: u64,
-    /// Number of pages that have been fetched for the current batch.
-    batched_pages: u64,
 }
 
 impl<'f> ReadAhead<'f> {
@@ -128,7 +61,6 @@ impl<'f> ReadAhead<'f> {
             current: Default::default(),
             read_pages: 0,
             used_pages: 0,
-            batched_pages: 0,
         }
     }
 
@@ -165,63 +97,33 @@ impl<'f> ReadAhead<'f> {
         Some(())
     }
 
-    /// Starts reading the planned pages. The thread, if there is one, exits when the result is dropped.
-    pub(crate) fn start(mut self, scope: &'f Scope<'f, '_>) -> io::Result<PlannedPages<'f>> {
-        let (file, high_water, planned) = (self.file, self.starts.high_water(), self.order.len());
-        let pages: Box<dyn Iterator<Item = RawPage>> = if high_water * file.page_size as u64
-            <= WINDOW_BYTES
-        {
-            Box::new(iter::from_fn(move || self.next_page()))
-        } else {
-            let (sender, batches) = sync_channel(BATCHES_QUEUED);
-            let read =
-                move || while self.loaded < planned && sender.send(self.next_batch()).is_ok() {};
-            Builder::new()
-                .name("kv-read-ahead".into())
-                .spawn_scoped(scope, read)?;
-            Box::new(batches.into_iter().flatten())
-        };
-        Ok(PlannedPages::new(file, high_water, planned, pages))
+    /// Returns the share of the planned branches and leaves that has been loaded.
+    pub(crate) fn percent(&self) -> usize {
+        self.loaded * 100 / self.order.len().max(1)
     }
 
-    fn next_batch(&mut self) -> Vec<RawPage> {
-        self.batched_pages = 0;
-        let mut batch = Vec::new();
-        while self.batched_pages * (self.file.page_size as u64) < BATCH_BYTES
-            && let Some(page) = self.next_page()
-        {
-            batch.push(page);
+    /// Reads and validates a page.
+    pub(crate) fn load(&mut self, number: u64) -> Result<Page, BoltError> {
+        let (page_size, high_water) = (self.file.page_size, self.starts.high_water());
+        if self.order.get(self.loaded) != Some(&number) || number < 2 {
+            return self.file.load(number, high_water);
         }
-        batch
-    }
-
-    fn next_page(&mut self) -> Option<RawPage> {
-        let number = *self.order.get(self.loaded)?;
         if !self.current.0.contains(&number) {
             self.read_next();
         }
         self.loaded += 1;
-        let content = self.content(number);
-        Some(RawPage { number, content })
-    }
-
-    /// Returns a page of the current run.
-    fn content(&mut self, number: u64) -> Option<(Header, Bytes)> {
-        let (page_size, high_water) = (self.file.page_size, self.starts.high_water());
         let (run, bytes) = &self.current;
-        let from = number.checked_sub(run.start)? as usize * page_size;
-        let header = Header::parse(number, bytes.get(from..)?, page_size, high_water).ok()?;
-        self.used_pages += header.pages;
-        let to = from + header.pages as usize * page_size;
-        if to > bytes.len() {
-            // In a corrupt file, every page could claim to extend over all the following ones.
-            let next = self.starts.next_start(number + 1).unwrap_or(high_water);
-            let end = next.min(number + header.pages);
-            self.prefetch(run.end..end);
-            self.batched_pages += end.saturating_sub(run.end);
-            return None;
+        if run.contains(&number) && !bytes.is_empty() {
+            let from = (number - run.start) as usize * page_size;
+            let header = Header::parse(number, &bytes[from..], page_size, high_water)?;
+            self.used_pages += header.pages;
+            let to = from + header.pages as usize * page_size;
+            if to <= bytes.len() {
+                return Page::parse(number, header, bytes.slice(from..to));
+            }
+            self.prefetch(run.end..number + header.pages);
         }
-        Some((header, bytes.slice(from..to)))
+        self.file.load(number, high_water)
     }
 
     /// Refills the window and reads its first run.
@@ -245,7 +147,6 @@ impl<'f> ReadAhead<'f> {
         let pages = run.end - run.start;
         self.window_pages -= pages;
         self.read_pages += pages;
-        self.batched_pages += pages;
         let mut bytes = vec![0; (pages * page_size) as usize];
         if self
             .file

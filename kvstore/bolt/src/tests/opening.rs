@@ -160,25 +160,6 @@ fn a_bad_sector_only_matters_in_a_page_that_is_in_use() {
 }
 
 #[test]
-fn damage_is_reported_while_another_thread_reads_ahead() {
-    let database = empty();
-    put(&database, (0..5000).map(|key| (key, 4000)));
-    let mut image = image_of(&database.view());
-    let last = image.len() as u64 / PAGE - 100;
-    for page in [100, last / 2, last] {
-        let unreadable = open_cold(&image, b"key", Some(page));
-        assert!(matches!(unreadable, Err(BoltError::Io(_))), "page {page}");
-        image[(page * PAGE) as usize] ^= 1;
-        let corrupt = open_cold(&image, b"key", None);
-        assert!(
-            matches!(corrupt, Err(BoltError::Damaged { .. })),
-            "page {page}"
-        );
-        image[(page * PAGE) as usize] ^= 1;
-    }
-}
-
-#[test]
 fn opening_leaves_the_cache_empty() {
     let database = empty();
     put(&database, (0..1000).map(|key| (key, 4000)));
