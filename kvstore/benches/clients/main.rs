@@ -7,6 +7,7 @@
 mod calls;
 mod connection;
 mod nodes;
+mod paced;
 mod socket;
 mod storm;
 mod watches;
@@ -33,6 +34,8 @@ enum Load {
     Calls(calls::Load),
     /// Put a fixed number of times.
     Burst(calls::Burst),
+    /// Put at a fixed rate.
+    Paced(paced::Load),
     /// Renew the leases of Kubernetes' nodes, and watch them.
     Nodes(nodes::Load),
     /// Put a key and wait for the event, one after the other.
@@ -82,6 +85,7 @@ fn main() -> Outcome {
         match load {
             Load::Calls(load) => calls::run(load).await,
             Load::Burst(load) => calls::burst(load).await,
+            Load::Paced(load) => paced::run(load).await,
             Load::Nodes(load) => nodes::run(load).await,
             Load::PutToEvent(load) => watches::put_to_event(load).await,
             Load::FanOut(load) => watches::fan_out(load).await,

@@ -55,6 +55,12 @@ impl Clients {
 }
 
 impl Started {
+    /// Ends a load that has no fixed length, and returns its figures.
+    pub fn stop(mut self) -> Result<Value> {
+        self.0.say("stop")?;
+        self.figures()
+    }
+
     /// Waits for the end of the measured time.
     pub fn figures(&mut self) -> Result<Value> {
         parsed(&self.0.line_within(LOAD_DEADLINE)?)

@@ -16,11 +16,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kvstore::pb::etcdserverpb::{DefragmentRequest, MemberRemoveRequest, StatusRequest};
+use serde_json::json;
 use testkit::request;
 use xtask::cluster::Member;
 
 use super::{
     Container,
+    clients::Clients,
     figure::Kind::Plain,
     median,
     report::Report,
@@ -33,7 +35,7 @@ use crate::{
     cluster::Cluster,
     process::eventually,
     steps::readd,
-    workers::{Workers, spread},
+    workers::spread,
     workspace,
 };
 
@@ -60,13 +62,14 @@ pub fn bench(keys: u64, case: &str, programs: &Programs, report: &mut Report) ->
         ["one member", "two members", "three members"].map(|name| name.contains(case));
     ensure!(one || two || three, "--case must be one, two or three");
     let cluster_keys = keys / 5 * 3;
-    let space = [(one, 1, keys), (two, 2, keys), (three, 3, cluster_keys)];
+    // While a member is being replaced, the writer adds up to as much again to the databases and the leader's WAL.
+    let space = [(one, 1, keys), (two, 2, keys), (three, 3, 2 * cluster_keys)];
     for (_, members, keys) in space.into_iter().filter(|(is_selected, ..)| *is_selected) {
         check_free_space(members * (keys * FILE_BYTES_PER_KEY + SPARE_BYTES))?;
     }
     let containers = (0..3).map(|_| Container::new(MEMORY_LIMIT));
     let containers: Vec<_> = containers.collect::<Result<_>>()?;
-    let server = programs.server()?;
+    let (server, clients) = (programs.server()?, &Clients::build()?);
     let cluster_of = |size| {
         let mut cluster = Cluster::new(&vec![&*server; size], &["--quota-backend-bytes=-1"])?;
         for (member, container) in cluster.members.iter_mut().zip(&containers) {
@@ -79,7 +82,7 @@ pub fn bench(keys: u64, case: &str, programs: &Programs, report: &mut Report) ->
         let learner = cluster.members.remove(1);
         cluster.run(|cluster| {
             let client = &fill(cluster, keys)?;
-            with_writer(client, LIGHT_WRITES, || {
+            with_writer(clients, client, LIGHT_WRITES, || {
                 let read_time = cold_start(cluster, report)?;
                 if two {
                     add_member(cluster, learner, client, read_time, report)?;
@@ -93,7 +96,7 @@ pub fn bench(keys: u64, case: &str, programs: &Programs, report: &mut Report) ->
         })?;
     }
     if three {
-        cluster_of(3)?.run(|cluster| recover_follower(cluster, cluster_keys, report))?;
+        cluster_of(3)?.run(|cluster| recover_follower(cluster, clients, cluster_keys, report))?;
     }
     Ok(())
 }
@@ -148,29 +151,20 @@ fn compact(client: &Client) -> Result<()> {
 
 /// Runs `work` while clients write at a fixed rate. Returns the rate of successful puts.
 fn with_writer(
-    client: &Client,
+    clients: &Clients,
+    leader: &Client,
     (rate, value_bytes): Writes,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<f64> {
-    const RATE_PER_CLIENT: u32 = 20;
-    let (client, mut workers) = (Client::lazy(&client.endpoint)?, Workers::default());
-    for number in 0..rate / RATE_PER_CLIENT {
-        let (client, stop) = (client.clone(), workers.stop());
-        let worker = async move {
-            let (key, value) = (format!("writer/{number}"), vec![b'w'; value_bytes]);
-            let mut ticks = tokio::time::interval(Duration::from_secs(1) / RATE_PER_CLIENT);
-            let mut successes = 0;
-            while !stop.is_cancelled() {
-                ticks.tick().await;
-                // Puts fail while the only member restarts.
-                successes += u32::from(client.put(&key, &value).await.is_ok());
-            }
-            Ok(successes)
-        };
-        block_on(async { workers.spawn(worker) });
-    }
-    let seconds = timed(work)?;
-    Ok(f64::from(block_on(workers.finish())?.iter().sum::<u32>()) / seconds)
+    let writer = clients.start(&json!({
+        "load": "paced",
+        "url": leader.endpoint,
+        "puts_per_second": rate,
+        "value_bytes": value_bytes,
+    }))?;
+    work()?;
+    let reached = writer.stop()?["puts_per_second"].as_f64();
+    reached.context("the writer did not report its rate")
 }
 
 /// Kills and restarts the member. Returns the time for one sequential read of its database.
@@ -265,7 +259,12 @@ fn compact_and_defragment(
 }
 
 /// Stops a follower for a while, and then replaces it.
-fn recover_follower(cluster: &mut Cluster, keys: u64, report: &mut Report) -> Result<()> {
+fn recover_follower(
+    cluster: &mut Cluster,
+    clients: &Clients,
+    keys: u64,
+    report: &mut Report,
+) -> Result<()> {
     let client = &fill(cluster, keys)?;
     let follower = (cluster.leader()? + 1) % 3;
     let term = || anyhow::Ok(block_on(client.call(StatusRequest {}))?.raft_term);
@@ -275,7 +274,7 @@ fn recover_follower(cluster: &mut Cluster, keys: u64, report: &mut Report) -> Re
     ] {
         eprintln!("{name}");
         let (first_term, mut seconds) = (term()?, 0.0);
-        let rate = with_writer(client, writes, || {
+        let rate = with_writer(clients, client, writes, || {
             cluster.members[follower].kill();
             if is_replaced {
                 readd(cluster, follower, false)?;

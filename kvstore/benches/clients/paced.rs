@@ -1,0 +1,63 @@
+//! Clients that put at a fixed rate until they are told to stop, even if the member restarts in between.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::task::{JoinSet, spawn_blocking};
+
+use crate::{
+    Outcome,
+    calls::{PUT, put},
+    connection::Connection,
+    error_text,
+};
+
+/// Each client waits for its response, so it keeps up as long as the mean latency is below 200 ms.
+const PUTS_PER_CLIENT_AND_SECOND: u32 = 5;
+
+#[derive(Deserialize)]
+pub(crate) struct Load {
+    url: String,
+    puts_per_second: u32,
+    value_bytes: usize,
+}
+
+/// Runs the load until another line arrives on stdin. Returns the rate of successful puts.
+pub(crate) async fn run(load: Load) -> Outcome<Value> {
+    let connection = Connection::open(&load.url, None).await?;
+    let value = Bytes::from(vec![b'w'; load.value_bytes]);
+    let period = Duration::from_secs(1) / PUTS_PER_CLIENT_AND_SECOND;
+    let count = load.puts_per_second / PUTS_PER_CLIENT_AND_SECOND;
+    let (successes, mut clients) = (Arc::new(AtomicU64::new(0)), JoinSet::<()>::new());
+    println!("measuring");
+    let begun = Instant::now();
+    for number in 0..count {
+        let (url, mut connection) = (load.url.clone(), connection.clone());
+        let request = put(format!("writer/{number}").into(), value.clone());
+        let mut ticks = tokio::time::interval_at((begun + period * number / count).into(), period);
+        let successes = successes.clone();
+        clients.spawn(async move {
+            loop {
+                ticks.tick().await;
+                if connection.unary(PUT, request.clone()).await.is_ok() {
+                    successes.fetch_add(1, Relaxed);
+                } else if let Ok(reopened) = Connection::open(&url, None).await {
+                    connection = reopened;
+                }
+            }
+        });
+    }
+    let stop = spawn_blocking(|| io::stdin().read_line(&mut String::new()));
+    stop.await.map_err(error_text)?.map_err(error_text)?;
+    let rate = successes.load(Relaxed) as f64 / begun.elapsed().as_secs_f64();
+    Ok(json!({ "puts_per_second": rate }))
+}
