@@ -30,6 +30,7 @@ use transport_http::net::Connector;
 
 pub use self::{
     compare::{Agreement, Comparison},
+    delta::decode_delta,
     export::Exported,
     history::{History, Target},
     prune::Removal,

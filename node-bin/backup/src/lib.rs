@@ -15,7 +15,7 @@ mod sender;
 pub use self::{
     archive::{
         Agreement, Archive, Comparison, Exported, History, Progress, Removal, Target, Verdict,
-        Verified,
+        Verified, decode_delta,
     },
     envelope::{Identities, unseal},
     error::BackupError,

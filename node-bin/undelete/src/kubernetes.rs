@@ -6,6 +6,7 @@
 //! Invariants:
 //! - Values are restored byte for byte. They are decoded only to make decisions, so encrypted objects can be restored.
 //! - A value that cannot be decoded is never assumed to be marked for deletion, or to be unmarked.
+//! - `object` and `cbor` import nothing else from this crate, because a fuzz target includes their source files.
 
 mod cbor;
 pub(super) mod controllers;

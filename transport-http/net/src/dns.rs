@@ -13,6 +13,7 @@
 //! - It rejects a hosts file that is not UTF-8, and a `resolv.conf` without a name server.
 
 mod exchange;
+pub(crate) mod fuzzing;
 mod name;
 mod resolv_conf;
 mod response;

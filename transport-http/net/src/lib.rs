@@ -32,13 +32,20 @@ pub use tcp::TcpConnector;
 pub use unix::UnixSocket;
 pub use url::PeerUrl;
 
-/// Internals shared with `transport-http` and `transport-http-tls`. They may change in any version.
+/// Internals shared with `transport-http`, `transport-http-tls` and the fuzz targets. They may change in any version.
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "dns")]
     pub use crate::{
-        dns::{Dns, system_settings},
-        lookup::builtin::addresses as builtin_lookup,
+        dns::{
+            Dns,
+            fuzzing::{parse_resolv_conf, parse_response},
+            system_settings,
+        },
+        lookup::{
+            builtin::addresses as builtin_lookup,
+            fuzzing::{hosts_addresses, hosts_names, nsswitch_source_count},
+        },
     };
     pub use crate::{
         handshakes::{FAILURES, METRICS, Side},

@@ -8,6 +8,8 @@
 mod address_order;
 #[cfg(feature = "dns")]
 pub(crate) mod builtin;
+#[cfg(feature = "dns")]
+pub(crate) mod fuzzing;
 mod hosts;
 #[cfg(feature = "dns")]
 mod nsswitch;

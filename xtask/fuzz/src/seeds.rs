@@ -5,6 +5,7 @@
 pub mod certificates;
 mod clients;
 pub mod members;
+pub mod samples;
 
 use std::{fs, path::Path};
 
@@ -42,8 +43,21 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "members_file" => vec![("list".into(), members::LIST.into())],
         "peer_report" => members::reports(),
         "metrics" => vec![("scrape".into(), members::METRICS.into())],
+        "backup_delta" => numbered(&[samples::DELTA]),
+        "kubernetes_object" => numbered(samples::KUBERNETES_OBJECTS),
+        "resolver_files" => numbered(&[samples::RESOLV_CONF, samples::HOSTS, samples::NSSWITCH]),
+        "dns_response" => numbered(&[samples::DNS_RESPONSE]),
+        "flags" => numbered(samples::FLAGS),
         _ => Vec::new(),
     }
+}
+
+/// Names each input after its position in the list.
+fn numbered(inputs: &[impl AsRef<[u8]>]) -> Vec<(String, Vec<u8>)> {
+    let inputs = inputs.iter().enumerate();
+    inputs
+        .map(|(number, input)| (format!("sample-{number}"), input.as_ref().to_vec()))
+        .collect()
 }
 
 /// Each object of a history after its name and a line feed, and the same with its content. Bases only in the first form.

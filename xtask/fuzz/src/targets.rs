@@ -1,14 +1,18 @@
 //! The fuzz targets.
 //!
-//! Depends only on the public interfaces of the crates, and on their modules `internal`.
+//! Depends only on the public interfaces of the crates, and on their modules `internal`. The exception is `kubernetes`,
+//! which includes two source files.
 
 mod admit;
 mod answer;
 mod backup;
 mod client_port;
 mod decoders;
+mod dns;
 mod files;
+mod flags;
 mod jwt;
+mod kubernetes;
 mod members;
 mod peer_port;
 mod salvage;
@@ -49,6 +53,11 @@ pub const TARGETS: &[Target] = &[
     ("members_file", members::members_file),
     ("peer_report", members::peer_report),
     ("metrics", members::metrics),
+    ("backup_delta", backup::delta),
+    ("kubernetes_object", kubernetes::stored_object),
+    ("resolver_files", dns::resolver_files),
+    ("dns_response", dns::response),
+    ("flags", flags::flags),
 ];
 
 /// Runs the target of this name.

@@ -50,6 +50,11 @@ const TARGETS: &[&str] = &[
     "members_file",
     "peer_report",
     "metrics",
+    "backup_delta",
+    "kubernetes_object",
+    "resolver_files",
+    "dns_response",
+    "flags",
 ];
 /// Longest input, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;

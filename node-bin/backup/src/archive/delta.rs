@@ -12,7 +12,7 @@ use kvstore::bolt::disk::Disk;
 use super::{Archive, History, Progress};
 use crate::{
     error::BackupError,
-    name::{Name, Parent},
+    name::{HistoryId, Name, Parent},
     scratch::Scratch,
 };
 
@@ -116,10 +116,27 @@ impl Decoder {
     }
 }
 
+/// Exposes the decoder to the fuzz targets. Passes each write to `write`, and returns the length of the snapshot file,
+/// or `None` if the delta is invalid.
+pub fn decode_delta<'a>(
+    chunks: impl Iterator<Item = &'a [u8]>,
+    parent_bytes: u64,
+    mut write: impl FnMut(u64, &[u8]),
+) -> Option<u64> {
+    let mut decoder = Decoder::new(Name::Info(HistoryId(0)), parent_bytes);
+    for chunk in chunks {
+        let decoded = decoder.decode(chunk, |at, bytes| {
+            write(at, bytes);
+            Ok(())
+        });
+        decoded.ok()?;
+    }
+    Some(decoder.end)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::name::HistoryId;
 
     const NAME: Name = Name::Info(HistoryId(1));
 

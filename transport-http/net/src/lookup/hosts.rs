@@ -22,7 +22,7 @@ pub(super) async fn names(address: IpAddr) -> io::Result<Vec<String>> {
 }
 
 #[cfg(feature = "dns")]
-fn addresses_in(file: &str, host: &str, port: u16) -> Vec<SocketAddr> {
+pub(super) fn addresses_in(file: &str, host: &str, port: u16) -> Vec<SocketAddr> {
     /// A final dot matters only after a single label: `db.` is a top-level domain, and `db` is a local alias.
     fn normalize(name: &str) -> &str {
         name.strip_suffix('.')
@@ -35,7 +35,7 @@ fn addresses_in(file: &str, host: &str, port: u16) -> Vec<SocketAddr> {
         .collect()
 }
 
-fn names_in(file: &str, address: IpAddr) -> Vec<String> {
+pub(super) fn names_in(file: &str, address: IpAddr) -> Vec<String> {
     entries(file)
         .filter(|(listed, _)| listed.parse() == Ok(address))
         .map(|(_, name)| name.to_owned())

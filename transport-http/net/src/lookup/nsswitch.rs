@@ -17,7 +17,7 @@ pub(super) fn sources() -> Vec<Source> {
     sources_in(&system_files::read("/etc/nsswitch.conf").unwrap_or_default())
 }
 
-fn sources_in(file: &str) -> Vec<Source> {
+pub(super) fn sources_in(file: &str) -> Vec<Source> {
     let modules = host_modules(file).unwrap_or_default();
     if modules.is_empty() {
         return vec![Source::Files, Source::Dns];

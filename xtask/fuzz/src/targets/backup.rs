@@ -1,6 +1,6 @@
 //! The readers of a continuous backup.
 
-use node_backup::{Identities, Info, Name, records, unseal};
+use node_backup::{Identities, Info, Name, decode_delta, records, unseal};
 
 /// A name, a line feed, and bytes. They are read as an object, and as the content of one.
 pub fn backup(data: &[u8]) {
@@ -22,5 +22,39 @@ pub fn backup(data: &[u8]) {
         }
         // The target `bolt` reads databases.
         Name::Base(..) => {}
+    }
+}
+
+/// A chunk size, the parent's length, and the content of a delta. The result must not depend on the chunk size.
+pub fn delta(data: &[u8]) {
+    if let [chunk_bytes, parent_bytes, content @ ..] = data {
+        assert_eq!(
+            apply(content, *parent_bytes, usize::from(*chunk_bytes).max(1)),
+            apply(content, *parent_bytes, usize::MAX)
+        );
+    }
+}
+
+/// Applies a delta to a parent that consists of dots.
+fn apply(content: &[u8], parent_bytes: u8, chunk_bytes: usize) -> Option<Vec<u8>> {
+    let mut file = vec![b'.'; usize::from(parent_bytes)];
+    let chunks = content.chunks(chunk_bytes);
+    let length = decode_delta(chunks, parent_bytes.into(), |at, bytes| {
+        let start = at as usize;
+        assert!(start <= file.len(), "a write leaves a hole");
+        let end = start + bytes.len();
+        file.resize(end.max(file.len()), 0);
+        file[start..end].copy_from_slice(bytes);
+    })?;
+    Some(file[..length as usize].to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::super::seeds::samples::DELTA, *};
+
+    #[test]
+    fn the_delta_seed_is_accepted() {
+        assert_eq!(apply(&DELTA[2..], DELTA[1], 1).unwrap(), b".ab.....xyz");
     }
 }

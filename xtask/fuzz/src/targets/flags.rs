@@ -1,0 +1,58 @@
+//! The server's command line, and the small text formats of flag values. Peers also send URLs and versions.
+
+use node_client::endpoint;
+use node_config::{
+    AuthToken, Url, duration,
+    internal::{accepts_flags, parse_size},
+};
+use transport_core::handshake::Version;
+use transport_http_net::PeerUrl;
+
+/// Each parser returns whether it accepts the text. A value that can be formatted must survive a round trip.
+const PARSERS: &[fn(&str) -> bool] = &[
+    |text| accepts_flags(&text.lines().map(String::from).collect::<Vec<_>>()),
+    |text| AuthToken::parse(text).is_ok(),
+    |text| {
+        endpoint::split(&[text])
+            .iter()
+            .any(|it| endpoint::parse(it, false).is_ok())
+    },
+    |text| round_trip(text, duration::parse_setting, |it| duration::format(*it)),
+    |text| round_trip(text, parse_size, u64::to_string),
+    |text| round_trip(text, |it| it.parse::<Url>().ok(), Url::to_string),
+    |text| round_trip(text, |it| PeerUrl::parse(it).ok(), PeerUrl::to_string),
+    |text| round_trip(text, |it| it.parse::<Version>().ok(), Version::to_string),
+];
+
+/// Text that is read as a command line with one argument per line, and as a value of each type.
+pub fn flags(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    for parse in PARSERS {
+        parse(&text);
+    }
+}
+
+fn round_trip<T: PartialEq>(
+    text: &str,
+    parse: fn(&str) -> Option<T>,
+    format: fn(&T) -> String,
+) -> bool {
+    let Some(value) = parse(text) else {
+        return false;
+    };
+    let formatted = format(&value);
+    assert!(parse(&formatted) == Some(value), "{text:?}, {formatted:?}");
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::super::seeds::samples::FLAGS, *};
+
+    #[test]
+    fn each_parser_accepts_a_seed() {
+        for (number, parse) in PARSERS.iter().enumerate() {
+            assert!(FLAGS.iter().copied().any(parse), "parser {number}");
+        }
+    }
+}
