@@ -98,7 +98,7 @@ pub enum Benchmark {
     #[command(after_help = cost("Linux and Go", "25 minutes; two with --short"))]
     Storms(Storms),
     /// Restart, list, compact and replace members whose database is much larger than their memory.
-    #[command(after_help = cost("Linux, permission to create cgroups, and 37 GB of free disk space", "25 minutes"))]
+    #[command(after_help = cost("Linux, permission to create cgroups, and 64 GB of free disk space", "30 minutes"))]
     Large {
         /// The number of keys, each with a value of 1200 bytes.
         #[arg(long, value_name = "N", default_value_t = 10_000_000)]
