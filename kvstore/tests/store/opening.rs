@@ -7,8 +7,7 @@ use testkit::{raftpb, request};
 
 use crate::common::*;
 
-/// Runs `work`, and returns the number of bytes that it read on this thread. The file must not exceed 8 MiB, or another
-/// thread reads it.
+/// Runs `work`, and returns the number of bytes that it read on this thread.
 fn bytes_read<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let total = || -> u64 {
         let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
