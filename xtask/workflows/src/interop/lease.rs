@@ -88,16 +88,18 @@ fn ended_and_kept(members: &mut [Etcdctl]) -> Result<()> {
         "lease keep-alive --once {}",
         grant(&mut members[0], SHORT, "kept")?
     );
-    let mut unkept = begun;
     for at in (0..members.len()).cycle() {
-        unkept = Instant::now();
         members[at].call(&renew, "")?;
         if begun.elapsed() > Duration::from_secs(SHORT) + LATE_MAX {
             break;
         }
         std::thread::sleep(RENEWAL_PAUSE);
     }
+    let mut unkept = begun;
     for member in &mut *members {
+        // On a busy machine, checking every member takes longer than the TTL.
+        unkept = Instant::now();
+        member.call(&renew, "")?;
         member.expect("get ended", "")?;
         member.expect("get kept", "kept value")?;
     }
