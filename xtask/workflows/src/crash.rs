@@ -27,7 +27,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 pub use self::activity::Activity;
 use crate::{
     client::block_on,
-    cluster::Cluster,
+    cluster::{Cluster, Member},
     go_etcd::{COMPARED, GoEtcd},
     process::eventually,
     steps::rejoin,
@@ -97,7 +97,11 @@ fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u6
         let killed = kill_members(cluster, size.kills, seed);
         (writer.join(), killed)
     });
-    while killed.is_ok() && clients.acknowledged() < size.operations && Instant::now() < deadline {
+    // The wiped member starts with an empty log, possibly after most of the operations. It must fill a segment, too.
+    let has_rotated = |member| Files::of(member).have_rotated();
+    let is_enough =
+        || clients.acknowledged() >= size.operations && cluster.members.iter().all(has_rotated);
+    while killed.is_ok() && !is_enough() && Instant::now() < deadline {
         sleep(Duration::from_millis(50));
     }
     let ended = block_on(clients.finish())?;
@@ -179,9 +183,14 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Result<()> {
     Ok(())
 }
 
-/// Checks on the disk of every member that segments were cut and snapshots taken.
-fn check_files(cluster: &Cluster) -> Result<()> {
-    for member in &cluster.members {
+/// What a member's data directory shows of its log rotation.
+struct Files {
+    segments_cut: u64,
+    snapshots_kept: usize,
+}
+
+impl Files {
+    fn of(member: &Member) -> Self {
         let names = |folder: &str| {
             let entries = fs::read_dir(member.data_dir.join(folder))
                 .into_iter()
@@ -189,20 +198,35 @@ fn check_files(cluster: &Cluster) -> Result<()> {
                 .flatten();
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned())
         };
-        let cut = names("member/wal")
-            .filter_map(|name| segment_number(&name))
-            .max()
-            .unwrap_or_default();
-        let taken = names("member/snap")
-            .filter(|name| name.ends_with(".snap"))
-            .count();
+        Self {
+            segments_cut: names("member/wal")
+                .filter_map(|name| segment_number(&name))
+                .max()
+                .unwrap_or_default(),
+            snapshots_kept: names("member/snap")
+                .filter(|name| name.ends_with(".snap"))
+                .count(),
+        }
+    }
+
+    fn have_rotated(&self) -> bool {
+        self.segments_cut > 0 && self.snapshots_kept > 0
+    }
+}
+
+/// Checks on the disk of every member that segments were cut and snapshots taken.
+fn check_files(cluster: &Cluster) -> Result<()> {
+    for member in &cluster.members {
+        let files = Files::of(member);
         println!(
-            "{}: {cut} segments were cut, {taken} snapshot files are kept",
+            "{}: {} segments were cut, {} snapshot files are kept",
+            member.name, files.segments_cut, files.snapshots_kept
+        );
+        ensure!(
+            files.have_rotated(),
+            "{} cut no segment or took no snapshot",
             member.name
         );
-        if cut == 0 || taken == 0 {
-            bail!("{} cut no segment or took no snapshot", member.name);
-        }
     }
     Ok(())
 }
