@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use transport_http::net::Connector;
 
 pub(crate) use self::failure::is_refusal;
+pub use self::listing::without_invalid_names;
 use crate::{
     error::BackupError,
     name::{HistoryId, Name},

@@ -17,6 +17,7 @@ pub use self::{
         Agreement, Archive, Comparison, Exported, History, Progress, Removal, Target, Verdict,
         Verified, decode_delta,
     },
+    bucket::without_invalid_names,
     envelope::{Identities, unseal},
     error::BackupError,
     info::Info,

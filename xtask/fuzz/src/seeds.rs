@@ -48,6 +48,9 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "resolver_files" => numbered(&[samples::RESOLV_CONF, samples::HOSTS, samples::NSSWITCH]),
         "dns_response" => numbered(&[samples::DNS_RESPONSE]),
         "flags" => numbered(samples::FLAGS),
+        "quoted_words" => numbered(&[r#"put 'a b' "\x00\101\u00e9\U0001f34e\n""#]),
+        "grpc_timeout" => numbered(&["1n", "99999999H", "100000000S"]),
+        "s3_listing" => numbered(&["<Contents><Key>a/../&#x1;&#10;/</Key></Contents>"]),
         _ => Vec::new(),
     }
 }

@@ -16,6 +16,7 @@ mod kubernetes;
 mod members;
 mod peer_port;
 mod salvage;
+mod timeout;
 mod tls_files;
 mod x509;
 mod yaml;
@@ -58,6 +59,9 @@ pub const TARGETS: &[Target] = &[
     ("resolver_files", dns::resolver_files),
     ("dns_response", dns::response),
     ("flags", flags::flags),
+    ("quoted_words", flags::quoted_words),
+    ("grpc_timeout", timeout::grpc_timeout),
+    ("s3_listing", backup::s3_listing),
 ];
 
 /// Runs the target of this name.

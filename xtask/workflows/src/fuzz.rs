@@ -55,6 +55,9 @@ const TARGETS: &[&str] = &[
     "resolver_files",
     "dns_response",
     "flags",
+    "quoted_words",
+    "grpc_timeout",
+    "s3_listing",
 ];
 /// Longest input, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;

@@ -1,6 +1,6 @@
 //! The readers of a continuous backup.
 
-use node_backup::{Identities, Info, Name, decode_delta, records, unseal};
+use node_backup::{Identities, Info, Name, decode_delta, records, unseal, without_invalid_names};
 
 /// A name, a line feed, and bytes. They are read as an object, and as the content of one.
 pub fn backup(data: &[u8]) {
@@ -47,6 +47,16 @@ fn apply(content: &[u8], parent_bytes: u8, chunk_bytes: usize) -> Option<Vec<u8>
         file[start..end].copy_from_slice(bytes);
     })?;
     Some(file[..length as usize].to_vec())
+}
+
+/// A page of an S3 listing. Whatever it contains, filtering must keep a valid object before it and the token after it.
+pub fn s3_listing(data: &[u8]) {
+    let object = "<Contents><Key>a/b</Key></Contents>";
+    let token = "<NextContinuationToken>a//b</NextContinuationToken>";
+    let page = [object, &String::from_utf8_lossy(data), token].concat();
+    let kept = without_invalid_names(&page);
+    assert!(kept.starts_with(object) && kept.ends_with(token));
+    assert!(kept.len() <= page.len());
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! The server's command line, and the small text formats of flag values. Peers also send URLs and versions.
+//! Command lines, and the small text formats of flag values. Peers also send URLs and versions.
 
+use node_cli::quotes;
 use node_client::endpoint;
 use node_config::{
     AuthToken, Url, duration,
@@ -30,6 +31,13 @@ pub fn flags(data: &[u8]) {
     for parse in PARSERS {
         parse(&text);
     }
+}
+
+/// A line of `etcdctl txn` or `etcdctl watch --interactive`. Any bytes, once quoted, must be read back as one word.
+pub fn quoted_words(data: &[u8]) {
+    quotes::words(&String::from_utf8_lossy(data));
+    let words = quotes::words(&quotes::quoted(data));
+    assert_eq!(words, Some(vec![data.to_vec()]));
 }
 
 fn round_trip<T: PartialEq>(
