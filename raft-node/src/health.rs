@@ -141,4 +141,13 @@ mod tests {
             assert_eq!(Trouble::decode(Trouble::encode(fault)), fault);
         }
     }
+
+    /// The health gauges and self-healing only recognize the faults in `ALL`.
+    #[test]
+    fn all_lists_every_fault_that_a_node_reports() {
+        for fault in (0..=u8::MAX).filter_map(Trouble::decode) {
+            let is_replica_only = matches!(fault, Trouble::Ended | Trouble::Diverged);
+            assert_eq!(Trouble::ALL.contains(&fault), !is_replica_only, "{fault:?}");
+        }
+    }
 }
