@@ -142,20 +142,25 @@ async fn an_old_token_is_refused_at_once_in_either_header() {
 async fn watches_begin_and_stay_without_a_quorum() {
     let cluster = Cluster::new(2, &["--bcrypt-cost=4"]);
     let mut members = cluster.start();
+    let direct = client([members[0].ports.client]);
     let (_proxy, client) = started(&[members[0].ports.client, free_port()], &[]);
     enable_auth(&client).await;
     let old = as_root(&client, "token").await;
     let mut early = Plain::open(&old, of_key(0)).await;
     end_tokens(&old).await;
-    let root = as_root(&client, "token").await;
+    let token = token_of_root(&client).await;
+    let root = client.with_metadata(headers(&[("token", &token)]));
+    let strict = direct.with_metadata(headers(&[("token", &token), ("hasleader", "true")]));
+    let mut requires_leader = Plain::open(&strict, request::watch("other", "", 0)).await;
     root.put("k", "1").await.unwrap();
     members.pop();
     let has_leader = || members[0].metric("etcd_server_has_leader") != Some(0.0);
     eventually("without a leader", || !has_leader());
     let mut late = Plain::open(&root, of_key(2)).await;
     late.expect(2, 2).await;
-    // A member ends a stream that requires a leader after three election timeouts.
-    sleep(Duration::from_secs(4)).await;
+    // The other watches must outlast an outage that is long enough to close this one.
+    let closed = requires_leader.next().await.unwrap_err();
+    assert_eq!(closed.to_string(), "etcdserver: no leader");
     let _second = cluster.restart(1);
     eventually("with a leader", has_leader);
     root.put("k", "2").await.unwrap();

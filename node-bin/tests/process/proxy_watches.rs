@@ -72,7 +72,7 @@ impl Plain {
         self.next().await.unwrap()
     }
 
-    async fn next(&mut self) -> Result<WatchResponse, Error> {
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
         let next = timeout(DEADLINE, self.0.responses.next()).await.unwrap();
         next.map(Option::unwrap)
     }
