@@ -10,9 +10,7 @@ use std::{
     time::Duration,
 };
 
-use http::{Method, Request};
-use tokio::time::{sleep, timeout};
-use transport_http::client::Client;
+use testkit::{http_client, wait};
 
 /// With this variable, the test's program runs a member. Each line is an argument.
 const ARGUMENTS: &str = "REPLICATED_STORE_ARGUMENTS";
@@ -28,25 +26,12 @@ impl Drop for KilledOnDrop {
 }
 
 /// Repeats a request until it succeeds.
-async fn call(method: Method, address: &str, path: &str, body: &str) -> String {
-    let request = Request::builder()
-        .method(method)
-        .uri(format!("http://{address}/{path}"));
-    let request = request.body(body.to_owned().into()).unwrap();
-    let tries = async {
-        loop {
-            match Client::plain(DEADLINE)
-                .send(request.clone(), DEADLINE, 1 << 20)
-                .await
-            {
-                Ok(answer) if answer.status() == 200 => {
-                    return String::from_utf8_lossy(answer.body()).into();
-                }
-                _ => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    timeout(DEADLINE, tries).await.unwrap()
+fn call(method: &str, address: &str, path: &str, body: &str) -> String {
+    let url = format!("http://{address}/{path}");
+    wait::within(DEADLINE, &format!("served {url}"), || {
+        let (status, text) = http_client::fetch(method, &url, body, DEADLINE).ok()?;
+        (status == 200).then_some(text)
+    })
 }
 
 #[tokio::test]
@@ -69,7 +54,7 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     };
 
     let first = [1, 2].map(start);
-    call(Method::PUT, &clients[0], "kv/first", "1").await;
+    call("PUT", &clients[0], "kv/first", "1");
     // The second snapshot shows that the log was compacted for the first one.
     let snapshots = |id| {
         let files = dir
@@ -87,12 +72,12 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     let begun = std::time::Instant::now();
     while snapshots("1").min(snapshots("2")) < 2 {
         assert!(begun.elapsed() < DEADLINE, "no snapshots are taken");
-        call(Method::PUT, &clients[1], "kv/filler", "x").await;
+        call("PUT", &clients[1], "kv/filler", "x");
     }
     let late = start(3);
-    assert_eq!(call(Method::GET, &clients[2], "kv/first", "").await, "1");
-    call(Method::PUT, &clients[2], "kv/last", "2").await;
-    let metrics = call(Method::GET, &clients[2], "metrics", "").await;
+    assert_eq!(call("GET", &clients[2], "kv/first", ""), "1");
+    call("PUT", &clients[2], "kv/last", "2");
+    let metrics = call("GET", &clients[2], "metrics", "");
     for name in [
         "store_puts_total 1",
         "etcd_network_snapshot_receive_success{",
@@ -105,7 +90,7 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     drop((first, late));
     let _again = [1, 2, 3].map(start);
     for client in &clients {
-        assert_eq!(call(Method::GET, client, "kv/first", "").await, "1");
-        assert_eq!(call(Method::GET, client, "kv/last", "").await, "2");
+        assert_eq!(call("GET", client, "kv/first", ""), "1");
+        assert_eq!(call("GET", client, "kv/last", ""), "2");
     }
 }

@@ -1,6 +1,6 @@
 //! Polling for conditions that have no event to wait for. Every function panics if it times out.
 
-use std::{panic::Location, time::Duration};
+use std::{future::ready, panic::Location, time::Duration};
 
 use anyhow::Context;
 use test_harness::process;
@@ -48,9 +48,17 @@ pub fn within<T, C: Check<T>>(deadline: Duration, what: &str, mut check: impl Fn
 
 /// The asynchronous form of [`eventually`]. It uses tokio's clock, which tests can pause.
 pub async fn until<T, C: Check<T>>(what: &str, mut check: impl FnMut() -> C) -> T {
+    until_async(what, || ready(check())).await
+}
+
+/// Like [`until`], for a check that is itself asynchronous, such as a request.
+pub async fn until_async<T, C: Check<T>, F: Future<Output = C>>(
+    what: &str,
+    mut check: impl FnMut() -> F,
+) -> T {
     let polling = async {
         loop {
-            if let Some(value) = check().value() {
+            if let Some(value) = check().await.value() {
                 return value;
             }
             sleep(Duration::from_millis(1)).await;

@@ -1,21 +1,14 @@
 //! Clients that stop reading, long histories, and installed snapshots.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use testkit::raftpb;
+use testkit::{raftpb, wait::eventually};
 
 use super::*;
 
-/// Waits until the rows of a compaction are deleted. Returns false after a timeout.
-fn finishes(watched: &Watched, revision: i64, timeout: Duration) -> bool {
-    let deadline = Instant::now() + timeout;
-    while watched.store.reader().finished_compaction() < revision {
-        if Instant::now() > deadline {
-            return false;
-        }
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    true
+/// Whether the rows of a compaction have been deleted.
+fn is_compacted(watched: &Watched, revision: i64) -> bool {
+    watched.store.reader().finished_compaction() >= revision
 }
 
 #[test]
@@ -56,14 +49,15 @@ fn compaction_waits_only_for_synced_watchers() {
     }
     watched.compact(20);
     watched.store.flush().unwrap();
-    assert!(finishes(&watched, 20, Duration::from_secs(60)));
+    eventually("compacted", || is_compacted(&watched, 20));
     watched.put("a", "21");
     watched.put("a", "22");
     watched.compact(22);
     watched.store.flush().unwrap();
-    assert!(!finishes(&watched, 22, Duration::from_millis(50)));
+    std::thread::sleep(Duration::from_millis(50));
+    assert!(!is_compacted(&watched, 22));
     assert_eq!(watched.sent(&live), ["0@22 a=21 a=22"]);
-    assert!(finishes(&watched, 22, Duration::from_secs(60)));
+    eventually("compacted", || is_compacted(&watched, 22));
     let sent = watched.sent(&stopped);
     assert_eq!(sent.last().unwrap(), "0@0 compacted 22");
 }
@@ -79,7 +73,7 @@ fn compaction_does_not_wait_without_watchers() {
     watched.put("a", "3");
     watched.compact(3);
     watched.store.flush().unwrap();
-    assert!(finishes(&watched, 3, Duration::from_secs(60)));
+    eventually("compacted", || is_compacted(&watched, 3));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvstore::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use node_member_core::backend::ServerBackend;
-use testkit::request;
+use testkit::{request, wait};
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Status};
 
@@ -39,12 +39,8 @@ impl Client {
 
     /// Waits until a key exists, or until it does not.
     pub(crate) async fn until_exists(&self, key: &str, exists: bool) {
-        let changed = async {
-            while (self.get(key).await.unwrap().count == 1) != exists {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        timeout(DEADLINE, changed).await.expect(key);
+        let has_changed = || async { (self.get(key).await.unwrap().count == 1) == exists };
+        wait::until_async(key, has_changed).await;
     }
 }
 

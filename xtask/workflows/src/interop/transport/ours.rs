@@ -2,11 +2,11 @@
 //!
 //! Stopping it joins every task it started.
 
-use std::{fs, path::Path, str::FromStr, sync::Arc, time::Instant};
+use std::{fs, path::Path, str::FromStr, sync::Arc};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use testkit::scrape;
+use testkit::{scrape, wait};
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use transport_core::{ClusterId, MemberId, handshake::Version, raftpb::Message};
@@ -20,8 +20,6 @@ use super::DEADLINE;
 
 /// Largest number of unread messages and reports.
 const RECEIVED_MAX: usize = 4096;
-/// Time between two checks of a metric.
-const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Settings of the transport.
 pub struct Settings<'a> {
@@ -170,17 +168,10 @@ impl Ours {
 
     /// Waits until the metric has this value.
     pub async fn until(&self, name: &str, label: &str, wanted: impl Fn(f64) -> bool) -> Result<()> {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            let value = self.metric(name, label);
-            if wanted(value) {
-                return Ok(());
-            }
-            if Instant::now() > deadline {
-                bail!("{name} stays at {value}");
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let reached = wait::until(name, || wanted(self.metric(name, label)));
+        tokio::time::timeout(DEADLINE, reached)
+            .await
+            .with_context(|| format!("{name} stays at {}", self.metric(name, label)))
     }
 
     /// Stops the transport and its port.
