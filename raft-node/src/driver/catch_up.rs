@@ -39,6 +39,8 @@ use crate::{
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 /// Followers do not report the progress of an installation, so it is assumed to be at least this fast.
 const INSTALL_BYTES_PER_SECOND: u64 = 4 << 20;
+/// A follower that restarts is assumed to open its database at least this fast.
+const OPEN_BYTES_PER_SECOND: u64 = 32 << 20;
 /// The WAL may retain this much for a follower that is catching up, however small a snapshot is.
 const RETAINED_BYTES: u64 = 512 << 20;
 
@@ -65,7 +67,7 @@ pub(crate) struct CatchUp {
 struct Need {
     /// The entries after this one.
     index: u64,
-    /// When it last advanced. `None` while its snapshot is on the way.
+    /// When it last advanced, or is expected to have restarted. `None` while its snapshot is on the way.
     advanced_at: Option<Duration>,
 }
 
@@ -108,12 +110,16 @@ impl CatchUp {
         Some(need.index)
     }
 
-    /// The follower's process has exited, so it is not installing a snapshot. It has [`STALLED_AFTER`] to return.
+    /// The follower's process has exited, so it is not installing a snapshot. It has [`STALLED_AFTER`] to return, plus
+    /// the time to open the database. Otherwise, a follower that runs out of memory during an installation could need one
+    /// snapshot after another.
     pub(super) fn exited(&mut self, now: Duration, id: MemberId) {
         if self.installs.remove(&id).is_some()
             && let Some(need) = self.needs.get_mut(&id)
         {
-            need.advanced_at = need.advanced_at.and(Some(now));
+            let seconds = self.image_bytes.load(Ordering::Relaxed) / OPEN_BYTES_PER_SECOND;
+            let opened = now + Duration::from_secs(seconds);
+            need.advanced_at = need.advanced_at.and(Some(opened));
         }
     }
 

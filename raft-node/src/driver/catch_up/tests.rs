@@ -340,13 +340,15 @@ fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
 }
 
 #[test]
-fn an_installation_ends_when_the_follower_exits() {
-    let mut leader = Leader::sending(1 << 40);
+fn a_follower_that_exits_during_an_installation_gets_time_to_open_its_database() {
+    let mut leader = Leader::sending(100 * OPEN_BYTES_PER_SECOND);
     leader.deliver_snapshot();
     leader.appends();
     assert_eq!(leader.write(70 * TICKS_PER_SECOND).catching_up, Some(40));
-    leader.harness.event(Event::Refused(LAGGING));
-    assert_eq!(leader.write(50 * TICKS_PER_SECOND).catching_up, Some(40));
+    for _ in 0..3 {
+        leader.harness.event(Event::Refused(LAGGING));
+        assert_eq!(leader.write(50 * TICKS_PER_SECOND).catching_up, Some(40));
+    }
     assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
 }
 
