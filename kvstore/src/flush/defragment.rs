@@ -14,8 +14,10 @@ use crate::{
     error::FatalError,
 };
 
-/// Maximum time that a defragmentation waits for readers.
-const READERS_WAIT_MAX: Duration = Duration::from_secs(60);
+/// How long a defragmentation waits for readers, in addition to the time that they need to read the file.
+const READERS_WAIT: Duration = Duration::from_secs(60);
+/// A hash or a snapshot is assumed to read the file at least this fast.
+const READ_BYTES_PER_SECOND: u64 = 32 << 20;
 /// How often a blocked defragmentation checks whether it can continue.
 const POLL: Duration = Duration::from_millis(20);
 /// Interval between log messages, because a large database takes many minutes.
@@ -93,7 +95,7 @@ impl Background {
                 run.advanced = Instant::now();
                 None
             }
-            (Ok(false), Some(reader)) => (run.advanced.elapsed() > READERS_WAIT_MAX)
+            (Ok(false), Some(reader)) => (run.advanced.elapsed() > self.readers_wait_max())
                 .then(|| Err(FatalError::Commit(reader.to_string()))),
             (Ok(true), _) => {
                 failpoint!("defragBeforeRename");
@@ -117,6 +119,10 @@ impl Background {
             self.log_sizes("defragmentation is in progress");
         }
         Ok(())
+    }
+
+    fn readers_wait_max(&self) -> Duration {
+        READERS_WAIT + Duration::from_secs(self.keyspace.sizes.total() / READ_BYTES_PER_SECOND)
     }
 
     fn begin_defragmenting(&self) -> Defragmenting {
