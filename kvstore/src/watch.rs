@@ -43,6 +43,7 @@ mod interval_index;
 mod limits;
 mod notification;
 mod options;
+mod oversized;
 mod piece;
 mod progress;
 mod queue;
@@ -62,10 +63,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     catch_up::catch_up,
-    follow::follow,
+    follow::{Step, follow},
     interval_index::Interval,
     options::Options,
-    piece::RowSource,
+    piece::{ReadError, RowSource},
     queue::{Queue, Taken},
     registry::{Registry, Stream},
     signal::Signal,
@@ -132,6 +133,14 @@ impl WatchHub {
         self.inner.registry.lock().limits.total_bytes = bytes;
     }
 
+    /// Sets the number of bytes that the watched events of a single revision may occupy. If they need more, the watchers
+    /// with the largest share are canceled with [`Content::Compacted`]. By default, there is no limit.
+    #[doc(hidden)]
+    pub fn limit_revisions(&self, bytes: usize) {
+        let limits = &mut self.inner.registry.lock().limits;
+        (limits.step.revision_bytes, limits.round.revision_bytes) = (bytes, bytes);
+    }
+
     /// Opens a stream without watchers.
     pub fn open(&self) -> WatchStream {
         let (queue, key) = self.inner.with(|registry, _, _| {
@@ -172,11 +181,16 @@ impl WatchHub {
 
     fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
         let step = self.inner.with(|registry, keyspace, wakers| {
-            follow(registry, keyspace, wakers, source).inspect_err(|_| {
+            follow(registry, keyspace, wakers, source).or_else(|error| {
                 // The affected watchers become unsynced, so that `catch_up` can determine which of them need the
-                // unreadable rows.
+                // unreadable rows or the oversized revision.
                 if let Some(old) = registry.head.take() {
                     registry.restart_head(&old, keyspace);
+                    registry.answer_progress(wakers);
+                }
+                match error {
+                    ReadError::Store(error) => Err(error),
+                    ReadError::Oversized(_) => Ok(Some(Step::default())),
                 }
             })
         })?;

@@ -54,7 +54,12 @@ fn apply(store: &mut Store, mut entry: InternalRaftRequest) {
 }
 
 /// Returns the peak of additional bytes per key for `delete`, and the number of events for a watcher of `watched..z`.
-fn measure(delete: InternalRaftRequest, watched: &str, prev_kv: bool) -> (usize, usize) {
+fn measure(
+    delete: InternalRaftRequest,
+    watched: &str,
+    prev_kv: bool,
+    revision_bytes: usize,
+) -> (usize, usize) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     // With small caches, evictions cannot offset the cost of the delete.
@@ -74,6 +79,7 @@ fn measure(delete: InternalRaftRequest, watched: &str, prev_kv: bool) -> (usize,
     }
     store.flush().unwrap();
     let (hub, reader) = (store.watch_hub(), store.reader());
+    hub.limit_revisions(revision_bytes);
     let stream = hub.open();
     let mut watch = request::watch(watched, "z", 0);
     watch.prev_kv = prev_kv;
@@ -84,6 +90,7 @@ fn measure(delete: InternalRaftRequest, watched: &str, prev_kv: bool) -> (usize,
     apply(&mut store, delete);
     assert_eq!(store.outcome().deleted as usize, KEYS);
     while hub.deliver().unwrap() {}
+    while hub.catch_up().unwrap() {}
     let events = std::iter::from_fn(|| stream.try_next())
         .map(|sent| sent.event_count())
         .sum();
@@ -116,9 +123,12 @@ fn a_large_delete_takes_little_memory_per_key() {
         ("watched range", range(), "/", false, KEYS, 232),
         ("watched with prev_kv", range(), "/", true, KEYS, 310),
     ] {
-        let (bytes, events) = measure(delete, watched, prev_kv);
+        let (bytes, events) = measure(delete, watched, prev_kv, usize::MAX);
         println!("{name}: {bytes} bytes per key");
         assert!(bytes <= bytes_max, "{name}: {bytes} bytes per key");
         assert_eq!(events, expected, "{name}");
     }
+    let (bytes, events) = measure(range(), "/", true, 40 * KEYS);
+    assert!(bytes <= 100 + 40, "oversized: {bytes} bytes per key");
+    assert_eq!(events, 0);
 }

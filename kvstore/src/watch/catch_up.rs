@@ -13,7 +13,7 @@ use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
     notification::Events,
-    piece::{Piece, RowSource},
+    piece::{Oversized, Piece, ReadError, RowSource},
     registry::{Registry, SyncState, WatcherRef},
 };
 use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
@@ -48,7 +48,7 @@ pub(super) fn catch_up(
         return Ok(None);
     };
     let limits = registry.limits_now();
-    let read = |source| -> Result<_, ApplyError> {
+    let read = |source| -> Result<_, ReadError> {
         let view = keyspace.unpinned_view();
         // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
         // from the view.
@@ -65,7 +65,17 @@ pub(super) fn catch_up(
     if matches!(found, Ok(None)) {
         found = MutexGuard::unlocked(registry, || read(RowSource::Disk));
     }
-    let found = found.inspect_err(|_| registry.fail_round(&round, wakers))?;
+    let found = match found {
+        Ok(found) => found,
+        Err(ReadError::Store(error)) => {
+            registry.fail_round(&round, wakers);
+            return Err(error);
+        }
+        Err(ReadError::Oversized(oversized)) => {
+            registry.shrink_round(&round, oversized, wakers);
+            return Ok(Some(0));
+        }
+    };
     // Only a read from `RowSource::Memory` can return `None`.
     let (piece, compacted) = found.expect("the disk has every piece");
     Ok(Some(registry.end_round(round, piece, compacted, wakers)))
@@ -130,6 +140,42 @@ impl Registry {
                     .break_off(wakers),
                 false => self.ready.push_back(*member),
             }
+        }
+    }
+
+    /// Handles a round that met an oversized revision. Cancels the watchers with the largest share of its events, and
+    /// requeues the others. Each call removes at least one watcher from the next attempt, so the attempts end.
+    fn shrink_round(&mut self, round: &Round, oversized: Oversized, wakers: &mut Vec<Waker>) {
+        let (revision, mut canceled) = (oversized.revision, 0);
+        let largest = oversized.largest_intervals(|group| round.groups[group as usize].prev_kv);
+        for (interval, group) in (0..).zip(&round.groups) {
+            let is_large = largest.binary_search(&interval).is_ok();
+            for member in &group.members {
+                if !self.is_waiting(*member) {
+                    continue;
+                }
+                let watcher = &mut self.watchers[member.key as usize];
+                // The events may fit without the previous records that others in the group want.
+                let is_cause = is_large && watcher.options.prev_kv == group.prev_kv;
+                if is_cause && watcher.next <= revision {
+                    self.end_compacted(member.key, revision + 1, wakers);
+                    canceled += 1;
+                } else {
+                    // A watcher that starts after the revision does not read it on its own.
+                    watcher.reads_alone |= is_cause;
+                    self.ready.push_back(*member);
+                }
+            }
+        }
+        if canceled > 0 {
+            tracing::warn!(
+                revision,
+                watchers = canceled,
+                limit_bytes = self.limits.round.revision_bytes,
+                help = "the clients must list their keys again; to avoid this, delete keys in smaller ranges \
+                        or raise the member's memory limit",
+                "canceled watchers because the events of one revision do not fit in memory"
+            );
         }
     }
 

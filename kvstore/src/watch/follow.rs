@@ -8,13 +8,10 @@ use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
     notification::Events,
-    piece::{Hit, Piece, RowSource},
+    piece::{Hit, Piece, ReadError, RowSource},
     registry::{Registry, SyncState},
 };
-use crate::{
-    error::ApplyError,
-    mvcc::{Event, keyspace::Keyspace},
-};
+use crate::mvcc::{Event, keyspace::Keyspace};
 
 /// The result of one delivery step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +28,7 @@ pub(super) fn follow(
     keyspace: &Arc<Keyspace>,
     wakers: &mut Vec<Waker>,
     source: RowSource,
-) -> Result<Option<Step>, ApplyError> {
+) -> Result<Option<Step>, ReadError> {
     if registry.watchers.is_empty() {
         return Ok(Some(Step::default()));
     }
@@ -68,7 +65,7 @@ fn read_unlocked(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
     span: (i64, i64),
-) -> Result<Option<Piece>, ApplyError> {
+) -> Result<Option<Piece>, ReadError> {
     let (view, limits) = (keyspace.unpinned_view(), registry.limits.step);
     let read = || Piece::read_rows(&view, None, span, limits, RowSource::Disk);
     let mut piece = MutexGuard::unlocked(registry, read)?;

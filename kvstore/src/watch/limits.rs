@@ -54,11 +54,13 @@ impl Default for Limits {
             step: PieceLimits {
                 rows: 256,
                 bytes: 1 << 20,
+                revision_bytes: usize::MAX,
             },
             step_notifications: 4096,
             round: PieceLimits {
                 rows: 16 << 10,
                 bytes: 1 << 20,
+                revision_bytes: usize::MAX,
             },
             round_watchers: 4096,
             round_revisions: 4096,

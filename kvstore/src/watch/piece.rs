@@ -5,6 +5,7 @@
 //! Invariant: a chunk always ends on a revision boundary.
 
 use std::{
+    mem,
     ops::ControlFlow,
     time::{Duration, Instant},
 };
@@ -15,13 +16,34 @@ use crate::{
     mvcc::{Event, EventKind, Revision, row::RowHead, view::ReadView},
 };
 
-/// Limits on the size of a chunk. Reading stops at the first revision boundary after either limit is reached.
+/// Limits on the size of a chunk. Reading stops at the first revision boundary after `rows` or `bytes` is reached.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PieceLimits {
     /// Number of rows read.
     pub rows: usize,
     /// Total size in bytes of the matching events, including their previous records.
     pub bytes: usize,
+    /// The same size for a single revision. Reading fails if it is exceeded.
+    pub revision_bytes: usize,
+}
+
+/// Why a chunk could not be read.
+pub(super) enum ReadError {
+    Store(ApplyError),
+    Oversized(Oversized),
+}
+
+/// A revision whose watched events exceed [`PieceLimits::revision_bytes`], and what had been read by then.
+pub(super) struct Oversized {
+    pub revision: i64,
+    pub events: Vec<Event>,
+    pub hits: Vec<Hit>,
+}
+
+impl From<ApplyError> for ReadError {
+    fn from(error: ApplyError) -> Self {
+        ReadError::Store(error)
+    }
 }
 
 /// Where a read may get its rows from.
@@ -71,7 +93,7 @@ impl Piece {
         span: (i64, i64),
         limits: PieceLimits,
         source: RowSource,
-    ) -> Result<Option<Piece>, ApplyError> {
+    ) -> Result<Option<Piece>, ReadError> {
         let Some(mut piece) = Piece::read_rows(view, Some(index), span, limits, source)? else {
             return Ok(None);
         };
@@ -88,7 +110,7 @@ impl Piece {
         (first, last): (i64, i64),
         limits: PieceLimits,
         source: RowSource,
-    ) -> Result<Option<Piece>, ApplyError> {
+    ) -> Result<Option<Piece>, ReadError> {
         let is_brief = source == RowSource::Memory;
         if is_brief && first <= view.read_state().flushed.min(last) {
             return Ok(None);
@@ -100,6 +122,7 @@ impl Piece {
         };
         let (mut events, mut hits) = (Vec::new(), Vec::new());
         let (mut left, mut revision, mut reached) = (limits, first, Some(last));
+        let mut revision_bytes = 0;
         view.read_state().each_row(first, last, &mut |at, row| {
             let main = at.revision.main;
             if main != revision {
@@ -107,7 +130,7 @@ impl Piece {
                     reached = Some(main - 1);
                     return Ok(ControlFlow::Break(()));
                 }
-                revision = main;
+                (revision, revision_bytes) = (main, 0);
             }
             if at.revision.sub as usize >= revision_rows_max {
                 reached = None;
@@ -125,7 +148,8 @@ impl Piece {
                     && let Some(index) = index
                 {
                     // Growing the list step by step would take up to three times its final size.
-                    let remaining = count_events(view, index, at.revision)?;
+                    let remaining = count_events(view, index, at.revision)?
+                        .min(limits.revision_bytes / size_of::<Event>());
                     events.reserve_exact(remaining);
                     hits.reserve_exact(remaining);
                 }
@@ -135,10 +159,21 @@ impl Piece {
                 };
                 let event = Event::new(kind, at.revision, row.to_bytes());
                 left.bytes = left.bytes.saturating_sub(event.weight());
+                revision_bytes += event.weight();
                 events.push(event);
+                if revision_bytes > limits.revision_bytes {
+                    return Ok(ControlFlow::Break(()));
+                }
             }
             Ok(ControlFlow::Continue(()))
         })?;
+        if revision_bytes > limits.revision_bytes {
+            return Err(ReadError::Oversized(Oversized {
+                revision,
+                events,
+                hits,
+            }));
+        }
         Ok(reached.map(|reached| Piece {
             events,
             hits,
@@ -176,13 +211,17 @@ impl Piece {
         lacking: &[u32],
         limits: PieceLimits,
         source: RowSource,
-    ) -> Result<bool, ApplyError> {
+    ) -> Result<bool, ReadError> {
         let (mut bytes, mut revision, mut prefetched) = (0, None, 0);
+        let mut earlier_bytes = 0;
         for (next, &at) in (1..).zip(lacking) {
             let main = self.events[at as usize].revision().main;
-            if bytes >= limits.bytes && revision.is_some_and(|before| before != main) {
-                self.end_before(main);
-                break;
+            if revision.is_some_and(|before| before != main) {
+                if bytes >= limits.bytes {
+                    self.end_before(main);
+                    break;
+                }
+                earlier_bytes = bytes;
             }
             revision = Some(main);
             let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
@@ -191,6 +230,13 @@ impl Piece {
                 return Ok(false);
             }
             bytes += event.weight();
+            if bytes - earlier_bytes > limits.revision_bytes {
+                return Err(ReadError::Oversized(Oversized {
+                    revision: main,
+                    events: mem::take(&mut self.events),
+                    hits: mem::take(&mut self.hits),
+                }));
+            }
             if bytes < limits.bytes && started.is_some_and(|at| at.elapsed() >= COLD_LOOKUP) {
                 prefetched = lacking.len().min(next + PREFETCH_EVENTS);
                 let events = lacking[next..prefetched]

@@ -60,7 +60,7 @@ pub(super) struct Watcher {
     /// Whether nothing was sent since the last progress interval.
     pub quiet: bool,
     /// Whether a shared read has failed for this watcher. It then catches up alone, to determine which watcher needs
-    /// the unreadable rows.
+    /// the unreadable rows, or to avoid an oversized revision that precedes its own.
     pub reads_alone: bool,
 }
 
@@ -268,8 +268,8 @@ impl Registry {
         self.ready = VecDeque::new();
     }
 
-    /// Cancels a watcher because the compaction at `compacted` removed its next revision. The ID is remembered, because
-    /// the client may still send a cancel request and wait for the response.
+    /// Cancels a watcher because it cannot be sent the revisions before `compacted`. The ID is remembered, because the
+    /// client may still send a cancel request and wait for the response.
     pub(super) fn end_compacted(&mut self, key: u32, compacted: i64, wakers: &mut Vec<Waker>) {
         let Watcher { id, stream, .. } = self.watchers[key as usize];
         self.remove(key);

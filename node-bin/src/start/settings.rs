@@ -39,6 +39,9 @@ const RAFT_SHARES: u64 = 16;
 const RAFT_SHARE_MIN: u64 = 16 << 20;
 /// Watcher queues may hold an additional `1 / WATCH_SHARES` of the in-flight budget.
 const WATCH_SHARES: usize = 8;
+/// The watched events of one revision may use `1 / REVISION_SHARES` of the memory limit. The rest must hold the key index
+/// and the delete that caused them.
+const REVISION_SHARES: u64 = 3;
 
 /// Builds the WAL settings.
 pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableLogOptions {
@@ -146,6 +149,10 @@ pub(super) fn services(
     member
         .watch_hub
         .limit_queues(in_flight.bytes / WATCH_SHARES);
+    if let Some(limit) = memory::limit() {
+        let bytes = usize::try_from(limit / REVISION_SHARES).unwrap_or(usize::MAX);
+        member.watch_hub.limit_revisions(bytes);
+    }
     in_flight.patience = config.request_timeout();
     tracing::info!(
         max_in_flight_bytes = in_flight.bytes,

@@ -7,7 +7,10 @@ use proptest::{prelude::*, sample::Index};
 use testkit::{raftpb, request};
 
 use super::*;
-use crate::watch::{NO_WATCHER, piece::PieceLimits};
+use crate::{
+    mvcc::Event,
+    watch::{NO_WATCHER, piece::PieceLimits},
+};
 
 const KEYS: u8 = 6;
 
@@ -18,17 +21,22 @@ const TIGHT: Limits = Limits {
     step: PieceLimits {
         rows: 3,
         bytes: 600,
+        revision_bytes: usize::MAX,
     },
     step_notifications: 3,
     round: PieceLimits {
         rows: 5,
         bytes: 500,
+        revision_bytes: usize::MAX,
     },
     round_watchers: 2,
     round_revisions: 4,
     locked_revisions: 3,
     batch_bytes: 300,
 };
+
+/// A limit for one revision that three events never exceed, but four puts do.
+const REVISION_BYTES: usize = 3 * (size_of::<Event>() + 40);
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -112,6 +120,7 @@ struct Run {
     alive: BTreeMap<u8, String>,
     revision: i64,
     compacted: i64,
+    limits_revisions: bool,
     streams: Vec<WatchStream>,
     clients: Vec<Client>,
 }
@@ -121,9 +130,12 @@ fn name(key: u8) -> String {
 }
 
 impl Run {
-    fn new() -> Run {
+    fn new(limits_revisions: bool) -> Run {
         let watched = Watched::new();
         watched.limit(TIGHT);
+        if limits_revisions {
+            watched.hub.limit_revisions(REVISION_BYTES);
+        }
         Run {
             streams: (0..3).map(|_| watched.hub.open()).collect(),
             clients: (0..3).map(|_| Client::default()).collect(),
@@ -133,6 +145,7 @@ impl Run {
             alive: BTreeMap::new(),
             revision: 1,
             compacted: -1,
+            limits_revisions,
         }
     }
 
@@ -276,7 +289,11 @@ impl Run {
             Content::Compacted(at) => {
                 assert_eq!(revision, 0);
                 let expected = client.watchers.remove(&id).unwrap();
-                assert!(expected.next < *at && *at <= self.compacted);
+                let changes = || self.history.iter().filter(|change| change.0 == at - 1);
+                let was_oversized = self.limits_revisions
+                    && changes().count() > 3
+                    && changes().any(|change| expected.wants(change));
+                assert!(expected.next < *at && (*at <= self.compacted || was_oversized));
             }
             Content::Progress => {
                 let all = id == NO_WATCHER;
@@ -382,13 +399,14 @@ fn receive_events(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
     fn every_watcher_sees_every_event_once_and_in_order(
-        steps in proptest::collection::vec(step(), 1..150)
+        steps in proptest::collection::vec(step(), 1..150),
+        limits_revisions in proptest::bool::weighted(0.3),
     ) {
-        let mut run = Run::new();
+        let mut run = Run::new(limits_revisions);
         for step in steps {
             run.take(step);
         }

@@ -1,0 +1,75 @@
+//! Revisions whose events do not fit in memory.
+
+use super::*;
+
+const LIMIT: usize = 64 << 10;
+
+/// Returns a store with `count` keys under `big/`, whose hub allows [`LIMIT`] bytes per revision.
+fn filled(count: usize, value: &str) -> Watched {
+    let mut watched = Watched::new();
+    watched.hub.limit_revisions(LIMIT);
+    let puts = (0..count).map(|at| Request::RequestPut(request::put(format!("big/{at}"), value)));
+    watched.run(txn(puts.collect()));
+    watched
+}
+
+/// Returns what a stream has received since its watcher was created.
+fn received(watched: &Watched, stream: &WatchStream) -> Vec<String> {
+    watched.sent(stream).split_off(1)
+}
+
+#[test]
+fn only_the_watchers_of_a_large_delete_are_canceled() {
+    // These are read from memory, from disk, and from disk for the watched intervals only.
+    for count in [1000, 2000, 20_000] {
+        let mut watched = filled(count, "v");
+        let prefix = watched.watch(watch("big/", "big0", 0));
+        let later = watched.watch(watch("big/", "big0", 4));
+        let one_key = watched.watch(watch("big/7", "", 0));
+        let unrelated = watched.watch(watch("other", "", 0));
+        assert_eq!(watched.delete("big/", "big0"), 3);
+        watched.settle();
+        watched.put("big/7", "new");
+        watched.put("other", "v");
+
+        assert_eq!(received(&watched, &prefix), ["0@0 compacted 4"]);
+        assert_eq!(received(&watched, &later), ["0@4 big/7=new"]);
+        let expected = ["0@3 -big/7", "0@4 big/7=new"];
+        assert_eq!(received(&watched, &one_key), expected);
+        assert_eq!(received(&watched, &unrelated), ["0@5 other=v"]);
+
+        let resumed = watched.watch(watch("big/", "big0", 3));
+        assert_eq!(received(&watched, &resumed), ["0@0 compacted 4"]);
+        let relisted = watched.watch(watch("big/", "big0", 4));
+        assert_eq!(received(&watched, &relisted), ["0@4 big/7=new"]);
+    }
+}
+
+#[test]
+fn large_previous_values_cancel_only_the_watchers_that_want_them() {
+    let mut watched = filled(100, &"v".repeat(1000));
+    let with_values = watched.watch(WatchCreateRequest {
+        prev_kv: true,
+        ..watch("big/", "big0", 0)
+    });
+    let without = [watch("big/", "big0", 0), watch("a", "z", 0)].map(|it| watched.watch(it));
+    watched.delete("big/", "big0");
+
+    assert_eq!(received(&watched, &with_values), ["0@0 compacted 4"]);
+    for stream in without {
+        let events = received(&watched, &stream).concat();
+        assert_eq!(events.matches("-big/").count(), 100);
+    }
+}
+
+#[test]
+fn a_progress_request_does_not_wait_for_a_revision_that_is_too_large() {
+    let mut watched = filled(2000, "v");
+    let _prefix = watched.watch(watch("big/", "big0", 0));
+    let unrelated = watched.watch(watch("other", "", 0));
+    watched.delete("big/", "big0");
+    unrelated.request_progress();
+    watched.settle();
+    unrelated.request_progress();
+    assert_eq!(received(&watched, &unrelated), ["-1@3 progress"]);
+}
