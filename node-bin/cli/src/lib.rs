@@ -19,6 +19,7 @@ pub mod snapshot_file;
 mod tunnel;
 pub mod unused;
 pub mod warn;
+pub mod watch;
 pub mod words;
 pub mod wrap;
 

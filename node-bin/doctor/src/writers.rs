@@ -16,6 +16,7 @@ use node_cli::{
     client::{Connection, SHORT},
     output::counted,
     password::Input,
+    watch::oversized_revision,
 };
 use node_client::{Client, Watch};
 use serde_json::{Value, json};
@@ -70,7 +71,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
         .unwrap_or_default()
         .revision;
     let (mut prefixes, mut keys, mut changes) = (Tally::default(), Tally::default(), 0);
-    let (first, last) = read(&client, newest, |kv| {
+    let (first, last, skipped) = read(&client, newest, |kv| {
         let bytes = kv.key.len() + kv.value.len();
         prefixes.add(group(&kv.key), bytes);
         keys.add(&kv.key, bytes);
@@ -83,11 +84,17 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     );
     let prefixes = prefixes.show("prefix", changes, &mut text);
     let keys = keys.show("key", changes, &mut text);
-    if changes == 0 {
+    if changes == 0 && skipped.is_empty() {
         text = "The history contains no changes.".into();
+    }
+    for revision in &skipped {
+        text += &format!(
+            "\nRevision {revision} is not counted, because it deleted more keys than the member can report.\n"
+        );
     }
     let json = json!({
         "first_revision": first, "last_revision": last, "changes": changes, "prefixes": prefixes, "keys": keys,
+        "skipped_revisions": skipped,
     });
     Ok(Diagnosis {
         text,
@@ -96,12 +103,13 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     })
 }
 
-/// Reports each change up to revision `newest`. Returns the first and last revisions read.
+/// Reports each change up to revision `newest`. Returns the first and last revisions read, and those in between that
+/// were too large to read.
 async fn read(
     client: &Client,
     newest: i64,
     mut changed: impl FnMut(&KeyValue),
-) -> Result<(i64, i64), ToolError> {
+) -> Result<(i64, i64, Vec<i64>), ToolError> {
     let from = |start_revision| {
         let all = WatchCreateRequest {
             key: "\0".into(),
@@ -114,6 +122,7 @@ async fn read(
     // An empty store has revision 1.
     let mut first = (newest - REVISIONS + 1).max(2);
     let (mut watch, mut last) = (from(first), first - 1);
+    let mut skipped = Vec::new();
     while last < newest {
         watch.created().await?;
         // After a compaction or a restore, the newest revision may have no event.
@@ -122,11 +131,11 @@ async fn read(
         };
         let response = response?;
         if response.compact_revision > last {
-            first = if last < first {
-                response.compact_revision
-            } else {
-                first
-            };
+            match oversized_revision(client, b"\0", &response).await? {
+                Some(revision) => skipped.push(revision),
+                None if last < first => first = response.compact_revision,
+                None => {}
+            }
             (watch, last) = (
                 from(response.compact_revision),
                 response.compact_revision - 1,
@@ -144,5 +153,5 @@ async fn read(
             }
         }
     }
-    Ok((first, last))
+    Ok((first, last, skipped))
 }

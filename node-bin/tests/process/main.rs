@@ -27,6 +27,7 @@ mod failpoints;
 mod gateway;
 mod healing;
 mod history;
+mod large_deletes;
 mod large_reads;
 mod last_voter;
 mod lease;

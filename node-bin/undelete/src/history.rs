@@ -14,6 +14,7 @@ use kvstore::pb::{
 use node_cli::{
     failure::{Failure, Outcome},
     progress::{self, note},
+    watch::oversized_revision,
 };
 use node_client::{Client, Error, Watch, keys::OPEN_END};
 use tokio::time::sleep;
@@ -146,6 +147,15 @@ async fn scan(
                 return Ok(oldest);
             }
         };
+        let oversized = oversized_revision(&cx.cluster, key, &canceled);
+        if let Some(revision) = cx.connection.soon(oversized).await? {
+            let text = format!(
+                "cannot read the history: revision {revision} deleted more keys than the member can report. To restore \
+                 them, add --rev {}. To search for other deletions, use a longer --prefix",
+                revision - 1
+            );
+            return Err(Failure::new(1, text));
+        }
         // The compaction revision is reported only when a watch is canceled.
         if canceled.compact_revision <= oldest {
             let reason = match &*canceled.cancel_reason {
