@@ -128,7 +128,9 @@ fn a_large_delete_takes_little_memory_per_key() {
         assert!(bytes <= bytes_max, "{name}: {bytes} bytes per key");
         assert_eq!(events, expected, "{name}");
     }
-    let (bytes, events) = measure(range(), "/", true, 40 * KEYS);
-    assert!(bytes <= 100 + 40, "oversized: {bytes} bytes per key");
+    // The events fit within this limit, but their previous records do not.
+    let (bytes, events) = measure(range(), "/", true, 160 * KEYS);
+    println!("oversized: {bytes} bytes per key");
+    assert!(bytes <= 100 + 160, "oversized: {bytes} bytes per key");
     assert_eq!(events, 0);
 }

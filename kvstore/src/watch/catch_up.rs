@@ -72,7 +72,7 @@ pub(super) fn catch_up(
             return Err(error);
         }
         Err(ReadError::Oversized(oversized)) => {
-            registry.shrink_round(&round, oversized, wakers);
+            registry.shrink_round(&round, oversized, keyspace.compacted(), wakers);
             return Ok(Some(0));
         }
     };
@@ -145,7 +145,13 @@ impl Registry {
 
     /// Handles a round that met an oversized revision. Cancels the watchers with the largest share of its events, and
     /// requeues the others. Each call removes at least one watcher from the next attempt, so the attempts end.
-    fn shrink_round(&mut self, round: &Round, oversized: Oversized, wakers: &mut Vec<Waker>) {
+    fn shrink_round(
+        &mut self,
+        round: &Round,
+        oversized: Oversized,
+        compacted: i64,
+        wakers: &mut Vec<Waker>,
+    ) {
         let (revision, mut canceled) = (oversized.revision, 0);
         let largest = oversized.largest_intervals(|group| round.groups[group as usize].prev_kv);
         for (interval, group) in (0..).zip(&round.groups) {
@@ -157,7 +163,9 @@ impl Registry {
                 let watcher = &mut self.watchers[member.key as usize];
                 // The events may fit without the previous records that others in the group want.
                 let is_cause = is_large && watcher.options.prev_kv == group.prev_kv;
-                if is_cause && watcher.next <= revision {
+                if watcher.next < compacted {
+                    self.end_compacted(member.key, compacted, wakers);
+                } else if is_cause && watcher.next <= revision {
                     self.end_compacted(member.key, revision + 1, wakers);
                     canceled += 1;
                 } else {

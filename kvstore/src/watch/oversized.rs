@@ -7,8 +7,9 @@
 //! Invariants:
 //!
 //! 1. Reading a revision stops as soon as its events exceed the limit, and none of those events is delivered.
-//! 2. A watcher is canceled only if it needs events of such a revision, and its interval is among those with the largest
-//!    share of them. All other watchers receive the revision.
+//! 2. A watcher is canceled only if its interval is among those with the largest share of the events that had been read by
+//!    then. Filters do not count, because they are applied after the read.
+//! 3. A canceled watcher has been sent all of its events before that revision.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -22,8 +23,9 @@ impl Oversized {
         let mut shares = BTreeMap::<u32, usize>::new();
         for hit in &self.hits {
             let event = &self.events[hit.event as usize];
-            if event.revision().main == self.revision {
-                let bytes = size_of::<Event>() + event.encoded_len(wants_previous(hit.interval));
+            let is_cause = !self.is_due_to_previous || wants_previous(hit.interval);
+            if is_cause && event.revision().main == self.revision {
+                let bytes = size_of::<Event>() + event.encoded_len(true);
                 *shares.entry(hit.interval).or_default() += bytes;
             }
         }

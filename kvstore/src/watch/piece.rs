@@ -23,7 +23,8 @@ pub(super) struct PieceLimits {
     pub rows: usize,
     /// Total size in bytes of the matching events, including their previous records.
     pub bytes: usize,
-    /// The same size for a single revision. Reading fails if it is exceeded.
+    /// The same size for a single revision. A chunk ends before a revision that exceeds it, and reading fails if
+    /// that would leave no events.
     pub revision_bytes: usize,
 }
 
@@ -36,6 +37,8 @@ pub(super) enum ReadError {
 /// A revision whose watched events exceed [`PieceLimits::revision_bytes`], and what had been read by then.
 pub(super) struct Oversized {
     pub revision: i64,
+    /// Whether the events fit without their previous records.
+    pub is_due_to_previous: bool,
     pub events: Vec<Event>,
     pub hits: Vec<Hit>,
 }
@@ -167,18 +170,18 @@ impl Piece {
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        if revision_bytes > limits.revision_bytes {
-            return Err(ReadError::Oversized(Oversized {
-                revision,
-                events,
-                hits,
-            }));
-        }
-        Ok(reached.map(|reached| Piece {
+        let Some(reached) = reached else {
+            return Ok(None);
+        };
+        let mut piece = Piece {
             events,
             hits,
             reached,
-        }))
+        };
+        if revision_bytes > limits.revision_bytes {
+            piece.end_before_oversized(revision, false)?;
+        }
+        Ok(Some(piece))
     }
 
     /// Recomputes `hits` by matching the events against the intervals in `index`.
@@ -213,29 +216,28 @@ impl Piece {
         source: RowSource,
     ) -> Result<bool, ReadError> {
         let (mut bytes, mut revision, mut prefetched) = (0, None, 0);
-        let mut earlier_bytes = 0;
+        let mut revision_bytes = 0;
         for (next, &at) in (1..).zip(lacking) {
             let main = self.events[at as usize].revision().main;
-            if revision.is_some_and(|before| before != main) {
-                if bytes >= limits.bytes {
+            if revision != Some(main) {
+                if bytes >= limits.bytes && revision.is_some() {
                     self.end_before(main);
                     break;
                 }
-                earlier_bytes = bytes;
+                revision_bytes = self.revision_weight(at as usize);
             }
             revision = Some(main);
             let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
             let event = &mut self.events[at as usize];
+            revision_bytes -= event.weight();
             if !event.find_previous(view, source == RowSource::Disk)? {
                 return Ok(false);
             }
             bytes += event.weight();
-            if bytes - earlier_bytes > limits.revision_bytes {
-                return Err(ReadError::Oversized(Oversized {
-                    revision: main,
-                    events: mem::take(&mut self.events),
-                    hits: mem::take(&mut self.hits),
-                }));
+            revision_bytes += event.weight();
+            if revision_bytes > limits.revision_bytes {
+                self.end_before_oversized(main, true)?;
+                break;
             }
             if bytes < limits.bytes && started.is_some_and(|at| at.elapsed() >= COLD_LOOKUP) {
                 prefetched = lacking.len().min(next + PREFETCH_EVENTS);
@@ -246,6 +248,34 @@ impl Piece {
             }
         }
         Ok(true)
+    }
+
+    /// Returns the total weight of the events that share a revision with the one at this index.
+    fn revision_weight(&self, at: usize) -> usize {
+        let (before, after) = self.events.split_at(at);
+        let is_same = |event: &&Event| event.revision().main == after[0].revision().main;
+        let events = before.iter().rev().take_while(is_same);
+        let events = events.chain(after.iter().take_while(is_same));
+        events.map(Event::weight).sum()
+    }
+
+    /// Keeps the events that precede an oversized revision, so that they are still delivered. Fails if there are none.
+    fn end_before_oversized(
+        &mut self,
+        revision: i64,
+        is_due_to_previous: bool,
+    ) -> Result<(), ReadError> {
+        if self.events[0].revision().main == revision {
+            return Err(ReadError::Oversized(Oversized {
+                revision,
+                is_due_to_previous,
+                events: mem::take(&mut self.events),
+                hits: mem::take(&mut self.hits),
+            }));
+        }
+        self.end_before(revision);
+        self.events.shrink_to_fit();
+        Ok(())
     }
 
     fn end_before(&mut self, main: i64) {

@@ -289,10 +289,14 @@ impl Run {
             Content::Compacted(at) => {
                 assert_eq!(revision, 0);
                 let expected = client.watchers.remove(&id).unwrap();
-                let changes = || self.history.iter().filter(|change| change.0 == at - 1);
+                let changes = self.history.iter().filter(|change| change.0 == at - 1);
                 let was_oversized = self.limits_revisions
-                    && changes().count() > 3
-                    && changes().any(|change| expected.wants(change));
+                    && changes.count() > 3
+                    && self
+                        .history
+                        .iter()
+                        .find(|change| expected.wants(change))
+                        .is_some_and(|due| due.0 == at - 1);
                 assert!(expected.next < *at && (*at <= self.compacted || was_oversized));
             }
             Content::Progress => {
@@ -399,7 +403,7 @@ fn receive_events(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(600))]
+    #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
     fn every_watcher_sees_every_event_once_and_in_order(

@@ -52,13 +52,29 @@ fn large_previous_values_cancel_only_the_watchers_that_want_them() {
         prev_kv: true,
         ..watch("big/", "big0", 0)
     });
-    let without = [watch("big/", "big0", 0), watch("a", "z", 0)].map(|it| watched.watch(it));
+    let without = [("big/", "big0"), ("a", "z"), ("b", "c")]
+        .map(|(key, end)| watched.watch(watch(key, end, 0)));
     watched.delete("big/", "big0");
 
     assert_eq!(received(&watched, &with_values), ["0@0 compacted 4"]);
     for stream in without {
         let events = received(&watched, &stream).concat();
         assert_eq!(events.matches("-big/").count(), 100);
+    }
+}
+
+#[test]
+fn a_watcher_receives_the_revisions_before_the_one_that_is_too_large() {
+    for (count, value_bytes, prev_kv) in [(2000, 1, false), (100, 1000, true)] {
+        let mut watched = filled(count, &"v".repeat(value_bytes));
+        watched.put("big/new", "v");
+        watched.delete("big/", "big0");
+        let stream = watched.watch(WatchCreateRequest {
+            prev_kv,
+            ..watch("big/", "big0", 3)
+        });
+        let expected = ["0@3 big/new=v", "0@0 compacted 5"];
+        assert_eq!(received(&watched, &stream), expected);
     }
 }
 
