@@ -133,8 +133,9 @@ impl WatchHub {
         self.inner.registry.lock().limits.total_bytes = bytes;
     }
 
-    /// Sets the number of bytes that the watched events of a single revision may occupy. If they need more, the watchers
-    /// with the largest share are canceled with [`Content::Compacted`]. By default, there is no limit.
+    /// Sets the number of bytes that the watched events of a large revision may occupy, together with all queued events.
+    /// If they need more, the watchers with the largest share are canceled with [`Content::Compacted`]. By default, there
+    /// is no limit.
     #[doc(hidden)]
     pub fn limit_revisions(&self, bytes: usize) {
         let limits = &mut self.inner.registry.lock().limits;

@@ -180,6 +180,7 @@ impl Registry {
                 revision,
                 watchers = canceled,
                 limit_bytes = self.limits.round.revision_bytes,
+                queued_bytes = self.batched.get(),
                 help = "the clients must list their keys again; to avoid this, delete keys in smaller ranges \
                         or raise the member's memory limit",
                 "canceled watchers because the events of one revision do not fit in memory"

@@ -38,7 +38,7 @@ pub(super) fn follow(
         return Ok(Some(Step::default()));
     }
     let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
-    let (view, limits) = (keyspace.unpinned_view(), registry.limits);
+    let (view, limits) = (keyspace.unpinned_view(), registry.limits_now());
     let watched = (&registry.index, |group| registry.wants_previous(group));
     let (piece, notifications) =
         match Piece::read(&view, watched, span, limits.step, RowSource::Memory)? {
@@ -66,7 +66,7 @@ fn read_unlocked(
     keyspace: &Arc<Keyspace>,
     span: (i64, i64),
 ) -> Result<Option<Piece>, ReadError> {
-    let (view, limits) = (keyspace.unpinned_view(), registry.limits.step);
+    let (view, limits) = (keyspace.unpinned_view(), registry.limits_now().step);
     let read = || Piece::read_rows(&view, None, span, limits, RowSource::Disk);
     let mut piece = MutexGuard::unlocked(registry, read)?;
     // A large revision is only read for the watchers that exist now, so that unwatched keys take no memory.

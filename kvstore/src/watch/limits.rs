@@ -31,7 +31,25 @@ pub(super) struct Limits {
 /// Per-stream limit in bytes while the queues exceed their total limit.
 const TIGHT_BYTES: usize = 16 << 10;
 
+/// Queued events never lower the limit for one revision below this, so that slow clients cannot get the watchers of
+/// ordinary writes canceled. It fits the largest default request together with its previous value.
+const ORDINARY_REVISION_BYTES: usize = 4 << 20;
+
 impl Limits {
+    /// Deducts the events that are already queued from the limit for one revision. Watchers that catch up at different
+    /// times each hold their own copy of a revision.
+    pub(super) fn less_queued(mut self, queued_bytes: usize) -> Limits {
+        for bytes in [
+            &mut self.step.revision_bytes,
+            &mut self.round.revision_bytes,
+        ] {
+            *bytes = bytes
+                .saturating_sub(queued_bytes)
+                .max(ORDINARY_REVISION_BYTES.min(*bytes));
+        }
+        self
+    }
+
     /// Returns the limits that apply while the queues exceed their total limit. An active client still makes progress
     /// in small steps, and a stalled client holds little memory.
     pub(super) fn tight(mut self) -> Limits {

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //!
-//! 1. Reading a revision stops as soon as its events exceed the limit, and none of those events is delivered.
+//! 1. Reading a revision stops as soon as its events exceed the limit, less the events that are already queued. None
+//!    of its events is delivered from that read.
 //! 2. A watcher is canceled only if its interval is among those with the largest share of the events that had been read by
 //!    then. Filters do not count, because they are applied after the read.
 //! 3. A canceled watcher has been sent all of its events before that revision.

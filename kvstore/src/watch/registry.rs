@@ -152,9 +152,12 @@ pub(super) struct Registry {
 impl Registry {
     /// Returns the limits that currently apply. They are tighter while the queues exceed their total memory limit.
     pub(super) fn limits_now(&self) -> Limits {
-        match self.batched.get() < self.limits.total_bytes {
-            true => self.limits,
-            false => self.limits.tight(),
+        let queued_bytes = self.batched.get();
+        let limits = self.limits.less_queued(queued_bytes);
+        if queued_bytes < limits.total_bytes {
+            limits
+        } else {
+            limits.tight()
         }
     }
 

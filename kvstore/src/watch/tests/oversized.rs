@@ -79,6 +79,38 @@ fn a_watcher_receives_the_revisions_before_the_one_that_is_too_large() {
 }
 
 #[test]
+fn the_copies_that_slow_watchers_hold_share_the_limit() {
+    let mut watched = filled(60, &"v".repeat(100_000));
+    watched.hub.limit_revisions(7_000_000);
+    watched.delete("big/", "big0");
+    let resume = |watched: &Watched| {
+        let stream = watched.watch(WatchCreateRequest {
+            prev_kv: true,
+            ..watch("big/", "big0", 3)
+        });
+        watched.settle();
+        stream
+    };
+    let event_count = |stream| {
+        taken(stream)
+            .iter()
+            .map(Notification::event_count)
+            .sum::<usize>()
+    };
+    let slow = resume(&watched);
+    assert_eq!(received(&watched, &resume(&watched)), ["0@0 compacted 4"]);
+
+    let ordinary = watched.watch(watch("other", "", 0));
+    watched.put("other", &"v".repeat(1_500_000));
+    watched.settle();
+    assert_eq!(event_count(&ordinary), 1);
+
+    assert_eq!(event_count(&slow), 60);
+    let afterwards = resume(&watched);
+    assert_eq!(event_count(&afterwards), 60);
+}
+
+#[test]
 fn a_progress_request_does_not_wait_for_a_revision_that_is_too_large() {
     let mut watched = filled(2000, "v");
     let _prefix = watched.watch(watch("big/", "big0", 0));
