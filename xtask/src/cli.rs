@@ -48,7 +48,7 @@ pub enum Verb {
     /// Run the tests of one crate, or of the whole workspace.
     #[command(after_help = cost(
         "Rust and a C compiler; for the ignored tests also Go, minio, curl, git, GNU tar, strace, ip, namespaces, IPv6 and idle cores",
-        "6 minutes; seconds for one crate with --fast"
+        "10 minutes; seconds for one crate with --fast"
     ))]
     Test(Test),
     /// Run the pre-commit checks: formatting, lints, docs, layers, generated code and tests.
