@@ -143,8 +143,8 @@ impl Registry {
         }
     }
 
-    /// Handles a round that met an oversized revision. Cancels the watchers with the largest share of its events, and
-    /// requeues the others. Each call removes at least one watcher from the next attempt, so the attempts end.
+    /// Handles a round that read an oversized revision. Cancels the watchers with the largest share of its events, and
+    /// requeues the others. Each call removes at least one watcher from the retry, so the retries terminate.
     fn shrink_round(
         &mut self,
         round: &Round,
@@ -169,7 +169,7 @@ impl Registry {
                     self.end_compacted(member.key, revision + 1, wakers);
                     canceled += 1;
                 } else {
-                    // A watcher that starts after the revision does not read it on its own.
+                    // If this watcher starts after the revision, a separate round lets it skip that revision.
                     watcher.reads_alone |= is_cause;
                     self.ready.push_back(*member);
                 }

@@ -1,4 +1,4 @@
-//! Tells a compaction from a revision that was too large to be watched. A member reports both in the same way.
+//! Distinguishes an oversized revision from a compaction. A member cancels a watch with the same response for both.
 
 use kvstore::pb::etcdserverpb::{RangeRequest, WatchResponse};
 use node_client::{Client, Error};
