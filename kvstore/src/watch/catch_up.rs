@@ -12,6 +12,7 @@ use parking_lot::MutexGuard;
 use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
+    limits::ORDINARY_REVISION_BYTES,
     notification::Events,
     piece::{Oversized, Piece, ReadError, RowSource},
     registry::{Registry, SyncState, WatcherRef},
@@ -47,7 +48,7 @@ pub(super) fn catch_up(
     let Some(round) = registry.begin_round() else {
         return Ok(None);
     };
-    let limits = registry.limits_now();
+    let (limits, queued_bytes) = (registry.limits_now(), registry.batched.get());
     let read = |source| -> Result<_, ReadError> {
         let view = keyspace.unpinned_view();
         // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
@@ -70,6 +71,14 @@ pub(super) fn catch_up(
         Err(ReadError::Store(error)) => {
             registry.fail_round(&round, wakers);
             return Err(error);
+        }
+        // A large revision was sent during the read, so the limit was too low.
+        Err(ReadError::Oversized(_))
+            if registry.batched.get() + ORDINARY_REVISION_BYTES <= queued_bytes =>
+        {
+            let members = round.groups.iter().flat_map(|group| &group.members);
+            registry.ready.extend(members);
+            return Ok(Some(0));
         }
         Err(ReadError::Oversized(oversized)) => {
             registry.shrink_round(&round, oversized, keyspace.compacted(), wakers);
@@ -144,7 +153,9 @@ impl Registry {
     }
 
     /// Handles a round that read an oversized revision. Cancels the watchers with the largest share of its events, and
-    /// requeues the others. Each call removes at least one watcher from the retry, so the retries terminate.
+    /// requeues the others. If such a watcher's stream is still sending another large revision, the watcher is blocked
+    /// instead, because there may be room afterwards. Each call removes at least one watcher from the retry, so the retries
+    /// terminate.
     fn shrink_round(
         &mut self,
         round: &Round,
@@ -166,8 +177,13 @@ impl Registry {
                 if watcher.next < compacted {
                     self.end_compacted(member.key, compacted, wakers);
                 } else if is_cause && watcher.next <= revision {
-                    self.end_compacted(member.key, revision + 1, wakers);
-                    canceled += 1;
+                    let queue = &self.streams[watcher.stream as usize].queue;
+                    if queue.await_drain(ORDINARY_REVISION_BYTES) {
+                        watcher.sync_state = SyncState::Blocked;
+                    } else {
+                        self.end_compacted(member.key, revision + 1, wakers);
+                        canceled += 1;
+                    }
                 } else {
                     // If this watcher starts after the revision, a separate round lets it skip that revision.
                     watcher.reads_alone |= is_cause;

@@ -33,7 +33,7 @@ const TIGHT_BYTES: usize = 16 << 10;
 
 /// Queued events never lower the limit for one revision below this, so that slow clients cannot get the watchers of
 /// ordinary writes canceled. It fits the largest default request together with its previous value.
-const ORDINARY_REVISION_BYTES: usize = 4 << 20;
+pub(super) const ORDINARY_REVISION_BYTES: usize = 4 << 20;
 
 impl Limits {
     /// Deducts the events that are already queued from the limit for one revision. Watchers that catch up at different

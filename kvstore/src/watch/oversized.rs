@@ -11,6 +11,7 @@
 //! 2. A watcher is canceled only if its interval is among those with the largest share of the events that had been read by
 //!    then. Filters do not count, because they are applied after the read.
 //! 3. A canceled watcher has been sent all of its events before that revision.
+//! 4. A watcher is not canceled while its own stream holds a large revision.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

@@ -2,9 +2,11 @@
 //!
 //! The `follow` and `catch_up` modules both read history this way.
 //!
-//! Invariant: a chunk always ends on a revision boundary.
+//! Invariants: a chunk always ends on a revision boundary, and a revision with more than [`LARGE_REVISION_ROWS`] events
+//! is always the first of its chunk.
 
 use std::{
+    collections::BTreeMap,
     mem,
     ops::ControlFlow,
     time::{Duration, Instant},
@@ -23,8 +25,8 @@ pub(super) struct PieceLimits {
     pub rows: usize,
     /// Total size in bytes of the matching events, including their previous records.
     pub bytes: usize,
-    /// The same size for a single revision. A chunk ends before a revision that exceeds it, and reading fails if
-    /// that would leave no events.
+    /// The same size for a single revision, plus its [delivery](Piece::delivery_bytes). A chunk ends before a revision that exceeds
+    /// it, and reading fails if that would leave no events.
     pub revision_bytes: usize,
 }
 
@@ -123,9 +125,9 @@ impl Piece {
             (RowSource::Disk, None) => LARGE_REVISION_ROWS,
             (RowSource::Disk, Some(_)) => usize::MAX,
         };
-        let (mut events, mut hits) = (Vec::new(), Vec::new());
+        let (mut events, mut hits) = (Vec::<Event>::new(), Vec::new());
         let (mut left, mut revision, mut reached) = (limits, first, Some(last));
-        let mut revision_bytes = 0;
+        let (mut revision_bytes, mut is_oversized, mut is_too_long) = (0, false, false);
         view.read_state().each_row(first, last, &mut |at, row| {
             let main = at.revision.main;
             if main != revision {
@@ -150,6 +152,11 @@ impl Piece {
                 if events.len() == LARGE_REVISION_ROWS
                     && let Some(index) = index
                 {
+                    // Otherwise, watchers that start at different earlier revisions could each need a copy of this one.
+                    is_too_long = events[0].revision().main != main;
+                    if is_too_long {
+                        return Ok(ControlFlow::Break(()));
+                    }
                     // Growing the list step by step would take up to three times its final size.
                     let remaining = count_events(view, index, at.revision)?
                         .min(limits.revision_bytes / size_of::<Event>());
@@ -164,7 +171,10 @@ impl Piece {
                 left.bytes = left.bytes.saturating_sub(event.weight());
                 revision_bytes += event.weight();
                 events.push(event);
-                if revision_bytes > limits.revision_bytes {
+                let is_large = events.len() > LARGE_REVISION_ROWS;
+                let hit_bytes = if is_large { size_of_val(&*hits) } else { 0 };
+                is_oversized = revision_bytes + hit_bytes > limits.revision_bytes;
+                if is_oversized {
                     return Ok(ControlFlow::Break(()));
                 }
             }
@@ -178,8 +188,10 @@ impl Piece {
             hits,
             reached,
         };
-        if revision_bytes > limits.revision_bytes {
+        if is_oversized || revision_bytes + piece.delivery_bytes() > limits.revision_bytes {
             piece.end_before_oversized(revision, false)?;
+        } else if is_too_long {
+            piece.end_before(revision);
         }
         Ok(Some(piece))
     }
@@ -224,7 +236,7 @@ impl Piece {
                     self.end_before(main);
                     break;
                 }
-                revision_bytes = self.revision_weight(at as usize);
+                revision_bytes = self.revision_weight(at as usize) + self.delivery_bytes();
             }
             revision = Some(main);
             let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
@@ -257,6 +269,27 @@ impl Piece {
         let events = before.iter().rev().take_while(is_same);
         let events = events.chain(after.iter().take_while(is_same));
         events.map(Event::weight).sum()
+    }
+
+    /// Returns the additional memory that it takes to deliver a large revision. An interval needs its own list of events,
+    /// although not of their keys and values, unless it can [share](super::notification::Events::share) the revision's
+    /// list. For a smaller revision, such a copy is about the size of a stream's queue, and is not counted.
+    fn delivery_bytes(&self) -> usize {
+        let revision = |at: usize| self.events.get(at).map(|event| event.revision().main);
+        if revision(LARGE_REVISION_ROWS) != revision(0) {
+            return 0;
+        }
+        let mut spans = BTreeMap::new();
+        for hit in &self.hits {
+            let event = hit.event as usize;
+            let (_, last, count) = spans.entry(hit.interval).or_insert((event, event, 0));
+            (*last, *count) = (event, *count + 1);
+        }
+        let copied = spans.into_values().filter_map(|(first, last, count)| {
+            let is_shared = first + count == last + 1 && count > self.events.len() / 2;
+            (!is_shared).then_some(count)
+        });
+        copied.sum::<usize>() * size_of::<Event>() + size_of_val(&*self.hits)
     }
 
     /// Keeps the events that precede an oversized revision, so that they are still delivered. Fails if there are none.

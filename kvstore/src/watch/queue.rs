@@ -99,6 +99,17 @@ impl Queue {
         self.0.lock().entries.is_empty()
     }
 
+    /// Returns whether the stream holds at least `bytes`, including the notification that is being sent. If so,
+    /// [`Taken::refill`] is set once the stream has sent nearly all of that.
+    pub(super) fn await_drain(&self, bytes: usize) -> bool {
+        let mut state = self.0.lock();
+        let is_held = state.bytes + state.in_hand >= bytes;
+        if is_held {
+            state.refused_at = Some(state.bytes_max / 2);
+        }
+        is_held
+    }
+
     /// Returns whether the queue is full.
     pub(super) fn is_full(&self) -> bool {
         let state = self.0.lock();

@@ -18,6 +18,11 @@ fn received(watched: &Watched, stream: &WatchStream) -> Vec<String> {
     watched.sent(stream).split_off(1)
 }
 
+/// Empties a stream's queue, and returns the number of events in it.
+fn event_count(stream: &WatchStream) -> usize {
+    taken(stream).iter().map(Notification::event_count).sum()
+}
+
 #[test]
 fn only_the_watchers_of_a_large_delete_are_canceled() {
     // These are read from memory, from disk, and from disk for the watched intervals only.
@@ -91,12 +96,6 @@ fn the_copies_that_slow_watchers_hold_share_the_limit() {
         watched.settle();
         stream
     };
-    let event_count = |stream| {
-        taken(stream)
-            .iter()
-            .map(Notification::event_count)
-            .sum::<usize>()
-    };
     let slow = resume(&watched);
     assert_eq!(received(&watched, &resume(&watched)), ["0@0 compacted 4"]);
 
@@ -108,6 +107,72 @@ fn the_copies_that_slow_watchers_hold_share_the_limit() {
     assert_eq!(event_count(&slow), 60);
     let afterwards = resume(&watched);
     assert_eq!(event_count(&afterwards), 60);
+}
+
+#[test]
+fn a_watcher_that_is_still_receiving_one_large_delete_waits_for_the_next() {
+    let mut watched = Watched::new();
+    watched.hub.limit_revisions(7_000_000);
+    for key in (0..60).flat_map(|at| [format!("big/a/{at}"), format!("big/b/{at}")]) {
+        watched.put(&key, &"v".repeat(100_000));
+    }
+    let stream = watched.watch(WatchCreateRequest {
+        prev_kv: true,
+        ..watch("big/", "big0", 0)
+    });
+    taken(&stream);
+    watched.delete("big/a/", "big/a0");
+    watched.settle();
+    let being_sent = stream.try_next().unwrap();
+    assert_eq!(being_sent.event_count(), 60);
+
+    watched.delete("big/b/", "big/b0");
+    watched.settle();
+    drop(being_sent);
+    assert!(taken(&stream).is_empty());
+    watched.settle();
+    assert_eq!(event_count(&stream), 60);
+}
+
+#[test]
+fn the_copies_for_different_ranges_share_the_limit() {
+    let mut watched = filled(20_000, "v");
+    // This fits the events, but not a copy of all of them.
+    watched.hub.limit_revisions(3_000_000);
+    let revision = watched.delete("big/", "big0");
+    let served = |ranges: &[(&str, &str)]| {
+        let streams: Vec<_> = (ranges.iter())
+            .map(|&(key, end)| watched.watch(watch(key, end, revision)))
+            .collect();
+        watched.settle();
+        let last = streams.iter().map(|stream| taken(stream).pop().unwrap());
+        last.filter(|last| show(last) != "0@0 compacted 4").count()
+    };
+    let sharing = [("big/", "big0"), ("big", "bih"), ("a", "z"), ("big/7", "")];
+    assert_eq!(served(&sharing), 4);
+    let disjoint = [("big/", "big/15"), ("big/15", "big/2"), ("big/2", "big0")];
+    assert_eq!(served(&disjoint), 1);
+    // Even a range that shares the events needs its own list of matches.
+    let many = ["c", "d", "e", "f", "g", "h", "i", "j", "k", "l"].map(|end| ("big/", end));
+    assert_eq!(served(&many), 5);
+}
+
+#[test]
+fn watchers_that_resume_at_different_revisions_hold_one_copy_of_a_large_delete() {
+    let mut watched = filled(20_000, "v");
+    watched.hub.limit_revisions(usize::MAX);
+    for _ in 0..3 {
+        watched.put("big/0", "new");
+    }
+    watched.delete("big/", "big0");
+    let streams = [3, 4, 5].map(|start| watched.watch(watch("big/", "big0", start)));
+    watched.settle();
+    let batches = streams.map(|stream| match taken(&stream).pop().unwrap().content {
+        Content::Events { batch, .. } => batch,
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(batches[0].events().len(), 20_000);
+    assert!(batches.iter().all(|batch| Arc::ptr_eq(batch, &batches[0])));
 }
 
 #[test]
