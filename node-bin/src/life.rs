@@ -25,7 +25,9 @@ use raft_node::{Damage, DurableLogError, Trouble};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::start::{self, EmbedError, LaunchError, Running, STOP_MAX, StartError, failure_log};
+use crate::start::{
+    self, EarlyProbes, EmbedError, LaunchError, Running, STOP_MAX, StartError, failure_log,
+};
 
 /// The reason for a clean exit.
 #[derive(Clone, Copy, Debug)]
@@ -116,15 +118,16 @@ async fn run_members(
     signal: impl Future<Output = &'static str>,
     beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
 ) -> Result<End, Failure> {
-    let (mut signal, mut data) = (pin!(signal), Data::Unopened);
+    let (mut signal, mut data, mut early) = (pin!(signal), Data::Unopened, EarlyProbes::Wait);
     loop {
         let running = tokio::select! {
-            started = process.start(data) => started.inspect_err(|failure| process.log_failure(failure))?,
+            started = process.start(data, early) => started.inspect_err(|failure| process.log_failure(failure))?,
             name = &mut signal => {
                 tracing::info!(signal = name, "received signal during the start");
                 return Ok(End::Stopped);
             }
         };
+        early = EarlyProbes::Answer;
         let accompanied = async {
             beside(&running).await;
             pending().await
@@ -163,7 +166,7 @@ struct Process<N> {
 
 impl<N: Fn() -> PeerNetwork> Process<N> {
     /// Starts a member, retrying as often as necessary.
-    async fn start(&self, mut data: Data) -> Result<Running, Failure> {
+    async fn start(&self, mut data: Data, mut early: EarlyProbes) -> Result<Running, Failure> {
         let mode = &self.mode;
         loop {
             let (config, metrics) = (
@@ -180,11 +183,14 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
                 Data::Unopened => (StartPlan::Restart, true),
                 data => (self.plan(data, &metrics).await?, false),
             };
+            if !is_first_attempt {
+                early = EarlyProbes::Answer;
+            }
             let start = mode.prepare(plan).await?;
             // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
             // fails would be retried forever.
             mode.remember_files(is_first_attempt).await?;
-            data = match start::launch(config, metrics, (self.network)(), start).await {
+            data = match start::launch(config, metrics, (self.network)(), start, early).await {
                 Ok(running) => return Ok(running),
                 Err(LaunchError::Start(StartError::Boot(
                     BootError::Unlisted(_) | BootError::Bootstrapped(_),

@@ -9,6 +9,7 @@ mod backup;
 mod certificates;
 mod error;
 pub(crate) mod failure_log;
+mod probes;
 mod running;
 mod settings;
 mod stop;
@@ -65,7 +66,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::MemberId;
 use transport_http::{client::Client, tls::Tls};
 
-pub(crate) use self::error::LaunchError;
+pub(crate) use self::{error::LaunchError, probes::EarlyProbes};
 pub use self::{
     error::{EmbedError, StartError},
     running::Running,
@@ -98,7 +99,7 @@ pub async fn start_on(
     network: PeerNetwork,
 ) -> Result<Running, StartError> {
     let start = Start::unsupervised(&config);
-    let launched = launch(config, metrics, network, start).await;
+    let launched = launch(config, metrics, network, start, EarlyProbes::Wait).await;
     launched.map_err(LaunchError::into_released)
 }
 
@@ -107,7 +108,8 @@ pub(crate) async fn launch(
     config: Config,
     metrics: Metrics,
     network: PeerNetwork,
-    Start { mode, plan, gate }: Start,
+    start: Start,
+    early: EarlyProbes,
 ) -> Result<Running, LaunchError> {
     // Set the commit here, because `main` does not run for an embedded member.
     node_config::version::set_commit(env!("NODE_BIN_COMMIT"));
@@ -121,6 +123,29 @@ pub(crate) async fn launch(
         .inspect_err(|error| failure_log::tls(&config, Audience::Peers, error))?;
     let client_tls = tls::load(&config, Audience::Clients, &recorder)
         .inspect_err(|error| failure_log::tls(&config, Audience::Clients, error))?;
+    let ports = Ports {
+        raft_thread,
+        listeners,
+        shares,
+        security,
+        client_tls,
+    };
+    let probes = probes::serve(early, &config, &ports, &metrics);
+    tokio::select! {
+        biased;
+        launched = Box::pin(launch_on(ports, config, metrics, start)) => launched,
+        never = probes => match never {},
+    }
+}
+
+/// Opens the WAL and the store, and starts the member on `ports`.
+async fn launch_on(
+    ports: Ports,
+    config: Arc<Config>,
+    metrics: Metrics,
+    Start { mode, plan, gate }: Start,
+) -> Result<Running, LaunchError> {
+    let recorder = metrics.recorder();
     let tokens = Arc::new(Tokens::new(&config.auth_token, config.auth_token_ttl)?);
 
     let exporter = config
@@ -139,7 +164,7 @@ pub(crate) async fn launch(
         return Err(StartError::Discovery(flag, reason).into());
     }
     starting::starting(&config, is_initialized);
-    let client = Client::over(security.connector(), config.peer_dial_timeout());
+    let client = Client::over(ports.security.connector(), config.peer_dial_timeout());
     let peers = PeerClient::new(client.clone(), None);
     store::check_log(&config, &plan, &options)?;
     let Boot {
@@ -192,13 +217,6 @@ pub(crate) async fn launch(
             return Err(error.into());
         }
     }
-    let ports = Ports {
-        raft_thread,
-        listeners,
-        shares,
-        security,
-        client_tls,
-    };
     // Do this before starting Raft, so that a failed startup leaves no node running.
     let offload = Offload::start().map_err(StartError::Threads)?;
     let sender = destination.map(|to| backup::sender(&config, ids, &store, to, &recorder));

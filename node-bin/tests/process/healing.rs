@@ -244,6 +244,31 @@ fn a_healing_goes_on_after_each_kill() {
 }
 
 #[test]
+#[ignore = "needs strace"]
+fn the_liveness_probe_keeps_passing_while_the_new_database_is_opened() {
+    let (cluster, members) = with_one_stopped();
+    let (old, dir) = (id_of_last(&members[0]), cluster.path(2));
+    fs::remove_dir_all(&dir).unwrap();
+    let server = healing(cluster.command(2));
+    let mut traced = Command::new("strace");
+    traced
+        .args(["-D", "-f", "-o/dev/null", "--trace=openat"])
+        .args(["--inject=openat:delay_enter=1s", "-P"])
+        .arg(dir.join(DB))
+        .arg(server.get_program())
+        .args(server.get_args());
+    let mut healed = MemberProcess::spawn(traced, cluster.ports[2]);
+    let port = healed.ports.metrics;
+    eventually("opening", || {
+        try_get(port, "/readyz").is_some_and(|(_, body)| body.contains("opening the WAL"))
+    });
+    assert_eq!(get(port, "/livez").0, 200);
+    healed.until(HEALED);
+    eventually("ready", || get(port, "/readyz").0 == 200);
+    assert_ne!(id_of_last(&members[0]), old);
+}
+
+#[test]
 fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
     let (cluster, mut members) = with_one_stopped();
     let (old, dir) = (id_of_last(&members[0]), cluster.path(2));

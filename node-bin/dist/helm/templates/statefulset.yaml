@@ -113,8 +113,8 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # The probe port does not respond while the database is opening, and a restart would only begin that work
-          # again. Six hours are enough to read 200 GB at 10 MB/s.
+          # The probe port does not respond while a new process opens its database, and a restart would only begin that
+          # work again. Six hours are enough to read 200 GB at 10 MB/s.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2

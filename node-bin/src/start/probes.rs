@@ -1,0 +1,68 @@
+//! Answers probes while a member opens its database.
+//!
+//! A kubelet stops its startup probe after the first success. If this process has answered probes before, only the
+//! liveness probe remains, whose timeout is too short for opening a large database.
+
+use std::{convert::Infallible, future::pending, io, os::fd::AsFd, sync::Arc};
+
+use node_api::healing_probes::serve_status;
+use node_config::Config;
+use node_host::listen::{ClientListener, ListeningSocket};
+use node_telemetry::metrics::Metrics;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::Ports;
+
+/// Whether the metrics URLs respond before the member is running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlyProbes {
+    /// Requests wait until the member is running, as in etcd.
+    Wait,
+    /// `/livez` succeeds, and the readiness probes fail.
+    Answer,
+}
+
+/// Returns a future that serves the TCP metrics URLs until it is dropped. The sockets in `ports` stay open afterwards.
+pub(super) fn serve(
+    early: EarlyProbes,
+    config: &Config,
+    ports: &Ports,
+    metrics: &Metrics,
+) -> impl Future<Output = Infallible> + use<> {
+    let stop = CancellationToken::new();
+    let serving = (early == EarlyProbes::Answer).then(|| {
+        let listeners = ports.listeners.metrics.iter().filter_map(|listener| {
+            duplicate(listener).unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot answer probes until the member has started");
+                None
+            })
+        });
+        serve_status(
+            listeners.collect(),
+            (config, ports.client_tls.clone()),
+            Arc::new(|| "starting: opening the WAL and the database".into()),
+            metrics.clone(),
+            stop.clone(),
+        )
+    });
+    async move {
+        let _stop = stop.drop_guard();
+        if let Some(serving) = serving {
+            serving.await;
+        }
+        pending().await
+    }
+}
+
+fn duplicate(listener: &ClientListener) -> io::Result<Option<ClientListener>> {
+    let ListeningSocket::Tcp(socket) = &listener.socket else {
+        return Ok(None);
+    };
+    let socket = TcpListener::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    Ok(Some(ClientListener {
+        socket: socket.into(),
+        is_plain: listener.is_plain,
+        is_secure: listener.is_secure,
+    }))
+}
