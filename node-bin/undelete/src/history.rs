@@ -80,14 +80,24 @@ fn contains((start, end): &KeyRange, key: &[u8]) -> bool {
 }
 
 /// Completes only if the endpoint ignores progress requests, as etcd's gRPC proxy does. A member also ignores them for
-/// a watch that has not caught up, so this uses a separate watch that has no history to read.
+/// a watch that has not caught up, so this uses separate watches with little history to read.
 async fn ignores_progress_requests(cluster: &Client, ranges: &[KeyRange], newest: i64) {
     let Some((key, _)) = ranges.first() else {
         return pending().await;
     };
+    // Neither is enough by itself: the newest revision may be a large delete that takes long to read, and older etcd
+    // versions start a watch without a revision in the future, so they may ignore its requests until the next write.
+    tokio::join!(
+        gets_no_progress(cluster, key, newest),
+        gets_no_progress(cluster, key, 0)
+    );
+}
+
+/// Completes only if a watch from this revision gets no response to its progress requests.
+async fn gets_no_progress(cluster: &Client, key: &Bytes, start_revision: i64) {
     let request = WatchCreateRequest {
         key: key.clone(),
-        start_revision: newest,
+        start_revision,
         ..WatchCreateRequest::default()
     };
     let (mut watch, mut requests) = (Watch::new(cluster, request), 0);
