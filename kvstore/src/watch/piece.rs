@@ -25,8 +25,8 @@ pub(super) struct PieceLimits {
     pub rows: usize,
     /// Total size in bytes of the matching events, including their previous records.
     pub bytes: usize,
-    /// The same size for a single revision, plus its [delivery](Piece::delivery_bytes). A chunk ends before a revision that exceeds
-    /// it, and reading fails if that would leave no events.
+    /// The same size for a single revision, plus its [delivery](Piece::delivery_bytes). A chunk ends before a
+    /// revision that exceeds it, and reading fails if that would leave no events.
     pub revision_bytes: usize,
 }
 
