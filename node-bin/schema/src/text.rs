@@ -112,6 +112,9 @@ fn value_field(field: &Field, mut value: &[u8], text: &mut String) -> Option<()>
         // A packed list.
         _ => {
             while !value.is_empty() {
+                if text.len() > TEXT_MAX {
+                    return None;
+                }
                 number_field(field, decode_varint(&mut value).ok()?, text);
             }
         }
@@ -139,8 +142,8 @@ fn quote(bytes: &[u8], text: &mut String) {
 mod tests {
     use kvstore_pb::etcdserverpb::{
         AuthUserAddRequest, Compare, InternalAuthenticateRequest, InternalRaftRequest, PutRequest,
-        RangeRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion,
-        request_op::Request,
+        RangeRequest, RequestHeader, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+        compare::TargetUnion, request_op::Request, watch_request::RequestUnion,
     };
     use prost::Message;
 
@@ -249,5 +252,18 @@ mod tests {
         let text = request("/etcdserverpb.KV/Range", &range.encode_to_vec());
         assert!(text.len() < 5 * TEXT_MAX && text.ends_with("...\" ..."));
         assert_eq!(entry(b"\xff\xff"), CUT);
+    }
+
+    #[test]
+    fn a_long_packed_list_is_truncated() {
+        let create = WatchCreateRequest {
+            filters: vec![0; 10_000],
+            ..Default::default()
+        };
+        let watch = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        let text = request("/etcdserverpb.Watch/Watch", &watch.encode_to_vec());
+        assert!(text.len() < 2 * TEXT_MAX && text.ends_with(CUT), "{text}");
     }
 }
