@@ -16,7 +16,7 @@ use transport_core::frame::block::Block;
 pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
     let wire = root.join("transport-core/tests/fixtures");
     match target {
-        "raftpb" => messages(&wire),
+        "raftpb" | "raft_rs_message" => messages(&wire),
         "message_stream" => streams(&wire, "message-from-"),
         "msgappv2_stream" => streams(&wire, "msgapp-from-"),
         "answer" => answers(&wire),
@@ -28,7 +28,10 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "snap" => whole(&root.join("raft-node/wal/tests/fixtures"), "snap"),
         "bolt" | "bolt_salvage" => whole(&root.join("kvstore/tests/fixtures"), "db"),
         "v2store" => whole(&root.join("kvstore/tests/fixtures"), "json"),
-        "backup" => backup(&root.join("node-bin/backup/tests/fixtures/format-1")),
+        "backup" => ["format-1", "0.1.2"]
+            .into_iter()
+            .flat_map(|name| backup(&root.join("node-bin/backup/tests/fixtures").join(name)))
+            .collect(),
         "x509" => certificates::seeds(&root.join("transport-http/tls/core/tests/fixtures")),
         "grpc_frames" => clients::grpc_bodies(),
         "authority" => {
@@ -51,6 +54,8 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "quoted_words" => numbered(&[r#"put 'a b' "\x00\101\u00e9\U0001f34e\n""#]),
         "grpc_timeout" => numbered(&["1n", "99999999H", "100000000S"]),
         "s3_listing" => numbered(&["<Contents><Key>a/../&#x1;&#10;/</Key></Contents>"]),
+        "request" => clients::encoded_requests(),
+        "wal_records" => numbered(&[samples::WAL_RECORDS]),
         _ => Vec::new(),
     }
 }

@@ -15,9 +15,11 @@ mod jwt;
 mod kubernetes;
 mod members;
 mod peer_port;
+mod requests;
 mod salvage;
 mod timeout;
 mod tls_files;
+mod wal_records;
 mod x509;
 mod yaml;
 
@@ -62,6 +64,9 @@ pub const TARGETS: &[Target] = &[
     ("quoted_words", flags::quoted_words),
     ("grpc_timeout", timeout::grpc_timeout),
     ("s3_listing", backup::s3_listing),
+    ("request", requests::request),
+    ("raft_rs_message", decoders::raft_rs_message),
+    ("wal_records", wal_records::wal_records),
 ];
 
 /// Runs the target of this name.

@@ -58,6 +58,9 @@ const TARGETS: &[&str] = &[
     "quoted_words",
     "grpc_timeout",
     "s3_listing",
+    "request",
+    "raft_rs_message",
+    "wal_records",
 ];
 /// Longest input, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;

@@ -58,6 +58,13 @@ pub fn json_requests() -> Seeds {
     METHODS.iter().zip(0..).map(seed).collect()
 }
 
+/// The number of each method, and a transaction that compares `k` and puts it in a nested transaction.
+pub fn encoded_requests() -> Seeds {
+    let txn = b"\x0a\x03\x1a\x01k\x12\x0c\x22\x0a\x12\x08\x12\x06\x0a\x01k\x12\x01v";
+    let seed = |number: u8| (format!("method-{number}"), [&[number][..], txn].concat());
+    (0..).take(METHODS.len()).map(seed).collect()
+}
+
 /// A message with one field of each `oneof`, and all others.
 fn filled(message: &Message, depth: usize) -> Value {
     let is_first = |field: &&Field| {

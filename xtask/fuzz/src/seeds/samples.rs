@@ -45,3 +45,14 @@ pub const FLAGS: &[&str] = &[
     "3.6.0-rc.1+build",
     "jwt,sign-method=RS256,ttl=5m",
 ];
+
+/// A follower at index 1 needs the log up to entry 3 of term 2. The records are the metadata, the empty snapshot, three
+/// entries of term 1, an entry that overwrites the last of them, and a hard state that commits it.
+pub const WAL_RECORDS: &[u8] = b"\x03\x02\x01\
+    \x01\x04\x08\x01\x10\x01\
+    \x05\x04\x08\0\x10\0\
+    \x02\x06\x08\0\x10\x01\x18\x01\
+    \x02\x09\x08\0\x10\x01\x18\x02\x22\x01a\
+    \x02\x06\x08\0\x10\x01\x18\x03\
+    \x02\x06\x08\0\x10\x02\x18\x03\
+    \x03\x06\x08\x02\x10\x01\x18\x03";

@@ -48,6 +48,16 @@ pub fn raftpb(data: &[u8]) {
     }
 }
 
+/// A message in raft-rs' format. If it has to be wrapped, it must come back unchanged.
+pub fn raft_rs_message(data: &[u8]) {
+    let Ok(message) = Message::from_raft_rs_bytes(data.to_vec()) else {
+        return;
+    };
+    let is_wrapped = message.is_wrapped();
+    let restored = message.into_raft_rs_bytes().expect("it was accepted");
+    assert!(!is_wrapped || restored == data);
+}
+
 fn encoded(message: &Message) -> Bytes {
     let mut bytes = BytesMut::new();
     encode_message(message, &mut bytes);

@@ -42,19 +42,28 @@ pub(super) fn with_file(dir: &Path, name: &str, data: &[u8]) -> FaultDisk {
     disk
 }
 
-/// A bbolt file. Every bucket can be read to its end, and no row is longer than the file.
+/// A bbolt file. Every bucket can be read to its end, no row is longer than the file, and both kinds of lookup agree.
 pub fn bolt(data: &[u8]) {
     let Ok(file) = FileView::on(MemoryDisk::new(data.to_vec()), 1 << 20) else {
         return;
     };
     let names: Vec<Vec<u8>> = file.buckets().map(<[u8]>::to_vec).collect();
     for name in names {
-        let mut rows = 0_usize;
+        let mut keys = Vec::new();
         let _ = file.scan(&name, WHOLE, &mut |key, value| {
             assert!(key.len() <= data.len() && value.len() <= data.len());
-            rows += 1;
+            keys.push(key.to_vec());
             // The reader must detect pages that refer to themselves.
-            assert!(rows <= data.len());
+            assert!(keys.len() <= data.len());
+            ControlFlow::Continue(())
+        });
+        keys.sort();
+        keys.dedup();
+        let keys = Vec::from_iter(keys.iter().map(Vec::as_slice));
+        let _ = file.get_each(&name, &keys, &mut |at, value| {
+            if let Ok(single) = file.get(&name, keys[at]) {
+                assert_eq!(single.as_deref(), Some(value));
+            }
             ControlFlow::Continue(())
         });
     }

@@ -13,6 +13,7 @@ use transport_http_net::PeerUrl;
 const PARSERS: &[fn(&str) -> bool] = &[
     |text| accepts_flags(&text.lines().map(String::from).collect::<Vec<_>>()),
     |text| AuthToken::parse(text).is_ok(),
+    |text| node_go::list::items(&[text]).len() > 1,
     |text| {
         endpoint::split(&[text])
             .iter()

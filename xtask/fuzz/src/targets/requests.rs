@@ -1,0 +1,33 @@
+//! The code that reads encoded requests without the protobuf decoder, and the validation of transactions.
+
+use kvstore::pb::etcdserverpb::TxnRequest;
+use node_api::grpc::check;
+use node_schema::{generated::api::METHODS, text};
+use prost::Message as _;
+
+/// The default of `--max-txn-ops`.
+const OPS_MAX: usize = 128;
+/// The formatter stops after 4 KiB, but completes its last value: up to 4 KiB that escaping makes four times as long.
+const TEXT_BYTES_MAX: usize = 24 << 10;
+/// Shorter transactions cannot exceed the limit on their parts, so these are not counted.
+const COUNTED_TXN_BYTES: usize = 600 << 10;
+
+/// A method's number and an encoded message. Its text for the log must be short and have no control characters.
+pub fn request(data: &[u8]) {
+    let Some((&number, message)) = data.split_first() else {
+        return;
+    };
+    let method = &METHODS[usize::from(number) % METHODS.len()];
+    for text in [text::request(method.path, message), text::entry(message)] {
+        assert!(text.len() <= TEXT_BYTES_MAX && !text.contains(char::is_control));
+    }
+    kvstore::changed_leases(message);
+    if let Ok(txn) = TxnRequest::decode(message) {
+        let _ = check::txn(&txn, OPS_MAX);
+    }
+    // This is a thousand times slower than the rest, so only one number selects it.
+    if number == u8::MAX {
+        let repeated = message.repeat(COUNTED_TXN_BYTES / data.len() * 2);
+        let _ = check::encoded_txn(&repeated, OPS_MAX);
+    }
+}
