@@ -22,7 +22,7 @@ use super::{
 use crate::{go_etcd::MEASURED, workspace};
 
 /// The command of each table. It is also the name of its markers.
-const PARTS: [(&str, Layout); 18] = [
+const PARTS: [(&str, Layout); 17] = [
     ("bench kubernetes", Grid),
     ("bench nodes", Grid),
     ("bench quiet", List),
@@ -40,10 +40,6 @@ const PARTS: [(&str, Layout); 18] = [
     ("bench replica", Grid),
     ("bench storms", Grid),
     ("bench links", Grid),
-    (
-        "bench store --keys 800000 --value-bytes 10000 --no-baseline",
-        Grid,
-    ),
 ];
 
 /// These parts run no server. They measure libraries that are built from the work tree.
