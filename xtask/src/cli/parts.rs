@@ -208,7 +208,7 @@ pub struct Suites {
     /// Use the tests from this etcd release, such as 3.7.5 (default: 3.6.14); not with `kubernetes`.
     #[arg(long, value_name = "VERSION", global = true)]
     pub release: Option<String>,
-    /// Run half of the tests, without the two that take minutes; not with `robustness`.
+    /// Run half of the tests, without those that take minutes or need idle cores; not with `robustness`.
     #[arg(long, value_name = "SEED", global = true)]
     pub sample: Option<u64>,
     /// Test this prebuilt server; not with `robustness`, which needs a build with failpoints.

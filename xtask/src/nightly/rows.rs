@@ -6,7 +6,7 @@ type Lane = &'static [&'static str];
 /// Lanes that run side by side.
 type Stage = &'static [Lane];
 
-/// The gate. Its rows have deadlines, but compare no timings.
+/// The gate. Its rows have deadlines, but compare no timings, apart from etcd's own tests of watch delays.
 pub const GATE: &[Stage] = &[&[WITH_GO_MEMBERS, WITH_CLIENTS, COMPUTING], &[ALONE]];
 
 const WITH_GO_MEMBERS: Lane = &[
@@ -72,6 +72,7 @@ pub const COMPUTING: Lane = &[
 /// These rows fail beside other load. `robustness` also replaces the built server.
 const ALONE: Lane = &[
     "compare clients --no-timings --seeds SEED+12",
+    "suites e2e TestWatchDelay --release 3.6.14|3.7.5",
     "monitoring doctor",
     "soak space --short",
     "check-crates --oldest",

@@ -19,6 +19,9 @@ use crate::workspace;
 const AT_ONCE: usize = 4;
 /// Tests that take minutes. They start first, so that the others run meanwhile. A sample leaves them out.
 const LONGEST: [&str; 2] = ["TestMemberAdd", "TestMemberRemove"];
+/// The prefix of the tests that limit latency to 150 ms. etcd also fails them on busy cores, and samples run beside other
+/// checks, so a sample leaves them out.
+const NEEDS_IDLE_CORES: &str = "TestWatchDelay";
 /// Longest time for one test. Go then ends it and shows what it waits for.
 const DEADLINE: Duration = Duration::from_secs(600);
 
@@ -105,9 +108,9 @@ pub fn conclude(suites: &[(&str, Results)], dir: &Path) -> Result<()> {
     }
 }
 
-/// Half of the tests, without those that take minutes.
+/// Half of the tests, without those that take minutes or need idle cores.
 fn sampled(mut names: Vec<&str>, seed: u64) -> Vec<&str> {
-    names.retain(|name| !LONGEST.contains(name));
+    names.retain(|name| !LONGEST.contains(name) && !name.starts_with(NEEDS_IDLE_CORES));
     names.shuffle(&mut StdRng::seed_from_u64(seed));
     names.truncate(names.len().div_ceil(2));
     names
@@ -169,7 +172,13 @@ mod tests {
 
     #[test]
     fn a_seed_repeats_its_sample_and_other_seeds_reach_the_other_tests() {
-        let names = vec!["TestA", LONGEST[0], "TestB", "TestC"];
+        let names = vec![
+            "TestA",
+            LONGEST[0],
+            "TestB",
+            "TestWatchDelayForEvent",
+            "TestC",
+        ];
         let sample = |seed| sampled(names.clone(), seed);
         assert_eq!((sample(7).len(), sample(7)), (2, sample(7)));
         let reached: std::collections::BTreeSet<_> = (0..20).flat_map(sample).collect();
