@@ -40,6 +40,8 @@ pub struct History {
     pub followers: Vec<Leadership>,
     /// When members began an election, joined a new term without leading it, or gave up their leadership.
     pub unrest: Vec<(Duration, usize)>,
+    /// When replicas finished an attempt to transfer leadership before writing a slow snapshot.
+    pub snapshot_transfers: Vec<(Duration, usize)>,
     /// Values of [`Call`], for all methods.
     calls: Vec<Box<dyn Any + Send>>,
     pub watches: Vec<Watch>,

@@ -229,6 +229,8 @@ impl Pages {
             }
         } else if text.starts_with("cluster version is updated") && !text.ends_with("\"3.0\"") {
             self.history.formed.get_or_insert(at);
+        } else if text.ends_with("cause=\"a slow snapshot\"") {
+            self.history.snapshot_transfers.push((at, member));
         } else if text.starts_with("sending database snapshot") {
             self.history.snapshots += 1;
         } else if text.starts_with("receiving database snapshot") {

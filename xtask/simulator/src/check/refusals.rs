@@ -48,8 +48,17 @@ pub fn elections(history: &History) -> Checked {
             .iter()
             .map(|it| it.at)
             .find(|at| time.contains(at));
+        // A replica gives up its leadership before it writes a slow snapshot, and logs that once the election is over.
+        let was_transferred = |elected| {
+            let mut transfers = history.snapshot_transfers.iter();
+            transfers.any(|(at, member)| {
+                *member == leader.member && (elected..elected + SETTLING).contains(at)
+            })
+        };
         let (rule, at) = match elected {
-            Some(at) if is_harmless => ("refusal: a leader that a majority hears is deposed", at),
+            Some(at) if is_harmless && !was_transferred(at) => {
+                ("refusal: a leader that a majority hears is deposed", at)
+            }
             _ if has_crashed && elected.is_none_or(|at| at > deadline) => {
                 ("refusal: a crashed leader is not replaced early", deadline)
             }

@@ -18,7 +18,7 @@ use testkit::request;
 use super::*;
 use crate::{
     history::{Applied, Call, Entry, Harm, Hold, Leadership, Survivor, Watch},
-    plan::Fault,
+    plan::{Connections, Fault},
 };
 
 const LEASE: i64 = 7;
@@ -233,6 +233,26 @@ fn a_term_has_one_leader() {
         h.followers.push(at(2, 1));
         h.leaders.push(at(3, 0));
     });
+}
+
+#[test]
+fn a_firewalled_follower_causes_no_election_but_a_slow_snapshot_may() {
+    let election_with = |transfer: Option<(Duration, usize)>| {
+        move |h: &mut History| {
+            h.settings.members = 3;
+            h.fault(Fault::Reject(Connections::Both), &[2], 20, 30);
+            h.leaders.push(Leadership {
+                at: s(22),
+                member: 1,
+                term: 2,
+            });
+            h.snapshot_transfers.extend(transfer);
+        }
+    };
+    accepts(election_with(Some((s(22), 0))));
+    for unrelated in [None, Some((s(22), 1)), Some((s(10), 0)), Some((s(28), 0))] {
+        rejects("deposed", election_with(unrelated));
+    }
 }
 
 #[test]
