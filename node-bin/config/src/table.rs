@@ -86,7 +86,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("snapshot-bytes-per-second", Uint, "0", Used,
             "Combined rate limit for snapshots sent to peers, measured after compression, such as 20MB. 0 means unlimited."),
         flag("snapshot-compression", Bool, "true", Used,
-            "Compress snapshots exchanged with other node-bin members when the network is the bottleneck."),
+            "Compress snapshots if the network is the bottleneck and the other member supports it."),
         flag("max-concurrent-streams", Uint32, "math.MaxUint32", Used,
             "Maximum number of concurrent streams per client.").otherwise("4294967295").logged(),
         flag("grpc-keepalive-min-time", Duration, "5s", Ignored("clients may ping as often as they like"),
@@ -188,7 +188,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("auto-compaction-mode", Text, "periodic", Used,
             "How to interpret --auto-compaction-retention: 'periodic' for a duration, or 'revision' for a number of revisions.").logged(),
         flag("v2-deprecation", SomeOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Used,
-            "How to handle v2 API data, which node-bin cannot store. 'write-only-skip-check' discards it. With any other value,\nthe member refuses to start if such data exists."),
+            "How to handle v2 API data, which this server cannot store. 'write-only-skip-check' discards it. With any other value,\nthe member refuses to start if such data exists."),
     ]),
     ("Security", &[
         flag("cert-file", Text, "", Used,

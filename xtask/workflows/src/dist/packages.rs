@@ -75,7 +75,7 @@ impl Programs<'_> {
             let print = |words: &str| {
                 let mut program = workspace::program(self.runnable);
                 let text = workspace::output_of(program.arg(name).args(words.split(' ')))?;
-                anyhow::Ok(renamed(&text))
+                anyhow::Ok(renamed(name, text))
             };
             let page = dir.join(format!("share/man/man1/{name}.1"));
             place(&page, print("man")?, 0o644)?;
@@ -100,9 +100,12 @@ impl Programs<'_> {
     }
 }
 
-/// A manual page or completions of the server, which it prints for its own name, with the name `etcd`. The tools have
-/// their own name only in the version.
-fn renamed(text: &str) -> String {
+/// Renames the server to `etcd` in its manual page or completions. The tools already print their installed names, and
+/// mention `node-bin` only to tell it apart from etcd.
+fn renamed(program: &str, text: String) -> String {
+    if program != "etcd" {
+        return text;
+    }
     let (version, kept) = (format!("node-bin-{VERSION}"), "\0");
     let text = text.replace(&version, kept).replace("node-bin", "etcd");
     text.replace("node\\-bin", "etcd").replace(kept, &version)
@@ -188,6 +191,12 @@ mod tests {
     fn pages_of_the_server_have_the_name_etcd() {
         let page = format!(".TH node-bin 1 node-bin-{VERSION}\n\\fBnode\\-bin\\fR man");
         let expected = format!(".TH etcd 1 node-bin-{VERSION}\n\\fBetcd\\fR man");
-        assert_eq!(renamed(&page), expected);
+        assert_eq!(renamed("etcd", page), expected);
+    }
+
+    #[test]
+    fn pages_of_the_tools_still_mention_node_bin() {
+        let help = "requires node\\-bin or etcd 3.7";
+        assert_eq!(renamed("etcdctl", help.into()), help);
     }
 }
