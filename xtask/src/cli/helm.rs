@@ -11,7 +11,7 @@ pub struct Helm {
     #[arg(value_name = "STEP")]
     pub steps: Vec<HelmStep>,
     /// Only lint and render the chart, which needs no cluster.
-    #[arg(long, conflicts_with_all = ["steps", "kubeconfig", "image", "keep"])]
+    #[arg(long, conflicts_with_all = ["steps", "kubeconfig", "image", "chart", "keep"])]
     pub lint: bool,
     /// The test cluster's kubeconfig; $KUBECONFIG and ~/.kube/config are ignored.
     #[arg(long, value_name = "FILE", required_unless_present = "lint")]
@@ -19,6 +19,9 @@ pub struct Helm {
     /// The server's image, as REPOSITORY:TAG. The nodes must have it, or be able to pull it.
     #[arg(long, value_name = "NAME", required_unless_present = "lint")]
     pub image: Option<String>,
+    /// Install this chart archive, such as the one from `dist`, instead of the chart in the work tree.
+    #[arg(long, value_name = "FILE")]
+    pub chart: Option<PathBuf>,
     /// Keep the namespace if a step fails.
     #[arg(long)]
     pub keep: bool,

@@ -15,17 +15,20 @@ mod scenarios;
 mod workload;
 mod writer;
 
-use std::thread;
+use std::{fs, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use tokio::runtime::Handle;
 use xtask::{
     cli::{self, HelmStep},
     conclusion::{Conclusion, conclude},
 };
 
-use self::{namespace::Namespace, release::Image};
-use crate::workspace;
+use self::{
+    namespace::Namespace,
+    release::{Artifacts, Image},
+};
+use crate::{dist::chart, workspace};
 
 /// The steps of one stage run concurrently. Those that measure time are kept apart from the busier ones.
 const STAGES: [&[HelmStep]; 2] = [
@@ -40,13 +43,18 @@ pub fn helm(options: cli::Helm) -> Result<()> {
         return lint::run();
     };
     require("kubectl", "kubernetes-client")?;
-    let image = Image::parse(image)?;
+    let chart = options.chart.clone().unwrap_or_else(chart::source);
+    let artifacts = Artifacts {
+        chart: fs::canonicalize(&chart)
+            .with_context(|| format!("cannot open the chart {}", chart.display()))?,
+        image: Image::parse(image)?,
+    };
     let namespace = Namespace::create(kubeconfig)?;
     let mut conclusions = Vec::new();
     for stage in STAGES {
         let mut steps = stage.to_vec();
         steps.retain(|step| options.steps.is_empty() || options.steps.contains(step));
-        conclusions.extend(run_concurrently(&steps, &namespace, &image));
+        conclusions.extend(run_concurrently(&steps, &namespace, &artifacts));
     }
     let outcome = conclude(&conclusions, "steps");
     if outcome.is_err() && options.keep {
@@ -56,14 +64,18 @@ pub fn helm(options: cli::Helm) -> Result<()> {
     outcome.and(namespace.delete())
 }
 
-fn run_concurrently(steps: &[HelmStep], namespace: &Namespace, image: &Image) -> Vec<Conclusion> {
+fn run_concurrently(
+    steps: &[HelmStep],
+    namespace: &Namespace,
+    artifacts: &Artifacts,
+) -> Vec<Conclusion> {
     let runtime = &Handle::current();
     thread::scope(|scope| {
         let mut threads = Vec::new();
         for &step in steps {
             threads.push(scope.spawn(move || {
                 let _entered = runtime.enter();
-                run(step, namespace, image)
+                run(step, namespace, artifacts)
             }));
         }
         let joined = threads.into_iter().map(|thread| thread.join());
@@ -73,13 +85,13 @@ fn run_concurrently(steps: &[HelmStep], namespace: &Namespace, image: &Image) ->
     })
 }
 
-fn run(step: HelmStep, namespace: &Namespace, image: &Image) -> Conclusion {
+fn run(step: HelmStep, namespace: &Namespace, artifacts: &Artifacts) -> Conclusion {
     let (name, outcome) = match step {
-        HelmStep::Install => ("install", scenarios::install(namespace, image)),
-        HelmStep::Upgrade => ("upgrade", scenarios::upgrade(namespace, image)),
-        HelmStep::Scale => ("scale", scenarios::scale(namespace, image)),
-        HelmStep::Recover => ("recover", scenarios::recover(namespace, image)),
-        HelmStep::Restore => ("restore", scenarios::restore(namespace, image)),
+        HelmStep::Install => ("install", scenarios::install(namespace, artifacts)),
+        HelmStep::Upgrade => ("upgrade", scenarios::upgrade(namespace, artifacts)),
+        HelmStep::Scale => ("scale", scenarios::scale(namespace, artifacts)),
+        HelmStep::Recover => ("recover", scenarios::recover(namespace, artifacts)),
+        HelmStep::Restore => ("restore", scenarios::restore(namespace, artifacts)),
     };
     let Err(error) = outcome else {
         namespace.report(name, "passed");

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt::{self, Display},
+    path::PathBuf,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -13,12 +14,12 @@ use super::{
     namespace::{self, Namespace},
     pods::{self, Pod},
 };
-use crate::{dist::chart, workspace};
+use crate::workspace;
 
 /// A release, with the values that it is meant to have. [`Release::apply`] installs or upgrades it.
 pub struct Release<'a> {
     pub namespace: &'a Namespace,
-    pub image: &'a Image,
+    pub artifacts: &'a Artifacts,
     /// Also the name of its StatefulSet and Service. It starts with the name of the step.
     pub name: &'static str,
     pub replicas: usize,
@@ -38,7 +39,12 @@ pub struct Membership {
 
 impl<'a> Release<'a> {
     /// Describes a release with three members, without TLS or authentication.
-    pub fn new(namespace: &'a Namespace, image: &'a Image, name: &'static str) -> Release<'a> {
+    pub fn new(
+        namespace: &'a Namespace,
+        artifacts: &'a Artifacts,
+        name: &'static str,
+    ) -> Release<'a> {
+        let image = &artifacts.image;
         let values = json!({
             "fullnameOverride": name,
             "image": {"repository": image.repository, "tag": image.tag},
@@ -48,7 +54,7 @@ impl<'a> Release<'a> {
         });
         Release {
             namespace,
-            image,
+            artifacts,
             name,
             replicas: 3,
             values,
@@ -73,7 +79,7 @@ impl<'a> Release<'a> {
             self.replicas, self.name
         );
         let mut helm = self.namespace.helm_command(&words);
-        helm.arg(chart::source());
+        helm.arg(&self.artifacts.chart);
         namespace::run(helm, &self.values.to_string()).with_context(|| format!("helm {words}"))?;
         Ok(())
     }
@@ -215,6 +221,13 @@ impl Membership {
                 .count(),
         })
     }
+}
+
+/// What the workflow tests.
+pub struct Artifacts {
+    /// The chart's archive or directory, as an absolute path.
+    pub chart: PathBuf,
+    pub image: Image,
 }
 
 /// The server's container image.

@@ -12,7 +12,7 @@ use tonic::Code;
 use super::{
     namespace::Namespace,
     pods::Pod,
-    release::{Image, Release},
+    release::{Artifacts, Release},
     workload::Workload,
 };
 use crate::client::block_on;
@@ -24,10 +24,10 @@ const UPGRADE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The chart's default for `restore.path`.
 const SNAPSHOT_PATH: &str = "/var/lib/etcd/restore.db";
 
-pub fn install(namespace: &Namespace, image: &Image) -> Result<()> {
+pub fn install(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
     for release in [
-        Release::new(namespace, image, "install-plain"),
-        Release::new(namespace, image, "install-secure").secured()?,
+        Release::new(namespace, artifacts, "install-plain"),
+        Release::new(namespace, artifacts, "install-secure").secured()?,
     ] {
         let started = Instant::now();
         let mut workload = deploy(&release)?;
@@ -48,8 +48,8 @@ pub fn install(namespace: &Namespace, image: &Image) -> Result<()> {
     Ok(())
 }
 
-pub fn upgrade(namespace: &Namespace, image: &Image) -> Result<()> {
-    let mut release = Release::new(namespace, image, "upgrade").secured()?;
+pub fn upgrade(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
+    let mut release = Release::new(namespace, artifacts, "upgrade").secured()?;
     if namespace.kubernetes_minor_version()? < 34 {
         release.report("setting readinessDelaySeconds, as recommended before Kubernetes 1.34");
         release.values["readinessDelaySeconds"] = json!(35);
@@ -80,8 +80,8 @@ pub fn upgrade(namespace: &Namespace, image: &Image) -> Result<()> {
     release.uninstall()
 }
 
-pub fn scale(namespace: &Namespace, image: &Image) -> Result<()> {
-    let mut release = Release::new(namespace, image, "scale");
+pub fn scale(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
+    let mut release = Release::new(namespace, artifacts, "scale");
     release.replicas = 1;
     let mut workload = deploy(&release)?;
     workload.verify(&release)?;
@@ -109,8 +109,8 @@ pub fn scale(namespace: &Namespace, image: &Image) -> Result<()> {
     release.uninstall()
 }
 
-pub fn recover(namespace: &Namespace, image: &Image) -> Result<()> {
-    let mut release = Release::new(namespace, image, "recover").secured()?;
+pub fn recover(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
+    let mut release = Release::new(namespace, artifacts, "recover").secured()?;
     let mut workload = deploy(&release)?;
     workload.verify(&release)?;
 
@@ -145,11 +145,11 @@ pub fn recover(namespace: &Namespace, image: &Image) -> Result<()> {
     release.uninstall()
 }
 
-pub fn restore(namespace: &Namespace, image: &Image) -> Result<()> {
-    let mut source = Release::new(namespace, image, "restore-source");
+pub fn restore(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
+    let mut source = Release::new(namespace, artifacts, "restore-source");
     source.replicas = 1;
     let mut source_workload = deploy(&source)?;
-    let mut release = Release::new(namespace, image, "restore").secured()?;
+    let mut release = Release::new(namespace, artifacts, "restore").secured()?;
     release.values["restore"] = json!({"enabled": true});
     let mut workload = deploy(&release)?;
     release.report("checking that the pods wait for the snapshot");

@@ -38,7 +38,7 @@ impl Workload {
         let proxy = Proxy::start(
             release.namespace,
             release.name,
-            &release.image.to_string(),
+            &release.artifacts.image.to_string(),
             credentials,
         )?;
         let password = credentials.map(|credentials| credentials.password.clone());
