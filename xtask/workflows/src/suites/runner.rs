@@ -19,8 +19,8 @@ use crate::workspace;
 const AT_ONCE: usize = 4;
 /// Tests that take minutes. They start first, so that the others run meanwhile. A sample leaves them out.
 const LONGEST: [&str; 2] = ["TestMemberAdd", "TestMemberRemove"];
-/// The prefix of the tests that limit latency to 150 ms. etcd also fails them on busy cores, and samples run beside other
-/// checks, so a sample leaves them out.
+/// The prefix of the tests that limit latency to 150 ms. etcd also fails them on busy cores, so they run last, one at a
+/// time. Samples run beside other checks, so they leave them out.
 const NEEDS_IDLE_CORES: &str = "TestWatchDelay";
 /// Longest time for one test. Go then ends it and shows what it waits for.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -49,7 +49,7 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
     if let Some(seed) = sample {
         names = sampled(names, seed);
     }
-    names.sort_by_key(|name| !LONGEST.contains(name));
+    names.sort_by_key(|name| (name.starts_with(NEEDS_IDLE_CORES), !LONGEST.contains(name)));
     let run_and_print = |(at, name): (usize, &str)| {
         let begun = Instant::now();
         let in_suite = || not_applicable(page, &format!("{suite} {name}"));
@@ -64,14 +64,17 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
         println!("{:>3}/{} {}", at + 1, names.len(), result.trim_end());
         (at, verdict)
     };
-    let next = Mutex::new(names.iter().copied().enumerate());
+    let (solitary, concurrent): (Vec<_>, Vec<_>) = (names.iter().copied().enumerate())
+        .partition(|(_, name)| name.starts_with(NEEDS_IDLE_CORES));
+    let next = Mutex::new(concurrent.into_iter());
     let take = || next.lock().ok()?.next();
     let worker = || std::iter::from_fn(|| take().map(run_and_print)).collect::<Vec<_>>();
-    let verdicts = thread::scope(|scope| {
+    let mut verdicts = thread::scope(|scope| {
         let workers = [(); AT_ONCE].map(|()| scope.spawn(worker));
         let verdicts = workers.map(|worker| worker.join().ok().context("a test was lost"));
         verdicts.into_iter().collect::<Result<Vec<_>, _>>()
     })?;
+    verdicts.push(solitary.into_iter().map(run_and_print).collect());
     // Some tests wait only for seconds, which may be too short while others run.
     let alone = |at: usize, verdict| match verdict {
         TestResult::Failed => second_try(binary, names[at], || run_and_print((at, names[at])).1),
