@@ -4,12 +4,13 @@
 //! shared cluster, only some rounds would need one.
 
 use std::{
+    fs,
     path::Path,
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use tokio::task::JoinSet;
 
 use crate::{
@@ -34,6 +35,9 @@ pub const CASES: [&str; 3] = [
 ];
 /// etcd retains 5000 log entries, so it needs a snapshot only for the longer absence.
 const MISSED_PUTS: [u64; 2] = [2000, 20_000];
+/// The data is loaded in a few large transactions, but etcd saves a Raft snapshot only every 10 000 entries. Without one,
+/// it would replay the whole load at every start, which a cluster in service does not do.
+const PUTS_UNTIL_SNAPSHOT: u64 = 10_000;
 const KEYS: u64 = 200_000;
 const VALUE_BYTES: usize = 1000;
 const PUTTERS: usize = 64;
@@ -71,6 +75,7 @@ fn round(server: &Path, samples: &mut Samples) -> Result<()> {
         let leader = cluster.leader()?;
         let url = &cluster.members[leader].client_url;
         block_on(load(url, 0..KEYS, VALUE_BYTES))?;
+        overwrite(url, PUTS_UNTIL_SNAPSHOT)?;
         for (case, missed_puts) in catch_ups.iter_mut().zip(MISSED_PUTS) {
             case.push(catch_up(cluster, missed_puts)?);
         }
@@ -117,13 +122,11 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
     let follower = (leader + 1) % 3;
     wait_caught_up(cluster, follower)?;
     cluster.members[follower].terminate()?;
-
-    let clients = vec![Client::lazy(&cluster.members[leader].client_url)?; PUTTERS];
-    let put = |client: Client, key: u64| async move {
-        let value = [b'w'; VALUE_BYTES];
-        client.put(key_name(key), value).await.map(drop)
-    };
-    block_on(spread(clients, 0..missed_puts, put))?;
+    ensure!(
+        has_raft_snapshot(&cluster.members[follower].data_dir)?,
+        "the follower has not saved a Raft snapshot, so its startup time would not be typical"
+    );
+    overwrite(&cluster.members[leader].client_url, missed_puts)?;
 
     let started = Instant::now();
     cluster.start(follower)?;
@@ -132,6 +135,22 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
     let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
     let snapshots = Plain.of("snapshots received", snapshots.unwrap_or_default());
     Ok(vec![time, snapshots])
+}
+
+/// Overwrites this many keys, with one put each.
+fn overwrite(url: &str, keys: u64) -> Result<()> {
+    let clients = vec![Client::lazy(url)?; PUTTERS];
+    let put = |client: Client, key: u64| async move {
+        let value = [b'w'; VALUE_BYTES];
+        client.put(key_name(key), value).await.map(drop)
+    };
+    block_on(spread(clients, 0..keys, put))?;
+    Ok(())
+}
+
+fn has_raft_snapshot(data_dir: &Path) -> Result<bool> {
+    let mut files = fs::read_dir(data_dir.join("member/snap"))?.flatten();
+    Ok(files.any(|file| file.path().extension() == Some("snap".as_ref())))
 }
 
 fn wait_caught_up(cluster: &mut Cluster, member: usize) -> Result<()> {
