@@ -28,10 +28,11 @@ pub const VALUE_BYTES: usize = 256;
 pub const MANY: (usize, usize) = (100, 10);
 /// The names of node-bin's threads that every put passes through, each with its figure. The busiest of them bounds the
 /// throughput on a machine with more cores.
-const THREADS: [(&str, &str); 3] = [
+const THREADS: [(&str, &str); 4] = [
     ("raft", "leader's Raft thread CPU per put (µs)"),
     ("raft-wal", "leader's WAL thread CPU per put (µs)"),
     ("raft-apply", "leader's apply thread CPU per put (µs)"),
+    ("kv-flush", "leader's database thread CPU per put (µs)"),
 ];
 
 pub const CASES: &[Case] = &[
