@@ -36,7 +36,7 @@ pub mod usage;
 mod watch;
 mod writing;
 
-use std::time::Duration;
+use std::{path, time::Duration};
 
 use anyhow::{Result, bail};
 use serde_json::Value;
@@ -59,8 +59,9 @@ use crate::workspace;
 pub fn bench(options: cli::Bench) -> Result<()> {
     let (what, case, json) = (options.part, options.case, options.json);
     let programs = Programs {
-        server: options.server,
-        against: options.against,
+        // Members run in another directory.
+        server: options.server.map(path::absolute).transpose()?,
+        against: options.against.map(path::absolute).transpose()?,
     };
     let names_no_other = case.is_none() && programs.against.is_none();
     let has_no_options = names_no_other && programs.server.is_none();
