@@ -62,11 +62,12 @@ fn downgrade_target(membership: &Membership) -> Option<Version> {
 pub(super) async fn keep_cluster_version(member: Arc<RunningMember>) {
     let mut leadership = member.node.leadership();
     loop {
-        // A new leader checks immediately, so that a new cluster gets its version without delay.
-        let _ = timeout(VERSION_INTERVAL, leadership.changed()).await;
+        // A new leader checks immediately, because no member can join a cluster that has no version yet. A lone member
+        // may have been elected before this task started.
         if member.is_leader() {
             update_cluster_version(&member).await;
         }
+        let _ = timeout(VERSION_INTERVAL, leadership.changed()).await;
     }
 }
 
