@@ -1,6 +1,9 @@
 //! One value per thread, so that threads do not contend for a cache line.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{
+    LazyLock,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 /// Number of slots to allocate per CPU core. If there are more threads than slots, some threads share a slot.
 const VALUES_PER_CORE: usize = 2;
@@ -15,8 +18,9 @@ struct Padded<T>(T);
 
 impl<T: Default> Default for PerThread<T> {
     fn default() -> Self {
-        let cores = node_host::threads::cores();
-        let count = (cores * VALUES_PER_CORE).next_power_of_two();
+        // Counting the cores reads several files, which is too slow to repeat for each of a new peer's metrics.
+        static CORES: LazyLock<usize> = LazyLock::new(node_host::threads::cores);
+        let count = (*CORES * VALUES_PER_CORE).next_power_of_two();
         PerThread((0..count).map(|_| Padded::default()).collect())
     }
 }
