@@ -62,8 +62,8 @@ fn downgrade_target(membership: &Membership) -> Option<Version> {
 pub(super) async fn keep_cluster_version(member: Arc<RunningMember>) {
     let mut leadership = member.node.leadership();
     loop {
-        // A new leader checks immediately, because no member can join a cluster that has no version yet. A lone member
-        // may have been elected before this task started.
+        // A new leader checks immediately, because no member can join a cluster that has no version yet. In a
+        // single-member cluster, the election may already be over when this task starts.
         if member.is_leader() {
             update_cluster_version(&member).await;
         }

@@ -40,7 +40,7 @@ pub struct History {
     pub followers: Vec<Leadership>,
     /// When members began an election, joined a new term without leading it, or gave up their leadership.
     pub unrest: Vec<(Duration, usize)>,
-    /// When replicas finished an attempt to transfer leadership before writing a slow snapshot.
+    /// The end time and the replica of each leadership transfer attempt that a slow snapshot caused.
     pub snapshot_transfers: Vec<(Duration, usize)>,
     /// Values of [`Call`], for all methods.
     calls: Vec<Box<dyn Any + Send>>,

@@ -59,7 +59,7 @@ use crate::workspace;
 pub fn bench(options: cli::Bench) -> Result<()> {
     let (what, case, json) = (options.part, options.case, options.json);
     let programs = Programs {
-        // Members run in another directory.
+        // The paths must be absolute, because members run in a different working directory.
         server: options.server.map(path::absolute).transpose()?,
         against: options.against.map(path::absolute).transpose()?,
     };

@@ -48,7 +48,7 @@ pub fn elections(history: &History) -> Checked {
             .iter()
             .map(|it| it.at)
             .find(|at| time.contains(at));
-        // A replica gives up its leadership before it writes a slow snapshot, and logs that once the election is over.
+        // A replica transfers leadership before it writes a slow snapshot, and logs the transfer after the election.
         let was_transferred = |elected| {
             let mut transfers = history.snapshot_transfers.iter();
             transfers.any(|(at, member)| {

@@ -236,7 +236,7 @@ fn a_term_has_one_leader() {
 }
 
 #[test]
-fn a_firewalled_follower_causes_no_election_but_a_slow_snapshot_may() {
+fn an_election_while_a_follower_is_firewalled_requires_a_leadership_transfer() {
     let election_with = |transfer: Option<(Duration, usize)>| {
         move |h: &mut History| {
             h.settings.members = 3;

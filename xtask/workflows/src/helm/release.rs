@@ -223,7 +223,7 @@ impl Membership {
     }
 }
 
-/// What the workflow tests.
+/// The chart and the image under test.
 pub struct Artifacts {
     /// The chart's archive or directory, as an absolute path.
     pub chart: PathBuf,

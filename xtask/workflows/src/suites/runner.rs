@@ -19,8 +19,8 @@ use crate::workspace;
 const AT_ONCE: usize = 4;
 /// Tests that take minutes. They start first, so that the others run meanwhile. A sample leaves them out.
 const LONGEST: [&str; 2] = ["TestMemberAdd", "TestMemberRemove"];
-/// The prefix of the tests that limit latency to 150 ms. etcd also fails them on busy cores, so they run last, one at a
-/// time. Samples run beside other checks, so they leave them out.
+/// The name prefix of the tests that require a watch latency below 150 ms. etcd also fails them under CPU load, so they run
+/// last, one at a time. Sampled runs exclude them, because those run concurrently with other checks.
 const NEEDS_IDLE_CORES: &str = "TestWatchDelay";
 /// Longest time for one test. Go then ends it and shows what it waits for.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -64,7 +64,7 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
         println!("{:>3}/{} {}", at + 1, names.len(), result.trim_end());
         (at, verdict)
     };
-    let (solitary, concurrent): (Vec<_>, Vec<_>) = (names.iter().copied().enumerate())
+    let (sequential, concurrent): (Vec<_>, Vec<_>) = (names.iter().copied().enumerate())
         .partition(|(_, name)| name.starts_with(NEEDS_IDLE_CORES));
     let next = Mutex::new(concurrent.into_iter());
     let take = || next.lock().ok()?.next();
@@ -74,7 +74,7 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
         let verdicts = workers.map(|worker| worker.join().ok().context("a test was lost"));
         verdicts.into_iter().collect::<Result<Vec<_>, _>>()
     })?;
-    verdicts.push(solitary.into_iter().map(run_and_print).collect());
+    verdicts.push(sequential.into_iter().map(run_and_print).collect());
     // Some tests wait only for seconds, which may be too short while others run.
     let alone = |at: usize, verdict| match verdict {
         TestResult::Failed => second_try(binary, names[at], || run_and_print((at, names[at])).1),

@@ -36,7 +36,7 @@ pub const CASES: [&str; 3] = [
 /// etcd retains 5000 log entries, so it needs a snapshot only for the longer absence.
 const MISSED_PUTS: [u64; 2] = [2000, 20_000];
 /// The data is loaded in a few large transactions, but etcd saves a Raft snapshot only every 10 000 entries. Without one,
-/// it would replay the whole load at every start, which a cluster in service does not do.
+/// it would replay the whole load at every start, which is not typical of a production cluster.
 const PUTS_UNTIL_SNAPSHOT: u64 = 10_000;
 const KEYS: u64 = 200_000;
 const VALUE_BYTES: usize = 1000;
