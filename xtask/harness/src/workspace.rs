@@ -335,7 +335,7 @@ pub fn build_bench(package: &str, name: &str) -> Result<PathBuf> {
         false => format!("--profile dist --package {package}"),
     };
     executable(
-        &mut cargo(&format!("build {how} --quiet --bench {name}")),
+        &mut cargo(&format!("build {how} --bench {name}")),
         name,
     )
 }

@@ -68,7 +68,7 @@ pub fn bench(report: &mut Report) -> Result<()> {
 /// Builds `peers/ezraft`. Like the Go peers, it is always optimised.
 fn build_ezraft() -> Result<PathBuf> {
     let mut build = workspace::cargo(
-        "build --release --quiet --locked --manifest-path xtask/peers/ezraft/Cargo.toml",
+        "build --release --locked --manifest-path xtask/peers/ezraft/Cargo.toml",
     );
     build.env("CARGO_TARGET_DIR", workspace::folder("ezraft")?);
     workspace::executable(&mut build, "ezraft-peer").context(
