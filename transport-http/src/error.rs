@@ -106,8 +106,8 @@ pub enum ClientError {
 /// the client has finished its handshake, and may reject it without sending an alert.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{0}; the connection was closed right after the TLS handshake, so the peer probably rejected this member's \
-     certificate. The certificate must allow client authentication and list the address that this member connects \
-     from; check the peer's log for the reason"
+    "{0}; the connection was closed right after the TLS handshake. Unless the peer is stopping or still waiting to \
+     join, it has probably rejected this member's certificate, which must allow client authentication and list the \
+     address that this member connects from; check the peer's log for the reason"
 )]
 pub(crate) struct EndedAfterHandshake(pub(crate) io::Error);
