@@ -32,7 +32,7 @@ pub enum Benchmark {
     /// Run every benchmark on the performance pages and update them; takes only --server.
     #[command(after_help = cost(
         "Linux, root, Go, curl, micromamba, OpenSSL's headers, 24 GB of disk, and a clean work tree",
-        "more than an hour"
+        "two hours"
     ))]
     All {
         /// Measure only the tables whose commands contain this text.

@@ -72,6 +72,7 @@ pub fn bench(options: cli::Bench) -> Result<()> {
     let table = page::read(&page, format!("bench {name}").trim_end());
     let mut report = Report::new(match what {
         Some(Benchmark::Backup) => Reference::WithoutBackup,
+        Some(Benchmark::Tools) => Reference::GoTools,
         _ if programs.against.is_some() => Reference::OtherBuild,
         _ => Reference::Page(table.ok().filter(|_| is_on_page).unwrap_or_default()),
     });

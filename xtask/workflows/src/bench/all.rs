@@ -22,7 +22,7 @@ use super::{
 use crate::{go_etcd::MEASURED, workspace};
 
 /// The command of each table. It is also the name of its markers.
-const PARTS: [(&str, Layout); 17] = [
+const PARTS: [(&str, Layout); 16] = [
     ("bench kubernetes", Grid),
     ("bench nodes", Grid),
     ("bench quiet", List),
@@ -35,7 +35,6 @@ const PARTS: [(&str, Layout); 17] = [
     ("bench watch", List),
     ("bench lease", List),
     ("bench store", Grid),
-    ("bench tools", Grid),
     ("bench transport", Grid),
     ("bench replica", Grid),
     ("bench storms", Grid),

@@ -23,6 +23,8 @@ pub enum Reference {
     Page(Vec<Cell>),
     /// Another build of ours, which should be no better.
     OtherBuild,
+    /// Go's command-line tools, which should be no faster.
+    GoTools,
     /// The same server without a backup.
     WithoutBackup,
 }
@@ -31,7 +33,7 @@ impl Reference {
     /// The name of the other server in the output.
     fn name(&self) -> &'static str {
         match self {
-            Reference::Page(_) => "Go",
+            Reference::Page(_) | Reference::GoTools => "Go",
             Reference::OtherBuild => "other",
             Reference::WithoutBackup => "without",
         }
@@ -45,7 +47,7 @@ impl Reference {
                 let cell = page::find(cells, case, figure.name);
                 (cell.and_then(Cell::ratio), NOISE * NOISE)
             }
-            Reference::OtherBuild => (Some(1.0), NOISE),
+            Reference::OtherBuild | Reference::GoTools => (Some(1.0), NOISE),
             Reference::WithoutBackup => (Some(BACKUP_SHARE_MIN), NOISE),
         };
         let ratio = ratio(figure.name, values);
