@@ -46,12 +46,14 @@ const LIBRARY_PARTS: [&str; 2] = ["bench transport", "bench replica"];
 
 /// The rows of the README: the title, and the part, case and figure in the appendix.
 #[rustfmt::skip]
-const HEADLINES: [[&str; 4]; 5] = [
+const HEADLINES: [[&str; 4]; 7] = [
     ["CPU usage of three members serving Kubernetes with 1000 nodes (millicores)", "bench kubernetes", "Kubernetes", "CPU usage (millicores)"],
     ["Write throughput with 1000 clients (puts per second)", "bench", "put, 1000 clients", "operations per second"],
     ["Median write latency with one client (µs)", "bench", "put, 1 client", "median latency (µs)"],
     ["Peak memory while loading a million keys (MB)", "bench store", "load", "peak memory (MB)"],
-    ["**Where etcd is ahead:** median write latency while a follower serves 100 MiB reads (ms)", "bench ranges", "linearizable reads from a follower", "median put latency (ms)"],
+    ["Failover time after the leader's process is killed (ms)", "bench restarts", "failover after kill -9", "recovery time (ms)"],
+    ["Time for a follower with 200 MB of data to restart and catch up on 2000 puts (ms)", "bench restarts", "catch-up after 2000 missed puts, 200 MB of data", "recovery time (ms)"],
+    ["**Where etcd is ahead:** time to catch up on 120 MB over a 100 MB/s link with a 150 ms round trip (s)", "bench links", "100 MB/s, 150 ms", "log catch-up time (s)"],
 ];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.

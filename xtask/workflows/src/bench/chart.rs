@@ -16,7 +16,7 @@ const BARS: [(&str, [&str; 3]); 10] = [
     ("1000 clients: CPU per put", ["bench", "put, 1000 clients", "server CPU per operation (µs)"]),
     ("200 000 puts: peak memory", ["bench quiet", "200 000 puts from 1000 clients", "peak memory (MB)"]),
     ("one client: median put latency", ["bench", "put, 1 client", "median latency (µs)"]),
-    ("large follower reads: median put latency", ["bench ranges", "linearizable reads from a follower", "median put latency (ms)"]),
+    ("100 MB/s and 150 ms link: catch-up time", ["bench links", "100 MB/s, 150 ms", "log catch-up time (s)"]),
     ("10 puts per second: disk writes", ["bench quiet", "10 puts per second", "disk writes per member (kB/s)"]),
     ("idle: CPU usage", ["bench quiet", "idle", "CPU usage of all members (millicores)"]),
     ("a million keys: peak memory", ["bench store", "load", "peak memory (MB)"]),
