@@ -334,10 +334,7 @@ pub fn build_bench(package: &str, name: &str) -> Result<PathBuf> {
         true => "--profile test --workspace --all-features".into(),
         false => format!("--profile dist --package {package}"),
     };
-    executable(
-        &mut cargo(&format!("build {how} --bench {name}")),
-        name,
-    )
+    executable(&mut cargo(&format!("build {how} --bench {name}")), name)
 }
 
 /// Runs a build and returns the path of the program with this name.

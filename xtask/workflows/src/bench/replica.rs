@@ -67,9 +67,8 @@ pub fn bench(report: &mut Report) -> Result<()> {
 
 /// Builds `peers/ezraft`. Like the Go peers, it is always optimised.
 fn build_ezraft() -> Result<PathBuf> {
-    let mut build = workspace::cargo(
-        "build --release --locked --manifest-path xtask/peers/ezraft/Cargo.toml",
-    );
+    let mut build =
+        workspace::cargo("build --release --locked --manifest-path xtask/peers/ezraft/Cargo.toml");
     build.env("CARGO_TARGET_DIR", workspace::folder("ezraft")?);
     workspace::executable(&mut build, "ezraft-peer").context(
         "cannot build the ezraft peer, which needs pkg-config and OpenSSL's headers (Debian: libssl-dev)",
