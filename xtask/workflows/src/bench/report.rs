@@ -23,7 +23,7 @@ pub enum Reference {
     Page(Vec<Cell>),
     /// Another build of ours, which should be no better.
     OtherBuild,
-    /// Go's command-line tools, which should be no faster.
+    /// etcd's command-line tools. Ours are expected to be at least as fast.
     GoTools,
     /// The same server without a backup.
     WithoutBackup,
