@@ -23,7 +23,7 @@ pub enum Reference {
     Page(Vec<Cell>),
     /// Another build of ours, which should be no better.
     OtherBuild,
-    /// etcd's command-line tools. Ours are expected to be at least as fast.
+    /// etcd's `etcdctl` and `etcdutl`. The corresponding `node-bin` commands should be at least as fast.
     GoTools,
     /// The same server without a backup.
     WithoutBackup,
