@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The commit of the last release.
-const RELEASED: &str = "902797d3";
+const RELEASED: &str = "ccccb318";
 
 /// Each member leads, and the two builds of ours send each other a snapshot.
 pub fn earlier(server: &Path, go: &GoEtcd) -> Result<()> {
