@@ -18,6 +18,8 @@ use transport_core::{
 
 use crate::disk::DiskError;
 
+#[doc(hidden)]
+pub mod commit;
 pub mod disk;
 mod frame;
 mod mark;
@@ -33,11 +35,16 @@ mod replay;
 pub mod salvage;
 mod segment;
 pub mod snap;
+mod snapshot_records;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod synced;
 mod writer;
 mod zeros;
 
 pub use metrics::{WalMetrics, declared_metrics};
-pub use replay::{entries, exists, snapshots, verify};
+pub use replay::{entries, exists, verify};
+pub use snapshot_records::snapshots;
 #[doc(hidden)]
 pub use writer::Retention;
 pub use writer::Wal;

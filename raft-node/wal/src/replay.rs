@@ -30,34 +30,9 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     Ok(!segment::list(disk, dir)?.is_empty())
 }
 
-/// Returns the committed snapshots that the log records, in order. A snapshot file that is not in this list must not be
-/// used.
-pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
-    let names = segment::list(disk, dir)?;
-    // An interrupted purge may have left a gap. The segments before it are not needed.
-    let first = names
-        .windows(2)
-        .rposition(|pair| pair[0].seq.checked_add(1) != Some(pair[1].seq))
-        .map_or(0, |hole| hole + 1);
-    let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
-    let mut found: Vec<WalSnapshot> = Vec::new();
-    let mut commit = 0;
-    let scanned = scan(dir, &segments, &mut |kind, data| {
-        match kind {
-            RecordType::Snapshot => found.push(decode_snapshot(data)?),
-            RecordType::State => commit = decode_state(data)?.commit,
-            _ => {}
-        }
-        Ok(())
-    });
-    scanned.map_err(|error| unless_in_use(disk, dir, error))?;
-    found.retain(|snapshot| snapshot.index <= commit);
-    Ok(found)
-}
-
 /// Turns a corruption error into [`WalError::Locked`] if another process has the log open. A log can appear to have a
 /// hole if it is read while another process appends to it.
-fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
+pub(crate) fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
     let lock = || {
         let names = segment::list(disk, dir)?;
         let last = &names[names.len().saturating_sub(1)..];

@@ -3,9 +3,9 @@
 //! A *run* is a sequence of records with an unbroken CRC chain. After a damaged region, a new run starts from the CRC
 //! stored in the next frame.
 //!
-//! Invariant: an entry is considered committed only if a hard state in the same run commits it. A hard state in a later
-//! run is not enough, because a record lost in between may have replaced the entry. This module never writes, and takes
-//! time linear in the file size.
+//! Invariant: an entry is considered committed only if a hard state or a membership change (see `commit`) in the same
+//! run proves it. Proof in a later run is not enough, because a record lost in between may have replaced the entry. This
+//! module never writes, and takes time linear in the file size.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,6 +19,7 @@ use transport_core::raftpb::{Entry, EntryType, HardState};
 
 use super::{
     Metadata, WalError, WalSnapshot,
+    commit::proven_commit,
     frame::{self, LENGTH_BYTES, Length, RecordType},
     mark::Marks,
     replay::{decode_entry, decode_metadata, decode_snapshot, decode_state, follows},
@@ -41,9 +42,9 @@ pub struct LogRemains {
     pub owner: Option<Metadata>,
     /// The entries that are known to be committed, by index. There may be gaps.
     pub committed: BTreeMap<u64, Entry>,
-    /// The contiguous entries at the end of the log that no hard state commits.
+    /// The contiguous entries at the end of the log that are not known to be committed.
     pub uncommitted: VecDeque<Entry>,
-    /// The highest commit index found in any record.
+    /// The highest commit index that any record proves.
     pub commit: u64,
     /// The snapshot records.
     pub snapshots: Vec<WalSnapshot>,
@@ -347,15 +348,20 @@ impl Reader {
         if last.is_some_and(|(index, _)| index < state.commit) {
             open.clear();
         }
-        while let Some(entry) = open.pop_front_if(|entry| entry.index <= state.commit) {
+        self.commit_to(state.commit);
+        self.state = state;
+        Some(())
+    }
+
+    fn commit_to(&mut self, commit: u64) {
+        let open = &mut self.log.uncommitted;
+        while let Some(entry) = open.pop_front_if(|entry| entry.index <= commit) {
             let index = entry.index;
             if *self.log.committed.entry(index).or_insert(entry.clone()) != entry {
                 self.disputed = Some(self.disputed.map_or(index, |lowest| lowest.min(index)));
             }
         }
-        self.log.commit = self.log.commit.max(state.commit);
-        self.state = state;
-        Some(())
+        self.log.commit = self.log.commit.max(commit);
     }
 
     fn snapshot(&mut self, snapshot: WalSnapshot) {
@@ -369,7 +375,8 @@ impl Reader {
         self.log.snapshots.push(snapshot);
     }
 
-    fn finish(self, dir: &Path) -> LogRemains {
+    fn finish(mut self, dir: &Path) -> LogRemains {
+        self.commit_to(proven_commit(&self.log.uncommitted));
         let mut log = self.log;
         if let Some(index) = self.disputed {
             log.committed.split_off(&index);

@@ -204,21 +204,42 @@ impl Wal {
             return self.usable();
         }
         self.ensure_space(payload + ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES)?;
-        self.write(|to, crc| {
-            for entry in entries {
-                frame::put_entry(to, crc, entry);
+        self.write(|to, crc| put_batch(to, crc, entries, state))?;
+        self.appended(entries, state);
+        Ok(())
+    }
+
+    /// Like [`Wal::append`] followed by [`Wal::sync`], but a crash leaves either all of the records or none. They go
+    /// into a new segment before it gets its name. If the disk has no space for one, this is an ordinary append.
+    #[doc(hidden)]
+    pub fn append_atomically(
+        &mut self,
+        hard_state: &HardState,
+        entries: &[Entry],
+    ) -> Result<(), WalError> {
+        self.check_contiguous(entries)?;
+        let state = Some(self.advanced(*hard_state)?);
+        self.repair()?;
+        if !entries.is_empty() {
+            let cut = self.cut_with(|to, crc| put_batch(to, crc, entries, state));
+            self.failed |= cut.is_err();
+            if cut? {
+                self.appended(entries, state);
+                self.is_mark_due = true;
+                return Ok(());
             }
-            if let Some(state) = &state {
-                frame::put_state(to, crc, state);
-            }
-        })?;
+        }
+        self.append(Some(hard_state), entries)?;
+        self.sync()
+    }
+
+    fn appended(&mut self, entries: &[Entry], state: Option<HardState>) {
         if let Some(last) = entries.last() {
             self.last_index = last.index;
         }
         if let Some(state) = state {
             self.hard_state = state;
         }
-        Ok(())
     }
 
     /// Appends a record for a snapshot that was taken or received. Call [`Wal::sync`] to make it durable.
@@ -392,5 +413,14 @@ impl Wal {
         self.failed |= synced.is_err();
         synced?;
         Ok(took)
+    }
+}
+
+fn put_batch(to: &mut Vec<u8>, crc: &mut u32, entries: &[Entry], state: Option<HardState>) {
+    for entry in entries {
+        frame::put_entry(to, crc, entry);
+    }
+    if let Some(state) = &state {
+        frame::put_state(to, crc, state);
     }
 }

@@ -11,12 +11,15 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
+#[doc(hidden)]
+pub use self::crash_points::CrashPoint;
 use self::{
     handle::FaultFile,
     nodes::{Dir, File, NameChange, Node, Random},
 };
 use super::{Access, Disk, DiskFile};
 
+mod crash_points;
 mod handle;
 mod nodes;
 mod space;
@@ -60,6 +63,8 @@ struct State {
     stalled: bool,
     /// Maximum total size of all files.
     capacity: Option<u64>,
+    /// Set during [`FaultDisk::record`].
+    crash_points: Option<Vec<CrashPoint>>,
 }
 
 impl FaultDisk {
@@ -80,6 +85,7 @@ impl FaultDisk {
             stopped: false,
             stalled: false,
             capacity: None,
+            crash_points: None,
         };
         FaultDisk {
             state: Arc::new(Mutex::new(state)),
@@ -175,6 +181,10 @@ impl State {
     /// the caller applies the operation only partially.
     fn begin(&mut self) -> io::Result<io::Result<()>> {
         self.running()?;
+        if let Some(mut points) = self.crash_points.take() {
+            points.push(CrashPoint::of(self));
+            self.crash_points = Some(points);
+        }
         self.operations += 1;
         if self.plan.stop_at == Some(self.operations) {
             self.stopped = true;

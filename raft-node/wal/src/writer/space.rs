@@ -159,6 +159,14 @@ impl Wal {
     /// Starts the next segment, or returns false if there is no space for it. The current segment and the new header
     /// are synced before the new segment gets its final name, so only the last segment can ever be torn.
     fn cut(&mut self) -> Result<bool, WalError> {
+        self.cut_with(|_, _| {})
+    }
+
+    /// Like [`cut`](Self::cut), and writes the records produced by `encode` together with the header.
+    pub(super) fn cut_with(
+        &mut self,
+        encode: impl FnOnce(&mut Vec<u8>, &mut u32),
+    ) -> Result<bool, WalError> {
         self.sync()?;
         let full = self.tail()?;
         let name = SegmentName {
@@ -183,7 +191,8 @@ impl Wal {
         };
         next.lock()?;
         let (mut head, marks) = (Vec::new(), Marks::random());
-        let crc = self.put_head(&mut head, marks);
+        let mut crc = self.put_head(&mut head, marks);
+        encode(&mut head, &mut crc);
         file.write_at(&head, 0).during("write", &temporary)?;
         self.sync_file(&*file, &temporary)?;
         self.disk
@@ -202,6 +211,7 @@ impl Wal {
         (self.capacity, self.filled) = (spare.size, spare.filled);
         (self.offset, self.late_bytes) = (head.len() as u64, 0);
         (self.crc, self.marks) = (crc, marks);
+        self.is_cut_due = false;
         if spare.size < size {
             self.begin_shortage();
         }

@@ -8,6 +8,9 @@ use raft_node_wal::{
     salvage::{self, Flaw, LogRemains},
 };
 
+use testkit::raftpb::conf_change;
+use transport_core::raftpb::{ConfChangeType, Entry, EntryType};
+
 use crate::support::{METADATA, dir, entry, options, snapshot, state};
 
 const FIRST: &str = "0000000000000000-0000000000000000.wal";
@@ -81,4 +84,28 @@ fn entries_that_a_snapshot_has_replaced_are_not_committed_by_it() {
         let log = read(write, &[]);
         assert_eq!((committed(&log), log.commit), (vec![(2, 1)], index));
     }
+}
+
+#[test]
+fn a_membership_change_commits_the_one_before_it() {
+    let change = |index| Entry {
+        entry_type: EntryType::ConfChange as i32,
+        ..entry(
+            2,
+            index,
+            conf_change(index, ConfChangeType::AddNode, index, "").encode_gogo(),
+        )
+    };
+    let write = |wal: &mut Wal| {
+        let entries = [
+            entry(2, 1, "one"),
+            change(2),
+            change(3),
+            entry(2, 4, "four"),
+        ];
+        wal.append(Some(&state(2, 1, 0)), &entries).unwrap();
+    };
+    let log = read(write, &[]);
+    assert_eq!((committed(&log), log.commit), (vec![(2, 1), (2, 2)], 2));
+    assert_eq!(log.uncommitted.len(), 2);
 }

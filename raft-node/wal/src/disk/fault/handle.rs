@@ -63,6 +63,9 @@ impl DiskFile for FaultFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         let result = state.begin()?;
+        if let Some(point) = state.crash_points.iter_mut().flatten().next_back() {
+            point.write = Some((self.number, offset as usize, bytes.to_vec()));
+        }
         state.check_space(self.number, offset + bytes.len() as u64)?;
         let written = match &result {
             Ok(()) => bytes.len(),

@@ -1,0 +1,85 @@
+//! Finds the snapshots that recovery may start from (etcd: server/storage/wal/wal.go, `ValidSnapshotEntries`).
+//!
+//! A crash can separate the record of a received snapshot from the hard state that commits it. The member then starts
+//! without that snapshot, and deletes its database. If it goes on to receive the entries instead, the record is
+//! *abandoned*: the commit index passes it, but the snapshot can no longer be installed.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::{
+    WalError, WalSnapshot,
+    frame::RecordType,
+    replay::{decode_entry, decode_snapshot, decode_state, scan, unless_in_use},
+    segment,
+};
+use crate::disk::{Access, Disk};
+
+/// Returns the committed snapshots that the log records, in order. A snapshot file that is not in this list must not be
+/// used.
+pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
+    let names = segment::list(disk, dir)?;
+    // An interrupted purge may have left a gap. The segments before it are not needed.
+    let first = names
+        .windows(2)
+        .rposition(|pair| pair[0].seq.checked_add(1) != Some(pair[1].seq))
+        .map_or(0, |hole| hole + 1);
+    let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
+    let mut records = Records::default();
+    let scanned = scan(dir, &segments, &mut |kind, data| records.add(kind, data));
+    scanned.map_err(|error| unless_in_use(disk, dir, error))?;
+    Ok(records.usable(names.get(first).map_or(0, |name| name.index)))
+}
+
+#[derive(Default)]
+struct Records {
+    all: Vec<Record>,
+    /// The positions in `all` of the records that are neither committed nor abandoned yet.
+    undecided: Vec<usize>,
+    commit: u64,
+}
+
+struct Record {
+    snapshot: WalSnapshot,
+    is_abandoned: bool,
+}
+
+impl Records {
+    fn add(&mut self, kind: RecordType, data: Bytes) -> Result<(), String> {
+        match kind {
+            RecordType::Snapshot => {
+                self.undecided.push(self.all.len());
+                self.all.push(Record {
+                    snapshot: decode_snapshot(data)?,
+                    is_abandoned: false,
+                });
+            }
+            RecordType::State => self.commit = decode_state(data)?.commit,
+            RecordType::Entry if !self.undecided.is_empty() => {
+                let index = decode_entry(data)?.index;
+                for at in &self.undecided {
+                    let record = &mut self.all[*at];
+                    record.is_abandoned = index <= record.snapshot.index;
+                }
+            }
+            _ => {}
+        }
+        self.undecided.retain(|at| {
+            let record = &self.all[*at];
+            record.snapshot.index > self.commit && !record.is_abandoned
+        });
+        Ok(())
+    }
+
+    /// `first_index` is the lowest index that the segments can be replayed from.
+    fn usable(mut self, first_index: u64) -> Vec<WalSnapshot> {
+        self.all.retain(|it| it.snapshot.index <= self.commit);
+        // etcd or an earlier release may have started from an abandoned record, and purged the segments before it.
+        let is_alternative = |it: &Record| !it.is_abandoned && it.snapshot.index >= first_index;
+        if self.all.iter().any(is_alternative) {
+            self.all.retain(|it| !it.is_abandoned);
+        }
+        self.all.into_iter().map(|it| it.snapshot).collect()
+    }
+}
