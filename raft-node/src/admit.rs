@@ -16,7 +16,7 @@ use transport_core::{
 };
 
 /// Upper bound for terms and indexes in messages. It leaves enough headroom that arithmetic cannot overflow.
-const NUMBER_MAX: u64 = 1 << 62;
+pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Maximum size of a ReadIndex request context, in bytes. etcd uses 8 bytes and this crate uses 24.
 const READ_CONTEXT_BYTES_MAX: usize = 1024;
@@ -77,7 +77,8 @@ drop_reasons! {
     WalBacklog = "wal_backlog",
     /// The sender is not in raft's configuration.
     UnknownMember = "unknown_member",
-    /// Raft cannot accept the proposal now, because there is no leader or too much data is uncommitted.
+    /// Raft cannot accept the proposal, because there is no leader, the leader it was meant for has been replaced, or
+    /// too much data is uncommitted.
     ProposalDropped = "proposal_dropped",
 }
 

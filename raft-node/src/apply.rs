@@ -28,6 +28,7 @@ use crate::{
     admit::parse_conf_change,
     exchange::{ApplyTask, Event},
     mailbox::Mailbox,
+    observation::{Step, observe},
     shared::Shared,
 };
 
@@ -209,6 +210,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         // The simulator uses these events to check that all members apply the same entries.
         #[cfg(debug_assertions)]
         tracing::trace!(target: "applied", index, entry.term, entry.entry_type, data = &entry.data[..]);
+        observe(self.shared.id, || Step::Applying(&entry));
         // Compare terms first, because a later leader may replace the tail of the log with new proposals.
         let is_new = !is_contained && (entry.term, index) > self.log_end_at_start;
         match entry.kind() {
@@ -252,6 +254,10 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
     /// Completes a configuration change with raft's new configuration.
     fn changed(&mut self, state: ConfState) {
         if let Some(PendingConfChange { entry, response }) = self.waiting.take() {
+            observe(self.shared.id, || Step::Configured {
+                entry: &entry,
+                voters: &state.voters,
+            });
             if entry.index > self.contained {
                 self.machine.set_conf_state(entry.index, entry.term, state);
             }

@@ -12,6 +12,9 @@ use transport_core::{
     raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState},
 };
 
+/// The term of the initial entries. Every leader of a bootstrapped cluster has a higher one.
+pub(crate) const BOOTSTRAP_TERM: u64 = 1;
+
 /// Returns the initial entries and hard state of a new cluster. Each member ID is paired with the context of its
 /// configuration change, which in etcd is the member's JSON description.
 pub fn bootstrap_entries(members: &[(MemberId, Bytes)]) -> (Vec<Entry>, HardState) {
@@ -19,9 +22,9 @@ pub fn bootstrap_entries(members: &[(MemberId, Bytes)]) -> (Vec<Entry>, HardStat
     members.sort_unstable_by_key(|(id, _)| *id);
     let added = members.into_iter();
     let added = added.map(|(id, context)| (ConfChangeType::AddNode, id.0, context));
-    let entries = entries_after((0, 1), added);
+    let entries = entries_after((0, BOOTSTRAP_TERM), added);
     let state = HardState {
-        term: 1,
+        term: BOOTSTRAP_TERM,
         vote: 0,
         commit: entries.len() as u64,
     };

@@ -74,7 +74,8 @@ pub struct NodeConfig {
     /// This is also how long an unhealthy member may be missing a committed entry before it is reported as
     /// [behind](crate::Health::Behind).
     pub disk_stall_max: Duration,
-    /// How long a proposal waits for a leader, and how long a read waits for its read index.
+    /// How long a proposal waits for a leader, or for a former leader to pass it on, and how long a read waits for its
+    /// read index.
     pub request_timeout: Duration,
     /// How long to wait for a response before retrying a ReadIndex request.
     pub read_retry: Duration,

@@ -14,11 +14,13 @@ mod apply_progress;
 mod catch_up;
 #[cfg(test)]
 mod change_tests;
+mod commit_index;
 mod commits;
 mod context;
 mod drop_log;
 mod election;
 mod failover;
+mod fence;
 mod flow;
 #[cfg(test)]
 mod fuzz_tests;
@@ -83,6 +85,7 @@ use crate::{
     exchange::{Event, Proposal},
     log::Log,
     metrics::Metrics,
+    observation::{Step, observe},
     transport::IsRemoved,
 };
 
@@ -133,12 +136,13 @@ impl Driver {
         metrics: Arc<Metrics>,
     ) -> Result<Self, raft::Error> {
         let mut cx = Context::new(config, log, applied, is_removed, metrics)?;
+        commit_index::commit_proven(&mut cx);
         let mut election = Election::new(cx.config.seed, cx.config.election_ticks);
         let nonce = election.nonce();
         election.restore_timeout(&mut cx.raw.raft);
         let (config, log) = (&cx.config, cx.raw.store());
         Ok(Driver {
-            proposer: Proposer::default(),
+            proposer: Proposer::new(nonce),
             reads: ReadIndex::new(config.id, nonce, config.read_retry, config.request_timeout),
             membership: Membership::new(&log.conf_state()),
             outbox: Outbox::new(config),
@@ -226,6 +230,7 @@ impl Driver {
                 self.snapshot_sender.catch_up.exited(now, id);
                 self.failover.refused(cx, now, id);
             }
+            Event::Removed => self.membership.removal_reported(),
             Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),
             Event::SnapshotReport { to, ok } => self.snapshot_sender.finished(cx, now, to, ok),
             Event::Transfer { to, reply } => drop(reply.send(self.transfer(to))),
@@ -264,7 +269,7 @@ impl Driver {
             self.apply.pending_bytes(),
             self.persistence.pending_bytes(),
         );
-        self.proposer.tick(cx, now, self.apply.index());
+        self.proposer.tick(cx, now);
         self.reads.expire(cx, now);
         self.persistence.tick(cx);
         self.snapshots.tick(cx, now);
@@ -383,6 +388,14 @@ impl Driver {
             snapshot_index: self.snapshots.last(),
             log_lost: self.log_lost,
         }
+    }
+
+    /// Shows the current state to the simulators.
+    pub(crate) fn observe(&self) {
+        observe(self.cx.id(), || Step::Advanced {
+            status: self.status(),
+            log: self.cx.raw.store(),
+        });
     }
 
     pub(crate) fn is_leader(&self) -> bool {

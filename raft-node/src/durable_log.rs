@@ -18,7 +18,10 @@ use crate::{
     conf_change::next_conf_state,
     disk::Disk,
     snap::{self, SnapError, SnapMetrics, Snapshotter},
-    wal::{self, Metadata, Prepare, WAY_OUT, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
+    wal::{
+        self, Metadata, Prepare, WAY_OUT, Wal, WalError, WalMetrics, WalOptions, WalSnapshot,
+        commit::proven_commit,
+    },
 };
 
 /// Locations and settings for a member's [`DurableLog`].
@@ -324,7 +327,8 @@ impl DurableLog {
     fn committed(&self, applied: u64) -> (usize, ConfState) {
         let base = self.snapshot().and_then(|s| s.metadata.as_ref());
         let mut state = base.and_then(|m| m.conf_state.clone()).unwrap_or_default();
-        let committed = self.contents.hard_state.commit.max(applied);
+        let stored = self.contents.hard_state.commit;
+        let committed = stored.max(applied).max(proven_commit(self.entries()));
         let mut kept = 0;
         for entry in &self.contents.entries {
             // If this member is the only voter, every entry that it has stored is committed, even if the commit index

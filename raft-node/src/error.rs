@@ -37,7 +37,8 @@ pub enum ProposeError {
     /// A new leader has replaced the entry. It will never be applied.
     #[error("the proposal was overwritten by a new leader's entry")]
     Superseded,
-    /// The entry was forwarded to a leader that has since been replaced. It may still be applied.
+    /// The entry was forwarded to a leader that has since been replaced. It may have been committed already, but it is
+    /// never committed after this error, so it cannot overtake the caller's later proposals.
     #[error("the leader was lost after the proposal was forwarded to it")]
     LeaderLost,
     /// This member was removed from the cluster. The entry was never proposed.
@@ -49,6 +50,11 @@ pub enum ProposeError {
     /// The node stopped. The entry may still be applied.
     #[error("the node is stopped")]
     Stopped,
+    /// The entry was forwarded to a leader that has since been replaced, and had no result within the
+    /// [request timeout](crate::NodeConfig::request_timeout). It may still be applied, because a leader that runs etcd
+    /// or is transferring leadership can pass it on to its successor.
+    #[error("the proposal timed out after a leader change")]
+    Timeout,
 }
 
 impl From<Trouble> for ProposeError {

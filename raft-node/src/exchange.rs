@@ -19,11 +19,19 @@ use crate::{
     },
 };
 
+/// The caller that waits for a proposal's result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Caller {
+    /// The request ID.
+    pub id: u64,
+    /// Distinguishes calls that reuse a request ID, so that the failure of one is never reported to a later one.
+    pub serial: u64,
+}
+
 /// A local proposal, sent to the raft loop.
 #[derive(Debug)]
 pub(crate) struct Proposal {
-    /// The request ID under which the caller is registered.
-    pub id: u64,
+    pub caller: Caller,
     pub kind: EntryType,
     pub data: Bytes,
     /// If set, the entry may be appended only by this member, and only while it is the leader in this term.
@@ -55,6 +63,8 @@ pub(crate) enum Event {
     Unreachable(MemberId),
     /// A member has closed its connections and refuses new ones.
     Refused(MemberId),
+    /// A peer has rejected a message because this member was removed.
+    Removed,
     /// The snapshot image that is being sent to member `to` was taken at `index`.
     SnapshotImage { to: MemberId, index: u64 },
     /// Sending a snapshot to a member succeeded or failed.

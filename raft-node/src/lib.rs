@@ -29,6 +29,9 @@ pub mod admit;
 mod admit;
 mod append_responses;
 mod apply;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod audit;
 mod backpressure;
 pub mod bootstrap;
 mod classify;
@@ -47,6 +50,7 @@ mod log;
 mod mailbox;
 mod metrics;
 mod node;
+mod observation;
 mod raft_loop;
 mod recovery;
 mod shared;

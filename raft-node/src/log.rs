@@ -80,6 +80,14 @@ impl Log {
         self.entries.get(at as usize).map(|e| e.term)
     }
 
+    /// Returns the entries after `index`.
+    #[cfg(feature = "test-util")]
+    pub(crate) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        self.entries
+            .iter()
+            .skip(index.saturating_sub(self.base.0) as usize)
+    }
+
     /// Appends entries, replacing any existing entries at or after the first new index.
     pub(crate) fn append(&mut self, entries: &[Entry]) -> Result<(), String> {
         let Some(start) = entries.first().map(|e| e.index) else {

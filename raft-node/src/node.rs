@@ -2,6 +2,8 @@
 //!
 //! Invariant: no method except [`Node::start`] blocks a thread, and pending requests complete when the node stops.
 
+mod removal;
+
 use std::{
     fmt,
     future::pending,
@@ -194,14 +196,15 @@ impl<R: Send + 'static> Node<R> {
         let _seat = shared.proposals.take(1).ok_or_else(full)?;
         // Add one byte so that empty entries also count against the budget.
         let bytes = shared.proposal_bytes.take(data.len() + 1);
+        let reservation = bytes.ok_or_else(full)?;
+        let mut registered = shared.waiters.register(id)?;
         let proposal = Proposal {
-            id,
+            caller: registered.caller,
             kind,
             data,
             term,
-            _reservation: Some(bytes.ok_or_else(full)?),
+            _reservation: Some(reservation),
         };
-        let mut registered = shared.waiters.register(id)?;
         let mut pending = PendingProposal::new(&shared.metrics);
         shared.inbox.proposal(proposal)?;
         let answer = (&mut registered.answer).await;

@@ -13,11 +13,12 @@ use std::{
 use transport_core::failpoint;
 
 use crate::{
-    FatalError, Leadership,
+    FatalError, Leadership, ProposeError,
     driver::Driver,
     exchange::{ApplyTask, Event, FileTask, WalTask},
     inbox::Batch,
     mailbox::Mailbox,
+    observation::{Step, observe},
     shared::{Shared, Shutdown},
     transport::SendMessages,
     waiters::ReadWaiter,
@@ -171,8 +172,11 @@ impl<R> RaftLoop<R> {
         self.outputs.apply.push_all(&mut effects.apply);
         self.outputs.files.push_all(&mut effects.files);
         let shared = self.shutdown.shared();
-        for (id, error) in effects.failed_proposals {
-            shared.waiters.answer(id, Err(error));
+        for (caller, error) in effects.failed_proposals {
+            let is_lost = error == ProposeError::LeaderLost;
+            if shared.waiters.fail(caller, error) && is_lost {
+                observe(shared.id, || Step::LeaderLost { id: caller.id });
+            }
         }
         for (ticket, index) in effects.confirmed_reads {
             if let Some(readers) = self.tickets.remove(&ticket) {

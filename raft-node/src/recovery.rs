@@ -1,7 +1,8 @@
 //! Crash recovery: reconciles the WAL with the state machine when a node starts.
 //!
 //! Invariant: raft starts at the state machine's applied index, with the configuration stored there. A snapshot newer
-//! than the state machine is installed first.
+//! than the state machine is installed first. The driver then raises the commit index as far as the membership changes
+//! in the log prove; see `driver::commit_index`.
 
 use transport_core::raftpb::HardState;
 

@@ -8,8 +8,11 @@
 //! * All members apply the same entry at the same index, and an index and term identify one entry.
 //! * A read covers every proposal that was acknowledged before it.
 //! * The cluster has a leader soon after it could elect one.
+//! * Raft's own invariants hold; see [`crate::audit`].
 //!
 //! At the end, every acknowledged proposal was applied once, and none that failed for certain was applied.
+//!
+//! `world::crash_points` runs scripts instead of random faults, and tries every point at which a member can crash.
 
 pub(crate) mod machine;
 mod process;

@@ -7,6 +7,7 @@ use crate::{
     apply::ApplyLoop,
     driver::{ALL_APPLIED, Driver},
     mailbox::Mailbox,
+    observation::{Step, observe},
     raft_loop::{Outputs, RaftLoop},
     recovery::{Initial, check, recover},
     shared::{Shared, Shutdown},
@@ -50,7 +51,10 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let log_end = (log.term_at(log.last()).unwrap_or_default(), log.last());
 
     let (sender, removals) = (transport.clone(), transport.clone());
-    let send: SendMessages = Arc::new(move |messages| sender.send(messages));
+    let send: SendMessages = Arc::new(move |messages| {
+        observe(expected.node_id, || Step::Sending(&messages));
+        sender.send(messages);
+    });
     let is_removed: IsRemoved = Arc::new(move |id| removals.is_removed(id));
     let shared = Arc::new(Shared::new(&config, is_removed.clone()));
     shared.applied(machine.applied().0);
@@ -82,6 +86,11 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     };
     let snapshotter = storage.store.snapshotter.clone();
     let (disk, wal_dir) = storage.store.wal.location();
+    observe(expected.node_id, || Step::Started {
+        cluster: expected.cluster_id,
+        wal_dir: &wal_dir,
+    });
+    driver.observe();
     Ok(Loops {
         wal: WalLoop {
             shared: shared.clone(),

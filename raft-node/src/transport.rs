@@ -8,7 +8,8 @@ use crate::Leadership;
 
 /// Sends raft messages to other members. `I` is the state machine's [`Image`](crate::StateMachine::Image).
 ///
-/// Methods must not block. Messages may be lost. They may also be reordered, although that slows raft down.
+/// Methods must not block. Messages may be lost. They may also be reordered, although that slows raft down. Deliver
+/// every field of a message, including those that Raft itself does not use for its type.
 ///
 /// ```
 /// use std::{collections::BTreeMap, sync::mpsc::SyncSender};

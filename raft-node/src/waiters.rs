@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::{ProposeError, ReadError, backpressure::Reservation};
+use crate::{ProposeError, ReadError, backpressure::Reservation, exchange::Caller};
 
 type ResultSender<R> = oneshot::Sender<Result<R, ProposeError>>;
 
@@ -16,13 +16,25 @@ const SHARDS: usize = 16;
 
 /// Callers waiting for a proposal result, keyed by request ID.
 pub(crate) struct Waiters<R> {
-    shards: [Mutex<HashMap<u64, ResultSender<R>>>; SHARDS],
+    shards: [Mutex<Shard<R>>; SHARDS],
+}
+
+struct Shard<R> {
+    /// Each caller's serial number and channel.
+    callers: HashMap<u64, (u64, ResultSender<R>)>,
+    last_serial: u64,
 }
 
 impl<R> Waiters<R> {
     pub(crate) fn new() -> Self {
+        let shard = |_| {
+            Mutex::new(Shard {
+                callers: HashMap::new(),
+                last_serial: 0,
+            })
+        };
         Waiters {
-            shards: Default::default(),
+            shards: std::array::from_fn(shard),
         }
     }
 
@@ -30,44 +42,59 @@ impl<R> Waiters<R> {
     pub(crate) fn register(&self, id: u64) -> Result<Registered<'_, R>, ProposeError> {
         let (sender, answer) = oneshot::channel();
         let mut shard = self.shard(id).lock();
-        if shard.contains_key(&id) {
+        if shard.callers.contains_key(&id) {
             return Err(ProposeError::DuplicateId(id));
         }
-        shard.insert(id, sender);
+        shard.last_serial += 1;
+        let serial = shard.last_serial;
+        shard.callers.insert(id, (serial, sender));
         drop(shard);
-        let waiters = self;
         Ok(Registered {
-            waiters,
-            id,
+            waiters: self,
+            caller: Caller { id, serial },
             answer,
         })
     }
 
     /// Returns whether the caller is still waiting.
     pub(crate) fn has(&self, id: u64) -> bool {
-        self.shard(id).lock().contains_key(&id)
+        self.shard(id).lock().callers.contains_key(&id)
     }
 
-    /// Sends the result to the caller, if it is still waiting.
+    /// Sends the result to whoever is waiting for this request ID.
     pub(crate) fn answer(&self, id: u64, result: Result<R, ProposeError>) {
-        let waiting = self.shard(id).lock().remove(&id);
-        if let Some(waiting) = waiting {
+        let waiting = self.shard(id).lock().callers.remove(&id);
+        if let Some((_, waiting)) = waiting {
             // The caller may have cancelled.
             let _ = waiting.send(result);
         }
     }
 
+    /// Sends the error to this caller, and returns whether it was still waiting.
+    pub(crate) fn fail(&self, caller: Caller, error: ProposeError) -> bool {
+        self.remove(caller)
+            .is_some_and(|waiting| waiting.send(Err(error)).is_ok())
+    }
+
     /// Fails all pending proposals.
     pub(crate) fn fail_all(&self, error: &ProposeError) {
         for shard in &self.shards {
-            let all: Vec<_> = shard.lock().drain().collect();
-            for (_, waiting) in all {
+            let all: Vec<_> = shard.lock().callers.drain().collect();
+            for (_, (_, waiting)) in all {
                 let _ = waiting.send(Err(error.clone()));
             }
         }
     }
 
-    fn shard(&self, id: u64) -> &Mutex<HashMap<u64, ResultSender<R>>> {
+    fn remove(&self, caller: Caller) -> Option<ResultSender<R>> {
+        let callers = &mut self.shard(caller.id).lock().callers;
+        callers
+            .get(&caller.id)
+            .filter(|(serial, _)| *serial == caller.serial)?;
+        callers.remove(&caller.id).map(|(_, waiting)| waiting)
+    }
+
+    fn shard(&self, id: u64) -> &Mutex<Shard<R>> {
         // The low bits of a request ID are a counter or random, so IDs spread evenly over the shards.
         &self.shards[id as usize % SHARDS]
     }
@@ -76,13 +103,13 @@ impl<R> Waiters<R> {
 /// A guard that unregisters the caller on drop.
 pub(crate) struct Registered<'a, R> {
     waiters: &'a Waiters<R>,
-    id: u64,
+    pub caller: Caller,
     pub answer: oneshot::Receiver<Result<R, ProposeError>>,
 }
 
 impl<R> Drop for Registered<'_, R> {
     fn drop(&mut self) {
-        self.waiters.shard(self.id).lock().remove(&self.id);
+        self.waiters.remove(self.caller);
     }
 }
 
@@ -172,5 +199,15 @@ mod tests {
         assert_eq!(first.answer.try_recv(), Ok(Ok(1)));
         drop(first);
         assert!(waiters.register(7).is_ok());
+    }
+
+    #[test]
+    fn a_failure_does_not_reach_a_later_call_with_the_same_id() {
+        let waiters: Waiters<u32> = Waiters::new();
+        let cancelled = waiters.register(7).expect("free").caller;
+        let mut retry = waiters.register(7).expect("free");
+        assert!(!waiters.fail(cancelled, ProposeError::LeaderLost));
+        assert!(waiters.fail(retry.caller, ProposeError::NoLeader));
+        assert_eq!(retry.answer.try_recv(), Ok(Err(ProposeError::NoLeader)));
     }
 }

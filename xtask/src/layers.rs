@@ -62,7 +62,7 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "raft-node/src",
-        "classify
+        "audit classify
         node
         threads
         start
@@ -72,7 +72,7 @@ const ORDERS: &[(&str, &str)] = &[
         inbox driver
         exchange fatal waiters recovery
         durable_log
-        conf_change metrics
+        conf_change metrics observation
         admit append_responses backpressure bootstrap config log mailbox state_machine transport yielding
         error status
         damage health",

@@ -101,6 +101,7 @@ async fn failure_or_removal(
         }
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
+            member.node.finish_removal().await;
             return Ended::Removed;
         }
     };

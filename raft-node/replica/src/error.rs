@@ -116,7 +116,8 @@ pub enum ErrorKind {
     /// This member does not know of a leader.
     #[error("no leader; a majority of the voters must run and reach each other")]
     NoLeader,
-    /// The leader changed while it was handling the request.
+    /// The leader changed while it was handling the request. The command may have been committed already, but it is
+    /// never committed after this error.
     #[error("the leader changed")]
     LeaderLost,
     /// There was no response within the [timeout](crate::Builder::timeout).

@@ -302,6 +302,7 @@ impl<S: Application> Replica<S> {
                 ProposeError::Removed => (ErrorKind::Ended(Ended::Removed), false),
                 ProposeError::DiskFull => (ErrorKind::Unwell(Trouble::DiskFull), true),
                 ProposeError::Behind(trouble) => (ErrorKind::Unwell(trouble), true),
+                ProposeError::Timeout => (ErrorKind::Timeout, true),
                 ProposeError::Stopped => (self.why_stopped(until).await, true),
                 _ => (ErrorKind::LeaderLost, true),
             },
@@ -371,7 +372,7 @@ impl<S: Application> Replica<S> {
     }
 
     /// Waits before the next attempt, or returns the error if retrying is pointless.
-    async fn pause_after(&self, error: Error, deadline: Instant) -> Result<(), Error> {
+    async fn pause_after(&self, mut error: Error, deadline: Instant) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
         }
@@ -384,6 +385,10 @@ impl<S: Application> Replica<S> {
             _ = self.ended() => {}
         }
         if Instant::now() + RETRY_PAUSE * 2 >= deadline {
+            if error.kind == ErrorKind::LeaderLost && error.may_still_apply {
+                // That kind promises that nothing is committed later, but an earlier attempt may still be on its way.
+                error.kind = ErrorKind::Timeout;
+            }
             return Err(self.with_cause(error));
         }
         sleep(RETRY_PAUSE).await;

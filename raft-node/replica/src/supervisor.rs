@@ -93,6 +93,12 @@ impl<S: Application> Running<S> {
         let _ = port.await;
     }
 
+    /// Handles another member's report that this one was removed.
+    async fn removed(&self) -> Ended {
+        self.node.finish_removal().await;
+        Ended::Removed
+    }
+
     /// Runs the background tasks until there is a reason to shut down.
     async fn end(&self, refused: impl Future<Output = StartError>) -> Ended {
         let background = async {
@@ -119,14 +125,14 @@ impl<S: Application> Running<S> {
             },
             ended = self.shared.ended() => return ended,
             () = self.drained() => return Ended::Stopped,
-            _ = self.peers.critical_error() => return Ended::Removed,
+            _ = self.peers.critical_error() => return self.removed().await,
             refusal = refused => match refusal {
                 StartError::LostData(reason) => reason,
                 StartError::Replaced(reason) => {
                     note = Tombstone::Replaced;
                     reason
                 }
-                StartError::Removed => return Ended::Removed,
+                StartError::Removed => return self.removed().await,
                 other => return Ended::Failed(other.to_string()),
             },
             stranger = founder::watch(FOUNDER_CHECK, || self.shared.is_alone(), || self.stranger()) => {

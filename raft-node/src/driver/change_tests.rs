@@ -198,3 +198,17 @@ fn a_vote_request_carries_the_commit_index_while_there_is_no_leader() {
     voter.receive(Message { from: 3, ..request });
     assert_eq!(voter.driver.status().committed, 2);
 }
+
+/// An etcd leader that has restarted after a torn write can send such an append.
+#[test]
+fn a_follower_commits_a_change_when_it_receives_the_next_one() {
+    let mut follower = Harness::new(3);
+    let mut message = append(2, 1, 1, 2);
+    for entry in &mut message.entries {
+        entry.entry_type = 1;
+        entry.data = change(0, entry.index + 2).encode_gogo();
+    }
+    follower.receive(message);
+    assert_eq!(follower.driver.status().committed, 2);
+    assert_eq!(follower.jobs[0].hard_state.map(|it| it.commit), Some(2));
+}

@@ -11,7 +11,7 @@ use transport_core::{
 use super::logger::logger;
 use crate::{
     Health, Leadership, NodeConfig, ProposeError, ReadError,
-    exchange::{ApplyTask, FileTask, WalTask},
+    exchange::{ApplyTask, Caller, FileTask, WalTask},
     log::Log,
     metrics::Metrics,
     transport::IsRemoved,
@@ -27,7 +27,7 @@ pub(crate) struct Effects {
     pub wal: Vec<WalTask>,
     pub apply: Vec<ApplyTask>,
     pub files: Vec<FileTask>,
-    pub failed_proposals: Vec<(u64, ProposeError)>,
+    pub failed_proposals: Vec<(Caller, ProposeError)>,
     /// Tickets of reads, with their index.
     pub confirmed_reads: Vec<(u64, u64)>,
     pub failed_reads: Vec<(u64, ReadError)>,

@@ -19,6 +19,7 @@ use transport_core::{
 use super::*;
 use crate::{
     admit,
+    exchange::Caller,
     sim::{
         machine::{Machine, MachineDisk, Outbox},
         store::LogDisk,
@@ -57,7 +58,7 @@ impl Fuzz {
         outbox.removed.lock().insert(9);
         let assembled = assemble(
             config,
-            LogDisk::new(1, seed, &members).open(),
+            LogDisk::new(seed).open(1, &members),
             Machine::open(machine.clone()),
             Arc::new(outbox),
             Duration::ZERO,
@@ -302,7 +303,7 @@ impl Fuzz {
             EntryKind::Normal
         };
         let proposal = Proposal {
-            id: 1,
+            caller: Caller { id: 1, serial: 0 },
             kind,
             data,
             term: None,

@@ -9,7 +9,7 @@ use transport_core::{
 use super::*;
 use crate::{
     ProposeError,
-    exchange::{ApplyTask, FileTask, Job, WalTask},
+    exchange::{ApplyTask, Caller, FileTask, Job, WalTask},
 };
 
 /// Member 1 of a cluster whose configuration is applied, and the effects of its driver.
@@ -101,7 +101,9 @@ impl Harness {
                 task => self.tasks.push(task),
             }
         }
-        self.failed.extend(effects.failed_proposals);
+        let failed = effects.failed_proposals.into_iter();
+        self.failed
+            .extend(failed.map(|(caller, error)| (caller.id, error)));
         self.reads.extend(effects.confirmed_reads);
         let is_announcement = |m: &Message| {
             m.kind() == Some(MessageType::Heartbeat) && m.context == transfer::ANNOUNCEMENT
@@ -230,7 +232,7 @@ pub(super) fn from(peer: u64, kind: MessageType, term: u64) -> Message {
 
 pub(super) fn proposal(id: u64) -> Proposal {
     Proposal {
-        id,
+        caller: Caller { id, serial: 0 },
         kind: transport_core::raftpb::EntryType::Normal,
         data: Bytes::from_static(b"data"),
         term: None,

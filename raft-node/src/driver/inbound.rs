@@ -9,7 +9,8 @@ use transport_core::{
 };
 
 use super::{
-    Driver, lost_log, proposer::append_as_leader, read_index::Origin, transfer::ANNOUNCEMENT,
+    Driver, commit_index, lost_log, proposer::append_as_leader, read_index::Origin,
+    transfer::ANNOUNCEMENT,
 };
 use crate::admit::{self, DropReason, View};
 
@@ -76,20 +77,20 @@ impl Driver {
             _ => {}
         }
         let cx = &mut self.cx;
+        let mut lifted = None;
         match kind {
             MessageType::RequestPreVote | MessageType::RequestVote
                 if !self.failover.admits_request(cx, now, &message) =>
             {
                 return;
             }
-            MessageType::Propose if self.transfer.is_holding(cx) => {
-                return self.transfer.hold(cx, message);
-            }
-            MessageType::Heartbeat if message.context == ANNOUNCEMENT => {
-                self.proposer.transfer_announced(message.term)
-            }
+            MessageType::Propose => match self.transfer.admit(cx, message) {
+                Some(admitted) => message = admitted,
+                None => return,
+            },
+            MessageType::Heartbeat => lifted = self.proposer.heartbeat(cx, &message),
             MessageType::HeartbeatResponse if message.context == ANNOUNCEMENT => {
-                self.transfer.acknowledged(&message)
+                self.transfer.acknowledged(cx, &message)
             }
             _ => {}
         }
@@ -108,7 +109,28 @@ impl Driver {
                 self.commits.proposed_by_follower(cx);
                 appended
             }
-            MessageType::Append => self.leader_commit.step_append(cx, message),
+            MessageType::Append => {
+                let committed = cx.log().committed;
+                let has_change = message.entries.iter().any(commit_index::is_change);
+                let stepped = self.leader_commit.step_append(cx, message);
+                commit_index::keep_bootstrap_together(cx, committed);
+                if has_change {
+                    commit_index::commit_proven(cx);
+                }
+                stepped
+            }
+            MessageType::Heartbeat => {
+                let committed = cx.log().committed;
+                let stepped = cx.raw.step(message);
+                commit_index::keep_bootstrap_together(cx, committed);
+                if let Some(fence) = lifted
+                    && let Some(response) = cx.raw.raft.msgs.last_mut()
+                    && response.context == ANNOUNCEMENT
+                {
+                    fence.lift_in(response);
+                }
+                stepped
+            }
             _ => cx.raw.step(message),
         };
         match stepped {

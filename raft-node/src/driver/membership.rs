@@ -123,6 +123,13 @@ impl Membership {
         }
     }
 
+    /// Records that a peer has rejected this member as removed. That confirms the removal, unless the peer is a learner.
+    pub(super) fn removal_reported(&mut self) {
+        if self.configuration.learners.is_empty() {
+            self.known = u64::MAX;
+        }
+    }
+
     /// Whether the other voter of two has nothing more to confirm.
     fn is_confirmed(&self) -> bool {
         self.known >= self.index || self.never_confirms

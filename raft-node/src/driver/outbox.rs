@@ -11,7 +11,7 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 
-use super::{context::Context, persistence::Persistence, snapshot_sender::SnapshotSender};
+use super::{context::Context, fence, persistence::Persistence, snapshot_sender::SnapshotSender};
 use crate::{NodeConfig, append_responses::keep_newest};
 
 /// Routes outgoing messages.
@@ -92,7 +92,10 @@ impl Outbox {
                 {
                     message.index = cx.log().last_index();
                 }
-                Some(MessageType::Heartbeat) => self.check_heartbeat(cx, now, MemberId(message.to)),
+                Some(MessageType::Heartbeat) => {
+                    fence::advertise(&mut message);
+                    self.check_heartbeat(cx, now, MemberId(message.to));
+                }
                 _ => {}
             }
             cx.effects.send.push(message);

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, time::Duration};
 use raft::eraftpb;
 use transport_core::raftpb::EntryType;
 
-use crate::exchange::Proposal;
+use crate::exchange::{Caller, Proposal};
 
 /// Maximum number of forwarded proposals to track, which matches the default limit on pending proposals. If it is
 /// exceeded, the loss of the oldest ones is only detected by their timeout.
@@ -52,13 +52,13 @@ impl ProposalQueue {
     }
 
     /// Removes proposals that are bound to another term than `leads_in`, the term in which this member leads. Returns
-    /// their ids.
-    pub(super) fn refuse(&mut self, leads_in: Option<u64>) -> Vec<u64> {
+    /// their callers.
+    pub(super) fn refuse(&mut self, leads_in: Option<u64>) -> Vec<Caller> {
         let mut refused = Vec::new();
         self.queue.retain(|(_, proposal)| {
             let stays = proposal.term.is_none() || proposal.term == leads_in;
             if !stays {
-                refused.push(proposal.id);
+                refused.push(proposal.caller);
             }
             stays
         });
@@ -67,16 +67,17 @@ impl ProposalQueue {
 
     /// Removes proposals whose callers have gone.
     pub(super) fn withdraw(&mut self, is_awaited: impl Fn(u64) -> bool) {
-        self.queue.retain(|(_, proposal)| is_awaited(proposal.id));
+        self.queue
+            .retain(|(_, proposal)| is_awaited(proposal.caller.id));
     }
 
-    /// Removes proposals that were added before `since`. Returns their ids.
-    pub(super) fn expire(&mut self, since: Duration) -> Vec<u64> {
+    /// Removes proposals that were added before `since`. Returns their callers.
+    pub(super) fn expire(&mut self, since: Duration) -> Vec<Caller> {
         let mut expired = Vec::new();
         while let Some((arrived, proposal)) = self.queue.front()
             && *arrived < since
         {
-            expired.push(proposal.id);
+            expired.push(proposal.caller);
             self.queue.pop_front();
         }
         expired
@@ -86,23 +87,23 @@ impl ProposalQueue {
 /// Proposals that this member appended as leader. Shows which of them another leader's entries have replaced.
 #[derive(Default)]
 pub(crate) struct Appended {
-    queue: VecDeque<(u64, u64, u64)>,
+    queue: VecDeque<(u64, u64, Caller)>,
 }
 
 impl Appended {
-    /// Records that `id` was appended at `index` in `term`.
-    pub(super) fn add(&mut self, index: u64, term: u64, id: u64) {
-        self.queue.push_back((index, term, id));
+    /// Records that a proposal was appended at `index` in `term`.
+    pub(super) fn add(&mut self, index: u64, term: u64, caller: Caller) {
+        self.queue.push_back((index, term, caller));
     }
 
-    /// Compares with committed entries. Returns the ids that will never be applied. Proposals that a snapshot skipped
-    /// stay open.
-    pub(super) fn committed(&mut self, entries: &[eraftpb::Entry]) -> Vec<u64> {
+    /// Compares with committed entries. Returns the callers whose proposals will never be applied. Proposals that a
+    /// snapshot skipped stay open.
+    pub(super) fn committed(&mut self, entries: &[eraftpb::Entry]) -> Vec<Caller> {
         let mut superseded = Vec::new();
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return superseded;
         };
-        while let Some(&(index, term, id)) = self.queue.front()
+        while let Some(&(index, term, caller)) = self.queue.front()
             && index <= last.index
         {
             self.queue.pop_front();
@@ -110,7 +111,7 @@ impl Appended {
             if let Some(entry) = at.and_then(|at| entries.get(at))
                 && entry.term != term
             {
-                superseded.push(id);
+                superseded.push(caller);
             }
         }
         superseded
@@ -119,44 +120,81 @@ impl Appended {
 
 /// Proposals that were forwarded to a leader, oldest first.
 ///
-/// Raft does not report what a lost leader did with them. Once an entry of a later term is applied, they are lost,
-/// unless their message is still on its way.
+/// Raft does not report what a former leader did with them. Once an entry of a later term is applied, a fenced proposal
+/// can no longer be committed, whereas any other may still be on its way to the new leader.
 #[derive(Default)]
 pub(crate) struct Forwarded {
-    /// Time, term of the leader, and request id.
-    queue: VecDeque<(Duration, u64, u64)>,
+    queue: VecDeque<ForwardedProposal>,
+    /// The proposals without a fence that were sent to a former leader.
+    orphaned: VecDeque<ForwardedProposal>,
+}
+
+struct ForwardedProposal {
+    at: Duration,
+    /// The term of the leader that it was sent to.
+    term: u64,
+    is_fenced: bool,
+    caller: Caller,
 }
 
 impl Forwarded {
     /// Records proposals that were sent to the leader of `term`.
-    pub(super) fn add(&mut self, now: Duration, term: u64, ids: impl IntoIterator<Item = u64>) {
-        self.queue.extend(ids.into_iter().map(|id| (now, term, id)));
-        let over = self.queue.len().saturating_sub(FORWARDED_MAX);
-        self.queue.drain(..over);
+    pub(super) fn add(&mut self, at: Duration, term: u64, is_fenced: bool, callers: &[Caller]) {
+        self.queue
+            .extend(callers.iter().map(|&caller| ForwardedProposal {
+                at,
+                term,
+                is_fenced,
+                caller,
+            }));
+        drop_oldest(&mut self.queue);
     }
 
-    /// An entry of `term` is applied. Returns the ids that were sent to earlier leaders.
-    pub(super) fn lost_before(&mut self, term: u64) -> Vec<u64> {
-        let lost = self
-            .queue
-            .partition_point(|(_, forwarded, _)| *forwarded < term);
-        self.queue.drain(..lost).map(|(_, _, id)| id).collect()
+    /// Records that the leader of `term` may pass its proposals on.
+    pub(super) fn lift_fence(&mut self, term: u64) {
+        for proposal in &mut self.queue {
+            proposal.is_fenced &= proposal.term != term;
+        }
     }
 
-    /// Removes proposals from before `since`; their callers have given up.
-    pub(super) fn forget(&mut self, since: Duration) {
-        let old = self.queue.partition_point(|(at, _, _)| *at < since);
-        self.queue.drain(..old);
+    /// An entry of `term` is applied. Returns the callers whose proposals can no longer be committed.
+    pub(super) fn lost_before(&mut self, term: u64) -> Vec<Caller> {
+        let mut lost = Vec::new();
+        while let Some(proposal) = self.queue.pop_front_if(|it| it.term < term) {
+            if proposal.is_fenced {
+                lost.push(proposal.caller);
+            } else {
+                self.orphaned.push_back(proposal);
+            }
+        }
+        drop_oldest(&mut self.orphaned);
+        lost
     }
+
+    /// Removes proposals from before `since`. Returns the callers of those that were sent to a former leader.
+    pub(super) fn expire(&mut self, since: Duration) -> Vec<Caller> {
+        let is_old = |proposal: &ForwardedProposal| proposal.at < since;
+        self.queue.drain(..self.queue.partition_point(is_old));
+        let expired = self.orphaned.drain(..self.orphaned.partition_point(is_old));
+        expired.map(|proposal| proposal.caller).collect()
+    }
+}
+
+fn drop_oldest(proposals: &mut VecDeque<ForwardedProposal>) {
+    proposals.drain(..proposals.len().saturating_sub(FORWARDED_MAX));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn caller(id: u64) -> Caller {
+        Caller { id, serial: 0 }
+    }
+
     fn normal(id: u64, bytes: usize) -> Proposal {
         Proposal {
-            id,
+            caller: caller(id),
             kind: EntryType::Normal,
             data: vec![0; bytes].into(),
             term: None,
@@ -165,7 +203,7 @@ mod tests {
     }
 
     fn ids(proposals: &[Proposal]) -> Vec<u64> {
-        proposals.iter().map(|p| p.id).collect()
+        proposals.iter().map(|p| p.caller.id).collect()
     }
 
     #[test]
@@ -193,25 +231,25 @@ mod tests {
     }
 
     #[test]
-    fn proposals_of_a_lost_leader_fail_with_the_next_terms_first_entry() {
+    fn fenced_proposals_fail_with_the_next_terms_first_entry() {
         let mut forwarded = Forwarded::default();
-        forwarded.add(Duration::from_secs(1), 4, [1, 2]);
-        forwarded.add(Duration::from_secs(2), 4, [3]);
-        forwarded.add(Duration::from_secs(3), 6, [4]);
-        assert_eq!(forwarded.lost_before(4), [] as [u64; 0]);
-        forwarded.forget(Duration::from_secs(2));
-        assert_eq!(forwarded.lost_before(6), [3]);
-        assert_eq!(forwarded.lost_before(7), [4]);
+        forwarded.add(Duration::from_secs(1), 4, true, &[1, 2].map(caller));
+        forwarded.add(Duration::from_secs(2), 4, true, &[caller(3)]);
+        forwarded.add(Duration::from_secs(3), 6, true, &[caller(4)]);
+        assert_eq!(forwarded.lost_before(4), []);
+        assert_eq!(forwarded.expire(Duration::from_secs(2)), []);
+        assert_eq!(forwarded.lost_before(6), [caller(3)]);
+        assert_eq!(forwarded.lost_before(7), [caller(4)]);
     }
 
     #[test]
     fn forwarded_proposals_are_bounded() {
         let mut forwarded = Forwarded::default();
         for id in 0..=FORWARDED_MAX as u64 {
-            forwarded.add(Duration::ZERO, 4, [id]);
+            forwarded.add(Duration::ZERO, 4, true, &[caller(id)]);
         }
         let lost = forwarded.lost_before(5);
-        assert_eq!((lost.len(), lost[0]), (FORWARDED_MAX, 1));
+        assert_eq!((lost.len(), lost[0].id), (FORWARDED_MAX, 1));
     }
 
     #[test]
@@ -219,8 +257,8 @@ mod tests {
         let mut queue = ProposalQueue::default();
         queue.add(Duration::from_secs(1), vec![normal(1, 1), normal(2, 1)]);
         queue.add(Duration::from_secs(2), vec![normal(3, 1)]);
-        assert_eq!(queue.expire(Duration::from_secs(1)), [] as [u64; 0]);
-        assert_eq!(queue.expire(Duration::from_secs(2)), [1, 2]);
+        assert_eq!(queue.expire(Duration::from_secs(1)), []);
+        assert_eq!(queue.expire(Duration::from_secs(2)), [1, 2].map(caller));
         assert_eq!(ids(&queue.take_message()), [3]);
     }
 
@@ -228,7 +266,7 @@ mod tests {
     fn another_leaders_entry_supersedes() {
         let mut appended = Appended::default();
         for (index, id) in [(4, 40), (5, 50), (6, 60), (7, 70)] {
-            appended.add(index, 2, id);
+            appended.add(index, 2, caller(id));
         }
         let committed: Vec<_> = [(5, 2), (6, 3)]
             .map(|(index, term)| eraftpb::Entry {
@@ -238,7 +276,7 @@ mod tests {
             })
             .into();
         // 4 came before the batch, 5 is in place, 6 was replaced, 7 is open.
-        assert_eq!(appended.committed(&committed), [60]);
+        assert_eq!(appended.committed(&committed), [caller(60)]);
         assert_eq!(appended.queue.len(), 1);
     }
 }

@@ -3,14 +3,24 @@
 use std::time::Duration;
 
 use raft::eraftpb;
-use transport_core::raftpb::EntryType;
+use transport_core::raftpb::{EntryType, Message};
 
 use super::{
+    commit_index::is_change,
     commits::CommitNotifier,
     context::Context,
+    fence::{self, Fence},
     proposals::{Appended, Forwarded, ProposalQueue},
+    transfer::ANNOUNCEMENT,
 };
-use crate::{ProposeError, conf_change, exchange::Proposal};
+use crate::{
+    ProposeError,
+    admit::NUMBER_MAX,
+    conf_change,
+    exchange::{Caller, Proposal},
+    observation::{Step, observe},
+    wal::commit::has_request_id,
+};
 
 /// Tracks local proposals. Each starts in the queue, and is then either appended here or forwarded to the leader.
 #[derive(Default)]
@@ -19,6 +29,10 @@ pub(super) struct Proposer {
     appended: Appended,
     forwarded: Forwarded,
     transfer: Option<AnnouncedTransfer>,
+    /// The last term whose leader is known to honour fences.
+    fencing_term: u64,
+    /// See [`Fence::token`].
+    token: u64,
 }
 
 /// A leadership transfer that another member has announced. Raft abandons a transfer after one election timeout.
@@ -30,6 +44,15 @@ struct AnnouncedTransfer {
 }
 
 impl Proposer {
+    /// `nonce` identifies this run of the process.
+    pub(super) fn new(nonce: u64) -> Self {
+        Proposer {
+            // Leave room to count up, because peers drop messages with larger numbers.
+            token: nonce % (NUMBER_MAX / 2),
+            ..Self::default()
+        }
+    }
+
     /// Passes the queued proposals to raft, in as few messages as possible.
     pub(super) fn flush(&mut self, cx: &mut Context, now: Duration, commits: &mut CommitNotifier) {
         if self.queue.is_empty() {
@@ -39,9 +62,9 @@ impl Proposer {
         fail(cx, outdated, &ProposeError::TermOver);
         while !self.queue.is_empty() && !self.must_wait(cx) {
             let proposals = self.queue.take_message();
-            let ids: Vec<u64> = proposals.iter().map(|p| p.id).collect();
-            if let Err(error) = self.propose_now(cx, now, proposals, &ids, commits) {
-                fail(cx, ids, &error);
+            let callers: Vec<Caller> = proposals.iter().map(|p| p.caller).collect();
+            if let Err(error) = self.propose_now(cx, now, proposals, &callers, commits) {
+                fail(cx, callers, &error);
             }
         }
     }
@@ -58,11 +81,33 @@ impl Proposer {
         (transfer.age < cx.config.election_ticks).then_some(transfer.term)
     }
 
-    /// Stops forwarding proposals to the leader of `term`, which is about to transfer leadership.
-    pub(super) fn transfer_announced(&mut self, term: u64) {
-        if self.transfer.is_none_or(|known| known.term <= term) {
+    /// Handles a heartbeat before raft does. If it announces a transfer, proposals stay queued, and those that are already
+    /// on their way may be passed on to the successor. Returns the fence that the response must lift for that.
+    pub(super) fn heartbeat(&mut self, cx: &Context, heartbeat: &Message) -> Option<Fence> {
+        let term = heartbeat.term;
+        let is_announcement = heartbeat.context == ANNOUNCEMENT;
+        if is_announcement && self.transfer.is_none_or(|known| known.term <= term) {
             self.transfer = Some(AnnouncedTransfer { term, age: 0 });
         }
+        if term < cx.term() {
+            return None;
+        }
+        if fence::is_advertised(heartbeat) {
+            self.fencing_term = term;
+        }
+        is_announcement.then(|| {
+            self.forwarded.lift_fence(term);
+            let token = self.token;
+            Fence { term, token }
+        })
+    }
+
+    /// Returns the fence for proposals to the leader of `term`. There is none if that leader may ignore it, or may have to
+    /// pass the proposals on after a transfer.
+    fn fence(&self, term: u64) -> Option<Fence> {
+        let is_transferring = self.transfer.is_some_and(|transfer| transfer.term == term);
+        let token = self.token;
+        (self.fencing_term == term && !is_transferring).then_some(Fence { term, token })
     }
 
     fn propose_now(
@@ -70,7 +115,7 @@ impl Proposer {
         cx: &mut Context,
         now: Duration,
         proposals: Vec<Proposal>,
-        ids: &[u64],
+        callers: &[Caller],
         commits: &mut CommitNotifier,
     ) -> Result<(), ProposeError> {
         if is_removed_leader(cx) {
@@ -92,7 +137,13 @@ impl Proposer {
             }
         }
         let term = raft.term;
-        let first = raft.raft_log.last_index() + 1;
+        let fence = self.fence(term);
+        for Proposal { caller, data, .. } in &proposals {
+            observe(cx.id(), || Step::Proposing {
+                id: caller.id,
+                data,
+            });
+        }
         let entries: Vec<_> = proposals.into_iter().map(into_entry).collect();
         let proposed = if leads {
             append_as_leader(cx, entries, commits)
@@ -101,18 +152,22 @@ impl Proposer {
             message.set_msg_type(eraftpb::MessageType::MsgPropose);
             message.from = raft.id;
             message.set_entries(entries.into());
+            if let Some(fence) = fence {
+                fence.add_to(&mut message);
+            }
             cx.raw.step(message)
         };
         if let Err(error) = proposed {
-            tracing::debug!(%error, count = ids.len(), "raft refused proposals");
+            tracing::debug!(%error, count = callers.len(), "raft refused proposals");
             return Err(ProposeError::TooManyRequests);
         }
         if leads {
-            for (index, id) in (first..).zip(ids) {
-                self.appended.add(index, term, *id);
+            let first = cx.log().last_index() + 1 - callers.len() as u64;
+            for (index, caller) in (first..).zip(callers) {
+                self.appended.add(index, term, *caller);
             }
         } else {
-            self.forwarded.add(now, term, ids.iter().copied());
+            self.forwarded.add(now, term, fence.is_some(), callers);
         }
         Ok(())
     }
@@ -126,14 +181,9 @@ impl Proposer {
         );
     }
 
-    /// Fails the proposals that were forwarded in an earlier term than that of the entry at `applied`. They are most likely
-    /// lost, so their clients should not have to wait for a timeout. They must never be resent, because they may still be
-    /// in transit to a member that forwards them.
+    /// Fails the fenced proposals that were forwarded in an earlier term than that of the entry at `applied`, so that their
+    /// clients need not wait for a timeout. They must not be resent, because a snapshot may have contained them.
     pub(super) fn fail_lost(&mut self, cx: &mut Context, applied: u64) {
-        if self.transfer.is_some() {
-            // The old leader may be holding them.
-            return;
-        }
         let term = cx.raw.store().term_at(applied).unwrap_or_default();
         fail(
             cx,
@@ -142,19 +192,23 @@ impl Proposer {
         );
     }
 
-    /// Expires an announced transfer, and fails the proposals that have been queued for longer than the request timeout.
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Duration, applied: u64) {
+    /// Expires an announced transfer, and fails the proposals that have waited for a leader, or for a former leader, for
+    /// longer than the request timeout.
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Duration) {
         if let Some(transfer) = &mut self.transfer {
             transfer.age += 1;
             // The old leader can take half an election timeout to announce the transfer and one to complete it, and may
             // then hold a proposal for another.
             if transfer.age >= cx.config.election_ticks * 5 / 2 {
+                if transfer.term == cx.term() {
+                    // The transfer has failed, and the leader still considers the old fence lifted.
+                    self.token += 1;
+                }
                 self.transfer = None;
-                self.fail_lost(cx, applied);
             }
         }
         let since = now.saturating_sub(cx.config.request_timeout);
-        self.forwarded.forget(since);
+        fail(cx, self.forwarded.expire(since), &ProposeError::Timeout);
         fail(cx, self.queue.expire(since), &ProposeError::NoLeader);
     }
 }
@@ -176,6 +230,13 @@ pub(super) fn append_as_leader(
         return Err(raft::Error::ProposalDropped);
     }
     let first = raft.raft_log.last_index() + 1;
+    if raft.pending_conf_index + 1 == first
+        && (entries.first()).is_some_and(|entry| is_change(entry) && !has_request_id(&entry.data))
+    {
+        // Directly after another change, one with ID 0 would look like part of a bootstrap, and prove nothing about the
+        // commit index; see `commit_index`.
+        entries.insert(0, eraftpb::Entry::default());
+    }
     let pending_before = raft.pending_conf_index;
     for (index, entry) in (first..).zip(&mut entries) {
         if entry.get_entry_type() == eraftpb::EntryType::EntryNormal {
@@ -196,8 +257,8 @@ pub(super) fn append_as_leader(
     Ok(())
 }
 
-fn fail(cx: &mut Context, ids: Vec<u64>, error: &ProposeError) {
-    let failed = ids.into_iter().map(|id| (id, error.clone()));
+fn fail(cx: &mut Context, callers: Vec<Caller>, error: &ProposeError) {
+    let failed = callers.into_iter().map(|caller| (caller, error.clone()));
     cx.effects.failed_proposals.extend(failed);
 }
 

@@ -35,6 +35,7 @@ impl Driver {
         self.apply.submit(cx, committed);
 
         self.persistence.advance(cx, ready);
+        self.observe();
     }
 
     /// Publishes a change of leader, term or role, and tells the components about it.

@@ -5,21 +5,29 @@
 //! which makes followers queue their proposals, and waits for their responses. It then *holds* any proposals that still
 //! arrive, for example from etcd members, and passes them on when the transfer has succeeded or failed.
 //!
+//! A follower fails its fenced proposals as soon as the new leader commits an entry; see `fence`. Such a proposal is
+//! therefore passed on to the successor only if the follower's response to the announcement has lifted the fence. That
+//! response follows the proposal, so a slow follower's proposals may have to wait for it.
+//!
 //! Invariants:
 //!
-//! * A held proposal is released at most once, and in the order of arrival.
-//! * No proposal is held for more than one election timeout, and the held proposals never exceed [`HELD_BYTES_MAX`].
+//! * A held proposal is released at most once. Those without a fence are released in the order of arrival.
+//! * No proposal waits for more than one election timeout for raft, or for its fence to be lifted.
+//! * The held proposals never exceed [`HELD_BYTES_MAX`].
 //! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals, and by at most half an
 //!   election timeout.
 
-use std::{collections::VecDeque, mem};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+};
 
 use bytes::Bytes;
 use raft::eraftpb;
 pub(super) use transport_core::lane::TRANSFER_ANNOUNCEMENT as ANNOUNCEMENT;
 use transport_core::{lane::footprint, raftpb::Message};
 
-use super::{commits::CommitNotifier, context::Context, flow::Flows};
+use super::{commits::CommitNotifier, context::Context, fence::Fence, flow::Flows};
 use crate::admit::DropReason;
 
 /// How long to wait for the responses to an announcement. A heartbeat interval is meant to cover a round trip.
@@ -38,7 +46,12 @@ pub(super) struct Transfer {
     earliest: usize,
     /// Forwarded proposals, each with the tick at which it expires.
     held: VecDeque<(usize, Message)>,
+    /// Proposals whose fence names a past term, and may still be lifted.
+    fenced: Vec<Message>,
+    /// The total size of `held` and `fenced`.
     held_bytes: usize,
+    /// The fence that each follower has lifted since the last announcement.
+    lifted: BTreeMap<u64, Fence>,
 }
 
 #[derive(Default)]
@@ -78,6 +91,7 @@ impl Transfer {
         let members = cx.progress().into_iter().map(|(id, _)| id.0);
         let awaited: Vec<u64> = members.filter(|id| *id != from).collect();
         announce(cx, &awaited);
+        self.lifted.clear();
         self.recent_until = self.ticks + cx.config.election_ticks;
         if cx.raw.raft.lead_transferee.is_some() {
             // The previous target may still campaign, so entries that were appended now could be lost.
@@ -112,7 +126,16 @@ impl Transfer {
     }
 
     /// Records a follower's response to the announcement.
-    pub(super) fn acknowledged(&mut self, response: &Message) {
+    pub(super) fn acknowledged(&mut self, cx: &Context, response: &Message) {
+        if cx.raw.raft.prs().get(response.from).is_none() {
+            return;
+        }
+        let fence = Fence::lifted_by(response);
+        self.lifted.insert(response.from, fence);
+        let expiry = self.ticks + cx.config.election_ticks;
+        let is_lifted = |it: &mut Message| it.from == response.from && Fence::of(it) == Some(fence);
+        let lifted = self.fenced.extract_if(.., is_lifted);
+        self.held.extend(lifted.map(|proposal| (expiry, proposal)));
         if let State::Announcing { term, awaited, .. } = &mut self.state
             && response.term == *term
         {
@@ -154,29 +177,41 @@ impl Transfer {
         }
     }
 
-    /// Returns whether an incoming proposal must be passed to [`hold`](Self::hold) instead of raft.
-    pub(super) fn is_holding(&self, cx: &Context) -> bool {
-        !self.held.is_empty()
-            || (matches!(self.state, State::Transferring) && !cx.accepts_proposals())
-    }
-
-    /// Holds a forwarded proposal, or drops it if too many are held.
-    pub(super) fn hold(&mut self, cx: &Context, proposal: Message) {
+    /// Returns a forwarded proposal if raft may append or forward it now. Otherwise, holds or drops it.
+    pub(super) fn admit(&mut self, cx: &Context, mut proposal: Message) -> Option<Message> {
+        let mut is_fenced_out = false;
+        if let Some(fence) = Fence::of(&proposal) {
+            if self.lifted.get(&proposal.from) == Some(&fence) {
+                Fence::remove_from(&mut proposal);
+            } else {
+                is_fenced_out = !cx.is_leader() || cx.term() != fence.term;
+            }
+        }
+        let is_transferring = matches!(self.state, State::Transferring) && !cx.accepts_proposals();
+        if !is_fenced_out && !is_transferring && self.held.is_empty() {
+            return Some(proposal);
+        }
         let bytes = self.held_bytes + footprint(&proposal);
-        if bytes > HELD_BYTES_MAX {
-            return cx.metrics.message_dropped(DropReason::ProposalDropped);
+        if bytes > HELD_BYTES_MAX || (is_fenced_out && !self.is_recent()) {
+            cx.metrics.message_dropped(DropReason::ProposalDropped);
+            return None;
         }
         self.set_held_bytes(cx, bytes);
-        self.held
-            .push_back((self.ticks + cx.config.election_ticks, proposal));
+        if is_fenced_out {
+            self.fenced.push(proposal);
+        } else {
+            let expiry = self.ticks + cx.config.election_ticks;
+            self.held.push_back((expiry, proposal));
+        }
+        None
     }
 
-    /// Returns the held proposals if raft accepts proposals again. It will append them, or forward them to the new leader.
+    /// Returns the held proposals if raft accepts proposals again. They must pass [`admit`](Self::admit) once more.
     pub(super) fn release(&mut self, cx: &Context) -> Vec<Message> {
         if self.held.is_empty() || !cx.accepts_proposals() {
             return Vec::new();
         }
-        self.set_held_bytes(cx, 0);
+        self.set_held_bytes(cx, self.fenced.iter().map(footprint).sum());
         let held = mem::take(&mut self.held).into_iter();
         held.map(|(_, proposal)| proposal).collect()
     }
@@ -194,9 +229,18 @@ impl Transfer {
         while !cx.accepts_proposals()
             && let Some((_, expired)) = self.held.pop_front_if(|(at, _)| *at <= self.ticks)
         {
-            self.set_held_bytes(cx, self.held_bytes - footprint(&expired));
-            cx.metrics.message_dropped(DropReason::ProposalDropped);
+            self.drop_held(cx, &expired);
         }
+        if !self.is_recent() {
+            for expired in mem::take(&mut self.fenced) {
+                self.drop_held(cx, &expired);
+            }
+        }
+    }
+
+    fn drop_held(&mut self, cx: &Context, proposal: &Message) {
+        self.set_held_bytes(cx, self.held_bytes - footprint(proposal));
+        cx.metrics.message_dropped(DropReason::ProposalDropped);
     }
 
     fn set_held_bytes(&mut self, cx: &Context, bytes: usize) {

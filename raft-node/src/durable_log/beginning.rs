@@ -56,7 +56,8 @@ impl DurableLog {
     }
 
     /// Makes this member the only member of its cluster, after the others are permanently lost. This discards
-    /// uncommitted entries, then commits entries that remove all other members.
+    /// uncommitted entries, then commits entries that remove all other members. A crash leaves either all of that or the
+    /// old log, provided that the disk has space for a new WAL segment.
     ///
     /// Entries that never reached this member are lost, even if they were acknowledged to a client. If this member was
     /// killed, entries committed during its last tick may be lost too. This is because a new commit index is not
@@ -85,8 +86,9 @@ impl DurableLog {
             commit: last.0 + entries.len() as u64,
             ..contents.hard_state
         };
-        self.store.wal.append(Some(&hard_state), &entries)?;
-        self.store.wal.sync()?;
+        // These entries overwrite acknowledged ones, and reuse a term. If a crash left them uncommitted, the member could
+        // rejoin its old cluster, and mistake them for the leader's entries at the same positions.
+        self.store.wal.append_atomically(&hard_state, &entries)?;
         contents.entries.extend(entries);
         contents.hard_state = hard_state;
         Ok(())

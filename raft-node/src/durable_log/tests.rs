@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use transport_core::ClusterId;
+use testkit::raftpb::{conf_change, entry, voters};
+use transport_core::{ClusterId, raftpb::ConfChangeType::AddNode};
 
 use super::*;
 use crate::bootstrap::bootstrap_entries;
@@ -99,4 +100,34 @@ fn an_interrupted_bootstrap_can_be_repeated() {
         assert_eq!(storage.contents.hard_state, hard_state);
     }
     assert!(torn > 50 && whole > 5, "{torn} torn, {whole} whole");
+}
+
+#[test]
+fn a_forced_cluster_keeps_the_entries_that_a_later_change_proves_committed() {
+    let metadata = Metadata {
+        node_id: MemberId(1),
+        cluster_id: ClusterId(2),
+    };
+    let disk = FaultDisk::new(1);
+    let mut log = DurableLog::open_or_create(&options(&disk), metadata).expect("create");
+    let members = [1, 2, 3].map(|id| (MemberId(id), Bytes::new()));
+    log.bootstrap(&members).expect("bootstrap");
+    let addition = |index| Entry {
+        entry_type: EntryType::ConfChange as i32,
+        ..entry(
+            index,
+            2,
+            conf_change(index, AddNode, index, "").encode_gogo(),
+        )
+    };
+    let torn = [entry(4, 2, "acknowledged"), addition(5), addition(6)];
+    log.store.wal.append(None, &torn).expect("append");
+    drop(log);
+
+    let mut log = DurableLog::open(&options(&disk)).expect("open");
+    log.force_new_cluster(0, &Bytes::new()).expect("force");
+    drop(log);
+    let log = DurableLog::open(&options(&disk.crash())).expect("open");
+    assert_eq!(log.entries()[3..5], torn[..2]);
+    assert_eq!(log.committed(0), (8, voters(&[1])));
 }

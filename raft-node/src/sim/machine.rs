@@ -112,7 +112,10 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, u64)> {
-        let id = <[u8; 8]>::try_from(&entry.data[..]).map_or(0, u64::from_be_bytes);
+        let id = entry
+            .data
+            .first_chunk()
+            .map_or(0, |id| u64::from_be_bytes(*id));
         self.record(&entry, id);
         (id != 0).then_some((id, entry.index))
     }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use transport_core::raftpb::ConfState;
+use transport_core::{MemberId, raftpb::ConfState};
 
 use super::{
     machine::{Machine, Outbox},
@@ -19,6 +19,7 @@ use super::{
 use crate::{
     DurableLogError, Node, NodeConfig, ProposeError, ReadError, Status,
     durable_log::DurableLog,
+    exchange::Event,
     inbox::Arrived,
     raft_loop::Next,
     start::{Loops, assemble},
@@ -152,6 +153,12 @@ impl Process {
 
     pub(super) fn propose(&mut self, id: u64, call: Call<ProposeError>) {
         self.proposals.push(Waiting::new(id, call));
+    }
+
+    pub(super) fn transfer_leadership(&self, to: MemberId) {
+        let (reply, _) = tokio::sync::oneshot::channel();
+        let inbox = &self.loops.raft.shared().inbox;
+        inbox.event(Event::Transfer { to, reply });
     }
 
     pub(super) fn read(&mut self, floor: u64) {

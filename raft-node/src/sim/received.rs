@@ -39,12 +39,24 @@ impl Received {
         Received { disk, bodies }
     }
 
+    /// Returns an independent copy of the bodies, whose files are on `disk`.
+    pub(crate) fn copy_to(&self, disk: LogDisk) -> Self {
+        let bodies = Arc::new(Mutex::new(self.bodies.lock().clone()));
+        Received { disk, bodies }
+    }
+
     /// Adds a body that has arrived.
     pub(crate) fn add(&self, body: State) {
         let disk = self.disk.0.lock();
         let written = disk.set_content(&path(body.applied.0), b"body");
         assert!(written.is_ok());
         self.bodies.lock().insert(body.applied.0, body);
+    }
+
+    /// Deletes the bodies that an earlier process has received, except the one that the log starts from. The server does
+    /// the same when it starts.
+    pub(crate) fn keep_only(&self, needed: Option<u64>) {
+        self.bodies.lock().retain(|index, _| Some(*index) == needed);
     }
 
     /// Removes the body at `index` to install it; `None` if its file was deleted.

@@ -1,6 +1,6 @@
 //! The disk of a member. It survives the process.
 
-use std::{io::ErrorKind, path::Path, sync::Arc};
+use std::{collections::BTreeMap, io::ErrorKind, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -22,34 +22,49 @@ pub(crate) struct LogDisk(pub Arc<Mutex<FaultDisk>>);
 
 impl Default for LogDisk {
     fn default() -> Self {
-        LogDisk(Arc::new(Mutex::new(FaultDisk::new(0))))
+        LogDisk::new(0)
     }
 }
 
 impl LogDisk {
-    /// Creates the log of a new cluster of `members`, or an empty one for a member that joins.
-    pub(crate) fn new(id: u64, seed: u64, members: &[(MemberId, Bytes)]) -> Self {
-        let disk = FaultDisk::new(seed);
-        let made = disk.create_dir(Path::new("/member/snap"));
-        assert!(made.is_ok());
+    /// Creates an empty disk.
+    pub(crate) fn new(seed: u64) -> Self {
+        LogDisk::of(FaultDisk::new(seed))
+    }
+
+    pub(crate) fn of(disk: FaultDisk) -> Self {
+        LogDisk(Arc::new(Mutex::new(disk)))
+    }
+
+    /// Opens or creates the log in a new process. If it is empty, it is bootstrapped with the `initial` members, if any.
+    pub(crate) fn open(&self, id: u64, initial: &[(MemberId, Bytes)]) -> DurableLog {
         let metadata = Metadata {
             node_id: MemberId(id),
             cluster_id: ClusterId(1),
         };
-        let mut storage = DurableLog::create(&options(&disk), metadata).expect("an empty disk");
-        if !members.is_empty() {
-            storage.bootstrap(members).expect("an empty log");
-        }
-        drop(storage);
-        LogDisk(Arc::new(Mutex::new(disk)))
-    }
-
-    /// Opens the log in a new process.
-    pub(crate) fn open(&self) -> DurableLog {
-        let storage = DurableLog::open(&options(&self.0.lock()));
+        let storage = DurableLog::open_or_create(&options(&self.0.lock()), metadata);
         let mut storage = storage.expect("a crash never makes a log unusable");
         storage.repair().expect("no fault is planned yet");
+        if storage.is_empty() && !initial.is_empty() {
+            storage.bootstrap(initial).expect("an empty log");
+        }
         storage
+    }
+
+    /// Returns the files that recovery reads, without the zeros at their ends.
+    pub(crate) fn files(&self) -> BTreeMap<String, Vec<u8>> {
+        let disk = self.0.lock();
+        let mut files = BTreeMap::new();
+        for (dir, suffix) in [("/member/wal", ".wal"), ("/member/snap", ".snap")] {
+            let names = disk.list(Path::new(dir)).expect("a directory");
+            for name in names.into_iter().filter(|name| name.ends_with(suffix)) {
+                let mut bytes = disk.content(&Path::new(dir).join(&name)).expect("a file");
+                let last = bytes.iter().rposition(|byte| *byte != 0);
+                bytes.truncate(last.map_or(0, |last| last + 1));
+                files.insert(name, bytes);
+            }
+        }
+        files
     }
 
     /// Sometimes lets a write or sync of this process fail.
@@ -76,6 +91,12 @@ impl LogDisk {
     /// Fills the disk, or frees space.
     pub(crate) fn fill(&self, is_full: bool) {
         self.0.lock().set_capacity(is_full.then_some(0));
+    }
+
+    /// The process was killed. Everything that it has written is still there, but may not be durable.
+    pub(crate) fn kill(&self) {
+        let mut disk = self.0.lock();
+        *disk = disk.kill();
     }
 
     /// The process has ended. Some or all unsynced data is lost.

@@ -1,5 +1,7 @@
 //! The simulated cluster: its members, its clock, and what must hold at the end.
 
+mod audit;
+mod crash_points;
 mod network;
 mod step;
 mod tests;
@@ -16,7 +18,7 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use transport_core::{ClusterId, MemberId};
 
-use self::network::Delivery;
+use self::{audit::Auditor, network::Delivery};
 use super::{
     machine::{Machine, MachineDisk, Outbox},
     process::Process,
@@ -40,6 +42,8 @@ struct Scenario {
     lose: u32,
     double: u32,
     delay_ms_max: u64,
+    /// Forwarded proposals that arrive several election timeouts late.
+    late: u32,
     crash: u32,
     /// Orderly stops.
     stop: u32,
@@ -52,25 +56,78 @@ struct Scenario {
     /// How long the cluster may have no leader although a majority runs; 0 disables the check.
     leaderless_ms_max: u64,
     change: u32,
+    /// Leadership transfers.
+    transfer: u32,
     propose: u32,
     read: u32,
     snapshot_count: u64,
+    /// Roughly how many entries fit into one append.
+    append_entries_max: u64,
     /// Whether writes and syncs may fail.
     disk_fails: bool,
 }
 
+impl Scenario {
+    /// Three members, without requests.
+    const NO_FAULTS: Scenario = Scenario {
+        members: 3,
+        lose: 0,
+        double: 0,
+        delay_ms_max: 1,
+        late: 0,
+        crash: 0,
+        stop: 0,
+        cut: 0,
+        stall: 0,
+        full: 0,
+        install_ms_max: 1,
+        leaderless_ms_max: 0,
+        change: 0,
+        transfer: 0,
+        propose: 0,
+        read: 0,
+        snapshot_count: 50,
+        append_entries_max: 3,
+        disk_fails: false,
+    };
+}
+
 struct Member {
+    /// The members that it bootstraps the cluster with. Empty if it joins.
+    initial: Vec<(MemberId, Bytes)>,
     disk: LogDisk,
     machine: MachineDisk,
     process: Option<Process>,
     /// The last applied index at the last orderly stop.
     stopped_at: u64,
     boots: u64,
+    /// Whether its state machine makes applied entries durable. If not, a restart depends entirely on the log.
+    flushes: bool,
     /// Whether it has left the cluster for good.
     gone: bool,
 }
 
+impl Member {
+    /// Returns an independent copy of what would be left if the process were killed now.
+    fn fork(&self) -> Member {
+        let disk = LogDisk::of(self.disk.0.lock().crash_point().after_kill());
+        let machine = MachineDisk {
+            state: Arc::new(self.machine.state.lock().clone().into()),
+            received: self.machine.received.copy_to(disk.clone()),
+            ..MachineDisk::default()
+        };
+        Member {
+            initial: self.initial.clone(),
+            disk,
+            machine,
+            process: None,
+            ..*self
+        }
+    }
+}
+
 struct World {
+    auditor: Auditor,
     seed: u64,
     rng: SmallRng,
     scenario: Scenario,
@@ -85,6 +142,7 @@ struct World {
     entries: BTreeMap<(u64, u64), Bytes>,
     acknowledged: BTreeMap<u64, u64>,
     failed: BTreeSet<u64>,
+    lost_with_leader: usize,
     reads_done: usize,
     snapshots_sent: usize,
     failed_writes: usize,
@@ -96,12 +154,23 @@ struct World {
 
 impl World {
     fn new(seed: u64, scenario: Scenario) -> Self {
+        let members = scenario.members;
+        let mut world = World::stopped(seed, scenario);
+        for id in 1..=members {
+            world.boot(id);
+        }
+        world
+    }
+
+    /// Creates a world whose members have never started.
+    fn stopped(seed: u64, scenario: Scenario) -> Self {
         let ids: Vec<u64> = (1..=scenario.members).collect();
         let members = ids
             .iter()
             .map(|id| (MemberId(*id), Bytes::from_static(b"{}")));
         let members: Vec<_> = members.collect();
         let mut world = World {
+            auditor: Auditor::default(),
             seed,
             rng: SmallRng::seed_from_u64(seed),
             scenario,
@@ -114,6 +183,7 @@ impl World {
             entries: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             failed: BTreeSet::new(),
+            lost_with_leader: 0,
             reads_done: 0,
             snapshots_sent: 0,
             failed_writes: 0,
@@ -122,15 +192,35 @@ impl World {
             leaderless: None,
         };
         for id in ids {
-            world.join(id, &members);
+            world.add(id, &members);
         }
         world
     }
 
-    /// Starts a member with an empty log, or with the log of a new cluster of `members`.
-    fn join(&mut self, id: u64, members: &[(MemberId, Bytes)]) {
-        let disk = LogDisk::new(id, self.seed ^ (id << 24), members);
+    /// Returns an independent copy of this world in which all members have just been killed.
+    fn fork(&self) -> World {
+        let members = self.members.iter().map(|(id, member)| (*id, member.fork()));
+        World {
+            auditor: self.auditor.fork(),
+            rng: self.rng.clone(),
+            scenario: self.scenario.clone(),
+            members: members.collect(),
+            deliveries: Vec::new(),
+            cuts: BTreeSet::new(),
+            truth: self.truth.clone(),
+            entries: self.entries.clone(),
+            acknowledged: self.acknowledged.clone(),
+            failed: self.failed.clone(),
+            changes: self.changes.clone(),
+            ..*self
+        }
+    }
+
+    /// Adds a member with an empty disk, without starting it.
+    fn add(&mut self, id: u64, initial: &[(MemberId, Bytes)]) {
+        let disk = LogDisk::new(self.seed ^ (id << 24));
         let member = Member {
+            initial: initial.to_vec(),
             machine: MachineDisk {
                 received: Received::on(disk.clone()),
                 ..MachineDisk::default()
@@ -139,13 +229,20 @@ impl World {
             process: None,
             stopped_at: 0,
             boots: 0,
+            flushes: true,
             gone: false,
         };
         self.members.insert(id, member);
-        self.boot(id);
     }
 
     fn boot(&mut self, id: u64) {
+        // Members do not tick at the same time.
+        let epoch = self.now + self.rng.random_range(1..10) * MS - 10 * MS.min(self.now);
+        self.boot_at(id, epoch);
+    }
+
+    /// Starts a member whose ticks are counted from `epoch`.
+    fn boot_at(&mut self, id: u64, epoch: Duration) {
         let seed = self.seed;
         let Some(member) = self.members.get_mut(&id) else {
             return;
@@ -155,7 +252,7 @@ impl World {
             tick: 10 * MS,
             snapshot_count: self.scenario.snapshot_count,
             catch_up_entries: self.scenario.snapshot_count / 2,
-            append_bytes_max: 3 * ENTRY_BYTES as u64,
+            append_bytes_max: self.scenario.append_entries_max * ENTRY_BYTES as u64,
             appends_in_flight_max: 4,
             committed_bytes_max: 6 * ENTRY_BYTES as u64,
             disk_stall_max: 300 * MS,
@@ -166,7 +263,10 @@ impl World {
         };
         let machine = Machine::open(member.machine.clone());
         // Half of the seeds prefer the WAL to snapshots.
-        let storage = member.disk.open().catch_up_by_size(seed % 2 == 1);
+        let storage = member.disk.open(id, &member.initial);
+        let storage = storage.catch_up_by_size(seed % 2 == 1);
+        let needed = storage.snapshot().map(|snapshot| snapshot.index());
+        member.machine.received.keep_only(needed);
         if self.scenario.disk_fails {
             member.disk.fail_later(&mut self.rng);
         }
@@ -185,8 +285,7 @@ impl World {
             removed: member.machine.removed.clone(),
             ..Outbox::default()
         });
-        // Members do not tick at the same time.
-        let epoch = self.now + self.rng.random_range(1..10) * MS - 10 * MS.min(self.now);
+        self.auditor.watch(id, &member.disk);
         let process = Process::start(config, storage, machine, outbox, epoch);
         member.process = Some(process);
     }
@@ -195,7 +294,20 @@ impl World {
         self.members.get_mut(&id)?.process.as_mut()
     }
 
-    /// Kills the process. A part of its writes in progress may still reach the disk.
+    fn member(&mut self, id: u64) -> &mut Member {
+        self.members.get_mut(&id).expect("a known member")
+    }
+
+    /// Returns the running leader with the highest term.
+    fn leader(&self) -> Option<u64> {
+        let processes = self.members.values().filter_map(|m| m.process.as_ref());
+        let leaders = processes
+            .map(Process::status)
+            .filter(|it| it.role == Role::Leader);
+        leaders.max_by_key(|it| it.term).map(|it| it.id.0)
+    }
+
+    /// Kills the process, or cuts the power. A part of its writes in progress may still reach the disk.
     fn crash(&mut self, id: u64) {
         let Some(member) = self.members.get_mut(&id) else {
             return;
@@ -209,7 +321,11 @@ impl World {
             let _ = process.write();
         }
         drop(process);
-        member.disk.crash();
+        if self.rng.random_ratio(1, 3) {
+            member.disk.kill();
+        } else {
+            member.disk.crash();
+        }
     }
 
     /// Stops the process in order. Its log must then contain the commit index of all applied entries.
@@ -282,6 +398,7 @@ impl World {
         let calm = Scenario {
             full: 0,
             lose: 0,
+            late: 0,
             crash: 0,
             stop: 0,
             stall: 0,
@@ -299,7 +416,7 @@ impl World {
                 }
             }
             self.step();
-            if self.now.as_millis().is_multiple_of(50) && self.settled() {
+            if self.now.as_millis().is_multiple_of(50) && self.is_settled() {
                 return;
             }
         }
@@ -307,7 +424,7 @@ impl World {
     }
 
     /// Whether all members of the configuration are up to date.
-    fn settled(&mut self) -> bool {
+    fn is_settled(&self) -> bool {
         let leader = self
             .members
             .values()

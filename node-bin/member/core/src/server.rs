@@ -144,7 +144,7 @@ impl RunningMember {
     fn propose_error(&self, error: &ProposeError, begun: Instant) -> CallError {
         CallError::Member(match error {
             // etcd also waits for a leader until the timeout and returns the same error.
-            ProposeError::NoLeader => return self.timed_out(begun),
+            ProposeError::NoLeader | ProposeError::Timeout => return self.timed_out(begun),
             ProposeError::TooManyRequests => MemberError::TooManyRequests,
             ProposeError::DiskFull => MemberError::DiskFull,
             ProposeError::Behind(trouble) => return CallError::Unwell(*trouble),

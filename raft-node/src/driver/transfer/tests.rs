@@ -6,7 +6,6 @@ use transport_core::{
 
 use super::*;
 use crate::{
-    ProposeError,
     driver::harness::{Harness, append, change, from},
     exchange::Event,
 };
@@ -185,28 +184,6 @@ fn a_follower_queues_proposals_until_the_transfer_succeeds_or_times_out() {
         }
         assert_eq!(harness.sent(T::Propose)[0].to, leader);
     }
-}
-
-#[test]
-fn a_follower_waits_for_a_proposal_that_may_be_held_but_never_resends_it() {
-    let mut harness = Harness::new(3);
-    harness.receive(from(2, T::Heartbeat, TERM));
-    harness.propose(1);
-    harness.receive(announcement(2, T::Heartbeat));
-    harness.receive(Message {
-        from: 3,
-        commit: 2,
-        ..append(TERM + 1, 1, 1, 1)
-    });
-    harness.persist();
-    harness.apply();
-    for _ in 0..25 {
-        assert_eq!(harness.failed, []);
-        harness.receive(from(3, T::Heartbeat, TERM + 1));
-        harness.tick();
-    }
-    assert_eq!(harness.failed, [(1, ProposeError::LeaderLost)]);
-    assert_eq!(harness.sent(T::Propose).len(), 1);
 }
 
 #[test]

@@ -77,7 +77,11 @@ impl World {
             let single = message.kind() == Some(MessageType::Propose);
             let copies = 1 + u32::from(!single && self.chance(self.scenario.double));
             for _ in 0..copies {
-                let delay = self.rng.random_range(1..=self.scenario.delay_ms_max);
+                let delay = if single && self.chance(self.scenario.late) {
+                    self.rng.random_range(100..800)
+                } else {
+                    self.rng.random_range(1..=self.scenario.delay_ms_max)
+                };
                 self.deliveries.push(Delivery {
                     at: self.now + u32::try_from(delay).unwrap_or(1) * MS,
                     message: message.clone(),

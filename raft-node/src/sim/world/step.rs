@@ -53,6 +53,7 @@ impl World {
         }
         process.installing = None;
         if let Some(member) = self.members.get(&id) {
+            let flush = flush && member.flushes;
             member.machine.flush.store(flush, Ordering::SeqCst);
         }
         if let Some(process) = self.process(id) {
@@ -91,13 +92,17 @@ impl World {
         let (proposals, reads) = process.answers();
         for (request, result) in proposals {
             match result {
+                // Scripts make several changes with this ID.
+                _ if request == 0 => {}
                 Ok(index) => {
                     let before = self.acknowledged.insert(request, index);
                     assert_eq!(before, None, "acknowledged once");
                 }
+                // The audit checks that the entry is not committed from now on.
+                Err(ProposeError::LeaderLost) => self.lost_with_leader += 1,
                 // The entry may or may not be applied.
                 Err(
-                    ProposeError::LeaderLost
+                    ProposeError::Timeout
                     | ProposeError::Stopped
                     | ProposeError::DiskFull
                     | ProposeError::Behind(_),

@@ -14,22 +14,13 @@ impl Drop for Seed {
 }
 
 const BASELINE: Scenario = Scenario {
-    members: 3,
     lose: 10,
     double: 10,
     delay_ms_max: 10,
-    crash: 0,
-    stop: 0,
-    cut: 0,
     stall: 1,
-    full: 0,
-    install_ms_max: 1,
-    leaderless_ms_max: 0,
-    change: 0,
     propose: 300,
     read: 100,
-    snapshot_count: 50,
-    disk_fails: false,
+    ..Scenario::NO_FAULTS
 };
 
 const FAULTY: Scenario = Scenario {
@@ -112,6 +103,36 @@ fn membership_changes_survive_faults() {
     let gone = members.filter(|m| m.gone).count();
     println!("{changes} changes, {gone} left");
     assert!(changes > 300 && gone > 50);
+}
+
+#[test]
+fn members_catch_up_across_several_changes_without_a_snapshot() {
+    let scenario = Scenario {
+        members: 5,
+        change: 100,
+        crash: 4,
+        propose: 30,
+        snapshot_count: 10_000,
+        append_entries_max: 1000,
+        ..BASELINE
+    };
+    let worlds = run("missed changes", 6000..6030, &scenario);
+    let (acknowledged, _, _, snapshots) = totals(&worlds);
+    assert!(acknowledged > 1000 && snapshots == 0, "{acknowledged}");
+}
+
+#[test]
+fn late_proposals_are_not_committed_after_they_have_failed() {
+    let scenario = Scenario {
+        late: 200,
+        transfer: 2,
+        cut: 3,
+        crash: 1,
+        ..BASELINE
+    };
+    let worlds = run("late proposals", 7000..7030, &scenario);
+    let lost: usize = worlds.iter().map(|world| world.lost_with_leader).sum();
+    assert!(lost > 100, "{lost}");
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! Clients and faults of the simulation.
 
-use bytes::Bytes;
 use rand::{
     Rng,
     seq::{IndexedRandom, IteratorRandom},
 };
-use transport_core::raftpb::ConfChange;
+use transport_core::{MemberId, raftpb::ConfChange};
 
 use super::{MS, World};
 
@@ -54,6 +53,9 @@ impl World {
             if self.chance(scenario.change) && self.now > self.last_change + 100 * MS {
                 self.change(id);
             }
+            if self.chance(scenario.transfer) {
+                self.transfer_to(id);
+            }
         }
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in ids {
@@ -96,17 +98,30 @@ impl World {
         }
     }
 
-    fn propose(&mut self, id: u64) {
+    fn transfer_to(&mut self, to: u64) {
+        if let Some(leader) = self.leader().and_then(|id| self.process(id)) {
+            leader.transfer_leadership(MemberId(to));
+        }
+    }
+
+    /// Proposes a small entry, and returns its request ID.
+    pub(super) fn propose(&mut self, id: u64) -> u64 {
+        self.propose_sized(id, size_of::<u64>())
+    }
+
+    pub(super) fn propose_sized(&mut self, id: u64, bytes: usize) -> u64 {
         self.next_id += 1;
         let request = self.next_id;
         if let Some(process) = self.process(id) {
             let node = process.node.clone();
-            let data = Bytes::copy_from_slice(&request.to_be_bytes());
+            let mut data = request.to_be_bytes().to_vec();
+            data.resize(bytes, 0);
             process.propose(
                 request,
-                Box::pin(async move { node.propose(request, data).await }),
+                Box::pin(async move { node.propose(request, data.into()).await }),
             );
         }
+        request
     }
 
     /// Proposes a random configuration change. The state machines refuse invalid ones.
@@ -119,17 +134,28 @@ impl World {
         let ids: Vec<u64> = self.members.keys().copied().collect();
         let node_id = ids.choose(&mut self.rng).copied().unwrap_or_default();
         let (change_type, node_id, context) = match self.rng.random_range(0..5) {
-            0 if newest < 7 => (3, newest + 1, &b"{}"[..]),
-            1 if newest < 7 => (0, newest + 1, &b"{}"[..]),
-            2 => (2, node_id, &b"{}"[..]),
-            3 => (0, newest, &b"promote"[..]),
-            _ => (1, node_id, &b""[..]),
+            0 if newest < 7 => (3, newest + 1, "{}"),
+            1 if newest < 7 => (0, newest + 1, "{}"),
+            2 => (2, node_id, "{}"),
+            3 => (0, newest, "promote"),
+            _ => (1, node_id, ""),
         };
+        self.propose_change(at, request, change_type, node_id, context);
+    }
+
+    pub(super) fn propose_change(
+        &mut self,
+        at: u64,
+        request: u64,
+        change_type: i32,
+        node_id: u64,
+        context: &'static str,
+    ) {
         let change = ConfChange {
             id: request,
             change_type,
             node_id,
-            context: Bytes::copy_from_slice(context),
+            context: context.into(),
         };
         if let Some(process) = self.process(at) {
             let node = process.node.clone();
@@ -140,7 +166,8 @@ impl World {
         }
         if !self.members.contains_key(&node_id) {
             // Start the new member's process at once, even if the change may fail.
-            self.join(node_id, &[]);
+            self.add(node_id, &[]);
+            self.boot(node_id);
         }
     }
 }

@@ -1,0 +1,147 @@
+//! Checks Leader Completeness (Raft thesis, §3.6), and that every leader was elected by a current majority.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use transport_core::{
+    MemberId,
+    raftpb::{Entry, Message, MessageType},
+};
+
+use super::{Checked, Violation};
+use crate::{Role, Status, log::Log, wal::commit::has_request_id};
+
+/// The elections and commits of one cluster.
+#[derive(Clone, Default)]
+pub(super) struct Elections {
+    /// For each term, the last of its own entries that was committed in it.
+    commits: BTreeMap<u64, u64>,
+    /// The votes that were sent, by term and candidate.
+    votes: BTreeMap<(u64, u64), BTreeSet<u64>>,
+    winners: BTreeMap<u64, Winner>,
+    /// The configuration after each membership change, by the index of its entry.
+    configurations: BTreeMap<u64, Configuration>,
+}
+
+#[derive(Clone, PartialEq)]
+struct Winner {
+    id: MemberId,
+    /// The term and index of the last entry that it had when it was elected.
+    log_end: (u64, u64),
+}
+
+#[derive(Clone)]
+struct Configuration {
+    voters: Vec<u64>,
+    is_proposed: bool,
+}
+
+impl Elections {
+    pub(super) fn sending(&mut self, message: &Message) {
+        if message.kind() == Some(MessageType::RequestVoteResponse) && !message.reject {
+            let votes = self.votes.entry((message.term, message.to));
+            votes.or_default().insert(message.from);
+        }
+    }
+
+    pub(super) fn configured(&mut self, entry: &Entry, voters: &[u64]) {
+        let configuration = Configuration {
+            voters: voters.to_vec(),
+            is_proposed: has_request_id(&entry.data),
+        };
+        self.configurations.insert(entry.index, configuration);
+    }
+
+    pub(super) fn advanced(&mut self, status: &Status, log: &Log) -> Checked {
+        let term = status.term;
+        if self.configurations.is_empty() && status.applied > 0 {
+            // The cluster has started from a snapshot.
+            let configuration = Configuration {
+                voters: log.conf_state().voters,
+                is_proposed: true,
+            };
+            self.configurations.insert(status.applied, configuration);
+        }
+        if status.role == Role::Leader
+            && self.winners.get(&term).is_none_or(|it| it.id != status.id)
+        {
+            self.elected(status, log)?;
+        }
+        if log.term_at(status.committed) == Some(term) {
+            let commit = self.commits.entry(term).or_default();
+            *commit = status.committed.max(*commit);
+            // A deposed leader may still be committing.
+            for (later, winner) in self.winners.range(term + 1..) {
+                winner.check_has(*later, (term, status.committed))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn elected(&mut self, status: &Status, log: &Log) -> Checked {
+        let term = status.term;
+        let positions = (log.base().0..=log.last()).rev();
+        let mut positions = positions.filter_map(|index| Some((log.term_at(index)?, index)));
+        let winner = Winner {
+            id: status.id,
+            log_end: positions.find(|(it, _)| *it < term).unwrap_or_default(),
+        };
+        self.winners.insert(term, winner.clone());
+        let Some((&commit_term, &commit)) = self.commits.range(..term).next_back() else {
+            return Ok(());
+        };
+        winner.check_has(term, (commit_term, commit))?;
+
+        let mut votes = self.votes.remove(&(term, winner.id.0)).unwrap_or_default();
+        votes.insert(winner.id.0);
+        let is_majority = |voters: &&[u64]| {
+            voters.iter().filter(|id| votes.contains(id)).count() > voters.len() / 2
+        };
+        let adjacent = self.configurations_around(commit);
+        if adjacent.iter().any(is_majority) {
+            return Ok(());
+        }
+        Err(Violation {
+            rule: "raft: a leader is elected without a majority",
+            evidence: format!(
+                "{} wins term {term} with the votes {votes:x?}, but the voters around index {commit} are {adjacent:x?}",
+                winner.id
+            ),
+            is_local: false,
+        })
+    }
+
+    /// Returns the voters at `index`, before the last change up to it, and after the next change.
+    fn configurations_around(&self, index: u64) -> Vec<&[u64]> {
+        // The changes of a bootstrap take effect together.
+        let is_complete = |(at, _): &(&u64, &Configuration)| {
+            let next = self.configurations.get(&(**at + 1));
+            next.is_none_or(|next| next.is_proposed)
+        };
+        let earlier = self
+            .configurations
+            .range(..=index)
+            .rev()
+            .filter(is_complete);
+        let later = self.configurations.range(index + 1..).filter(is_complete);
+        let around = earlier.take(2).chain(later.take(1));
+        around.map(|(_, it)| &it.voters[..]).collect()
+    }
+}
+
+impl Winner {
+    /// Checks that the winner of `term` had the committed entry with this term and index. Comparing the ends is enough:
+    /// if its last entry is from a later term, then the winner of that term has had to pass the same check.
+    fn check_has(&self, term: u64, committed: (u64, u64)) -> Checked {
+        if self.log_end >= committed {
+            return Ok(());
+        }
+        Err(Violation {
+            rule: "raft: a leader is missing a committed entry",
+            evidence: format!(
+                "{} wins term {term} with a log that ends at (term, index) {:?}, but {committed:?} is committed",
+                self.id, self.log_end
+            ),
+            is_local: false,
+        })
+    }
+}

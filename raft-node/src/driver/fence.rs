@@ -1,0 +1,74 @@
+//! Fences, which tie a forwarded proposal to the term of the leader that it was sent to.
+//!
+//! A fenced proposal can only become an entry of that term. Once its origin has applied an entry of a later term, it can
+//! therefore fail the proposal without waiting for a timeout. Without a fence, a deposed leader may still pass the
+//! proposal on to its successor, where it would overwrite the client's later writes.
+//!
+//! Fences use fields that etcd and older releases ignore in these messages:
+//!
+//! | Message | Field | Meaning |
+//! |---|---|---|
+//! | Heartbeat | `log_term` | The leader of this term honours fences. |
+//! | Proposal | `log_term`, `index` | The fence's term and token. |
+//! | Response to a transfer announcement | `log_term` | The follower has lifted the fence with this token. |
+//!
+//! Invariants:
+//!
+//! * A proposal that failed with `LeaderLost` is never committed afterwards.
+//! * A follower never uses a fence again after it has lifted it.
+
+use raft::eraftpb;
+use transport_core::raftpb::Message;
+
+/// The condition under which a forwarded proposal may be appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fence {
+    pub term: u64,
+    /// Distinguishes a follower's fences within one term. It needs a new one after a restart or a failed transfer.
+    pub token: u64,
+}
+
+impl Fence {
+    /// Returns a proposal's fence, if it has one.
+    pub(super) fn of(proposal: &Message) -> Option<Fence> {
+        (proposal.log_term != 0).then_some(Fence {
+            term: proposal.log_term,
+            token: proposal.index,
+        })
+    }
+
+    pub(super) fn add_to(self, proposal: &mut eraftpb::Message) {
+        proposal.log_term = self.term;
+        proposal.index = self.token;
+    }
+
+    pub(super) fn remove_from(proposal: &mut Message) {
+        proposal.log_term = 0;
+        proposal.index = 0;
+    }
+
+    /// Returns the fence that a response to a transfer announcement lifts.
+    pub(super) fn lifted_by(response: &Message) -> Fence {
+        Fence {
+            term: response.term,
+            token: response.log_term,
+        }
+    }
+
+    pub(super) fn lift_in(self, response: &mut eraftpb::Message) {
+        response.log_term = self.token;
+    }
+}
+
+/// Tells the recipient of a heartbeat that this leader honours fences.
+pub(super) fn advertise(heartbeat: &mut Message) {
+    heartbeat.log_term = heartbeat.term;
+}
+
+/// Returns whether the sender of a heartbeat honours fences.
+pub(super) fn is_advertised(heartbeat: &Message) -> bool {
+    heartbeat.log_term == heartbeat.term
+}
+
+#[cfg(test)]
+mod tests;
