@@ -257,6 +257,13 @@ impl Drive {
         change(self.state.lock().file(file)?)
     }
 
+    /// Writes the start of some data. The write of all of it follows, and reports any error.
+    pub fn write_part(&self, file: c_int, data: &[u8], at: u64) {
+        if let Ok(file) = self.state.lock().file(file) {
+            let _ = file.write_at(data, at);
+        }
+    }
+
     pub fn change_names<T>(
         &self,
         path: &Path,
@@ -281,7 +288,8 @@ impl Drive {
         }
     }
 
-    fn disk(&self, path: &Path) -> FaultDisk {
+    /// The disk that has a path.
+    pub fn disk(&self, path: &Path) -> FaultDisk {
         let bucket = self
             .bucket
             .as_ref()

@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use raft_node::audit::Audit;
 use tracing::{
     Event, Level, Metadata, Subscriber,
     field::{Field, Visit},
@@ -41,6 +42,7 @@ pub struct Journal(Arc<Mutex<Pages>>);
 #[derive(Default)]
 pub struct Pages {
     pub history: History,
+    pub audit: Audit,
     pub lines: Vec<Line>,
     /// How often something happened that a run should contain.
     pub counts: BTreeMap<String, u64>,

@@ -13,6 +13,7 @@ use xtask::cli::{self, Verb};
 // rustfmt finds the modules in this macro.
 cfg_if::cfg_if! {
     if #[cfg(target_os = "linux")] {
+        mod audit;
         mod channel;
         mod check;
         mod client;

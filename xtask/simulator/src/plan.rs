@@ -139,7 +139,7 @@ pub enum Fault {
     },
     /// All connections of these members break.
     Reset,
-    /// `kill -9`, and a new start at the end.
+    /// `kill -9`, and a new start at the end. It can end a write after any page.
     Kill,
     /// Like a kill, but unsynced writes may be lost, and connections fall silent.
     PowerLoss,

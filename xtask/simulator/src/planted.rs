@@ -2,6 +2,8 @@
 //!
 //! Each patch in `planted/` makes its mistake only if the variable `PLANTED` has its name. So one build serves for all.
 //!
+//! The bugs in recovery must be found without a seed, by raft-node's enumeration of crash points.
+//!
 //! | bug | mistake | found by |
 //! |---|---|---|
 //! | `log-not-synced` | the WAL is never synced | agreement, liveness |
@@ -40,6 +42,9 @@
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
 //! | `removal-not-synced` | the commit of a removal is not synced | liveness |
+//! | `recovery-ignores-changes` | a member starts with the commit index that a torn write has left | crash points |
+//! | `recovery-trusts-bootstrap` | it takes a bootstrap entry for proof that the one before it is committed | crash points |
+//! | `forwarding-ignores-fence` | a former leader passes on a proposal that its origin has already failed | raft |
 //! | `wiped-member-serves` | a member goes on although its cluster shows that it has lost data | real time, KV |
 //! | `quiet-leader-stays` | a leader whose disk hangs hands over only after further writes | service: client |
 //! | `behind-keeps-watchers` | a member that cannot follow keeps its streams open | service: watch |
@@ -48,7 +53,8 @@
 use std::{
     fs,
     ops::{ControlFlow, Range},
-    path::PathBuf,
+    path::{Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::{Context, Result, bail};
@@ -67,20 +73,35 @@ pub fn runner(bug: String) -> Result<Runner> {
         let names = names.join(", ");
         bail!("no planted bug is called `{bug}`; there are {names}");
     }
-    let (program, bug) = (build(&patches)?, Some(bug));
-    Ok(Runner { program, bug })
+    Ok(Runner {
+        program: build(&plant(&patches)?)?,
+        bug: Some(bug),
+    })
 }
 
 /// Looks for each bug until a seed finds it.
 pub fn find_all(seeds: Range<u64>) -> Result<()> {
     let patches = workspace::planted_bugs()?;
-    let program = build(&patches)?;
+    let copy = plant(&patches)?;
+    let program = build(&copy)?;
     let runner = |bug: Option<&str>| Runner {
         program: program.clone(),
         bug: bug.map(Into::into),
     };
     let mut missed = Vec::new();
-    for name in names(&patches) {
+    let (in_recovery, others): (Vec<_>, Vec<_>) = names(&patches)
+        .into_iter()
+        .partition(|name| name.starts_with("recovery-"));
+    if let Some(rule) = enumerate_crash_points(&copy, "")? {
+        bail!("the crash points also fail without a planted bug: {rule}");
+    }
+    for name in in_recovery {
+        match enumerate_crash_points(&copy, name)? {
+            Some(rule) => println!("{name:<28} no seed   {rule}"),
+            None => bail!("the crash points do not find {name}"),
+        }
+    }
+    for name in others {
         let run = |plan: &Plan| {
             let verdict = runner(Some(name)).run(plan)?;
             match verdict.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
@@ -135,6 +156,7 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
         "old-leader-revokes" => &["handovers"],
         "window-counts-messages" => &["narrow_link"],
         "probe-repeats-entries" => &["reads_beside_a_hanging_disk"],
+        "forwarding-ignores-fence" => &["handovers"],
         "refusal-denies-lease" | "refusal-forces-election" | "refusal-shortens-lease" => {
             &["refusals"]
         }
@@ -153,8 +175,22 @@ fn names(patches: &[PathBuf]) -> Vec<&str> {
     names.flatten().collect()
 }
 
-/// Builds the simulator from a copy of the workspace with all patches.
-fn build(patches: &[PathBuf]) -> Result<PathBuf> {
+/// Runs raft-node's enumeration of crash points with this bug, and returns the first rule that it finds broken.
+fn enumerate_crash_points(copy: &Path, bug: &str) -> Result<Option<String>> {
+    let mut cargo = cargo_in(copy, "test --package raft-node --lib crash_points");
+    let output = cargo.env("PLANTED", bug).output();
+    let output = output.context("cannot run cargo")?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    match printed.lines().find(|line| line.starts_with("raft: ")) {
+        None if !output.status.success() => {
+            bail!("{printed}{}", String::from_utf8_lossy(&output.stderr))
+        }
+        rule => Ok(rule.map(String::from)),
+    }
+}
+
+/// Returns a copy of the workspace with all patches.
+fn plant(patches: &[PathBuf]) -> Result<PathBuf> {
     let draft = workspace::folder("planted-draft")?;
     workspace::copy_sources(&workspace::root(), &draft)?;
     // Outside of a repository, git patches the files below its working directory.
@@ -168,10 +204,20 @@ fn build(patches: &[PathBuf]) -> Result<PathBuf> {
     // Only real changes arrive here, so a second build has nothing to do.
     let copy = workspace::folder("planted")?;
     workspace::copy_sources(&draft, &copy)?;
-    let mut cargo = workspace::cargo(workspace::BUILD_SIMULATOR);
+    Ok(copy)
+}
+
+fn cargo_in(copy: &Path, arguments: &str) -> Command {
+    let mut cargo = workspace::cargo(arguments);
     cargo
-        .current_dir(&copy)
+        .current_dir(copy)
         .env("CARGO_TARGET_DIR", workspace::target());
+    cargo
+}
+
+/// Builds the simulator in the patched copy.
+fn build(copy: &Path) -> Result<PathBuf> {
+    let mut cargo = cargo_in(copy, workspace::BUILD_SIMULATOR);
     let (built, program) = (
         workspace::executable(&mut cargo, "simulator")?,
         copy.join("simulator"),

@@ -12,6 +12,7 @@ use tokio::{
 };
 
 use crate::{
+    audit,
     check::{check, watched_seconds},
     client::{Client, ask_readiness},
     cluster::Cluster,
@@ -38,6 +39,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs a plan. Call it once in a process. It can print each step of the scheduler, and the whole log.
 pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Result<RunResult> {
     let journal = Journal::install().map_err(anyhow::Error::msg)?;
+    audit::install(&journal);
     let ((), summary) = system::simulate(plan.settings.seed, prints_steps, || {
         calibrate();
         let runtime = Builder::new_current_thread().enable_time().build();

@@ -25,8 +25,11 @@ use std::{
 use libc::pthread_t;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-pub use self::process::{Process, now, output};
 use self::turn::Turn;
+pub use self::{
+    files::drive,
+    process::{Process, now, output},
+};
 use crate::{
     disk::Drive,
     scheduler::{ProcessId, Scheduler, Summary},

@@ -10,6 +10,7 @@
 mod healing;
 mod links;
 mod members_file;
+mod missed_changes;
 mod mistakes;
 mod refusals;
 mod restarts;
@@ -45,7 +46,10 @@ const SNAPSHOT: [&str; 4] = [
     "saved snapshot",
 ];
 const MEMBERSHIP: [&str; 3] = ["added member", "promote member", "removed member"];
-const STORAGE: [&str; 7] = [
+const PARTIAL_WAL_WRITE: &str = "disk: partial write in wal";
+const STORAGE: [&str; 9] = [
+    PARTIAL_WAL_WRITE,
+    "disk: partial write in snap",
     "starting defragment",
     "starting an etcd server",
     "disk: sync /data/member/wal",

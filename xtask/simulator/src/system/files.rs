@@ -75,8 +75,10 @@ replace! {
     }
     fn pwrite64(drive, file: c_int, data: *const c_void, length: size_t, at: off64_t) -> ssize_t, before {
         // SAFETY: the caller passes data of this length.
-        output(unsafe { slice::from_raw_parts(data.cast(), length) });
+        let data = unsafe { slice::from_raw_parts(data.cast(), length) };
+        output(data);
         drive.wait_for_write(file);
+        write_first_pages(&drive, file, data, at as u64);
     } => {
         // SAFETY: as above.
         let data = unsafe { slice::from_raw_parts(data.cast(), length) };
@@ -183,8 +185,29 @@ replace! {
     }
 }
 
+/// Writes some of the pages of `data`, and lets a fault strike before the rest follows. Linux checks for a fatal signal
+/// between the pages of a write, so a kill can end it there.
+fn write_first_pages(drive: &Drive, file: c_int, data: &[u8], at: u64) {
+    let first = at / BLOCK_BYTES + 1;
+    let end = (at + data.len() as u64).div_ceil(BLOCK_BYTES);
+    // Nothing depends on how far zero-filling has got.
+    if first >= end
+        || data
+            .iter()
+            .take(BLOCK_BYTES as usize)
+            .all(|byte| *byte == 0)
+    {
+        return;
+    }
+    let length = rand::random_range(first..end) * BLOCK_BYTES - at;
+    outside(|| drive.write_part(file, &data[..length as usize], at));
+    let path = drive.name(file);
+    let dir = path.parent().and_then(Path::file_name).unwrap_or_default();
+    tracing::trace!(target: "disk", "disk: partial write in {}", dir.display());
+}
+
 /// The drive of this thread's process.
-fn drive() -> Option<Arc<Drive>> {
+pub fn drive() -> Option<Arc<Drive>> {
     within(|simulation| simulation.drives.get(&PROCESS.get()).cloned())?
 }
 

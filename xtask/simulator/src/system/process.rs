@@ -39,6 +39,10 @@ impl Process {
         Process(PROCESS.get())
     }
 
+    pub fn id(self) -> u64 {
+        self.0 as u64
+    }
+
     /// Bytes that its threads have allocated, and that are not freed yet.
     pub fn memory(self) -> usize {
         memory::of(self.0)

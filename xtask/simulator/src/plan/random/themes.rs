@@ -31,6 +31,7 @@ impl Draft {
             146..149 => ("no_majority_of_disks", Draft::no_majority_of_disks),
             149..152 => ("slow_disks", Draft::slow_disks),
             152..156 => ("catching_up", Draft::catching_up),
+            156..164 => ("missed_changes", Draft::missed_changes),
             _ => ("anything", Draft::anything),
         }
     }
