@@ -142,6 +142,10 @@ impl<R: Send + 'static> Node<R> {
     ///
     /// Returns `Ok` even if the state machine rejects the change, unlike [`change_members`](Node::change_members).
     ///
+    /// Prefer an ID other than 0, which also marks the entries of a bootstrap. Crash recovery cannot tell those from
+    /// consecutive changes with ID 0 that etcd or a release before 0.1.4 has appended, and could then campaign with an
+    /// outdated configuration. This release separates such changes with an empty entry.
+    ///
     /// A member that is removed from a two-member cluster completes its removal only when the other member confirms it.
     /// You should therefore also stop a member when its peer rejects its messages because the sender has been removed.
     pub async fn propose_conf_change(&self, change: ConfChange) -> Result<R, ProposeError> {
