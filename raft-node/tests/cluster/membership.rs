@@ -2,11 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use raft_node::{StepError, disk::RealDisk};
+use raft_node::{
+    StepError,
+    disk::{RealDisk, fault::FaultDisk},
+};
 use testkit::raftpb;
 use transport_core::{MemberId, raftpb::MessageType};
 
-use crate::harness::{Cluster, lock, put, until};
+use crate::harness::{Cluster, TIMEOUT, lock, put, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_joins_is_promoted_and_a_member_leaves() {
@@ -83,4 +86,26 @@ async fn one_member_can_be_made_a_cluster_of_its_own() {
         .expect("it starts again");
     cluster.put_surely(3).await;
     cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_member_waits_for_its_slow_disk_but_not_for_a_hung_one() {
+    for is_hung in [false, true] {
+        let disks = [1, 2, 3].map(FaultDisk::new);
+        let disk_of = |id: u64| disks[id as usize - 1].clone();
+        let mut cluster = Cluster::with(3, 1_000_000, &|id| Arc::new(disk_of(id)));
+        let follower = cluster.leader().await % 3 + 1;
+        cluster.put_surely(follower).await;
+        disk_of(follower).stall(true);
+        cluster.change(1, follower, b"").await;
+        let node = cluster.node(follower);
+        let resume = async { disk_of(follower).stall(is_hung) };
+        let finishing = async { tokio::join!(biased; node.finish_removal(), resume) };
+        let finished = tokio::time::timeout(TIMEOUT, finishing).await;
+        finished.expect("it has a deadline");
+        let removed = lock(&cluster.members[&follower].published).removed.clone();
+        assert_eq!(removed.contains(&follower), !is_hung);
+        disk_of(follower).stall(false);
+        cluster.stop_all().await;
+    }
 }

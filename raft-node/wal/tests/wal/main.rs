@@ -9,5 +9,6 @@ mod model;
 mod reader;
 mod salvage;
 mod snap;
+mod snapshot_records;
 mod space;
 mod support;
