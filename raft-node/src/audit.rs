@@ -43,8 +43,6 @@ pub struct Violation {
     pub rule: &'static str,
     /// What did happen.
     pub evidence: String,
-    /// Whether the invariant also holds in a cluster whose members lose synced data.
-    pub is_local: bool,
 }
 
 type Checked = Result<(), Violation>;
@@ -85,7 +83,7 @@ impl Audit {
             Step::Sending(messages) => {
                 for message in messages {
                     elections.sending(message);
-                    if let Some(promise) = Promise::of(message) {
+                    if let Some(promise) = Promise::of(message, elections) {
                         wal.refresh(&disk(member, wal.dir()));
                         promise.check(message, wal)?;
                     }
@@ -119,7 +117,6 @@ fn check_configuration(status: &Status, log: &Log) -> Checked {
                 "entries {} and {} both change the members, but {status:?}",
                 first.index, second.index
             ),
-            is_local: true,
         });
     }
     Ok(())
@@ -127,12 +124,18 @@ fn check_configuration(status: &Status, log: &Log) -> Checked {
 
 /// What a message promises about its sender's disk.
 enum Promise {
-    Vote { candidate: u64 },
-    Entries { last_index: u64 },
+    Vote {
+        candidate: u64,
+    },
+    /// The leader's log up to this entry.
+    Entries {
+        index: u64,
+        term: Option<u64>,
+    },
 }
 
 impl Promise {
-    fn of(message: &Message) -> Option<Promise> {
+    fn of(message: &Message, elections: &Elections) -> Option<Promise> {
         match message.kind().filter(|_| !message.reject)? {
             MessageType::RequestVote => Some(Promise::Vote {
                 candidate: message.from,
@@ -142,20 +145,25 @@ impl Promise {
             }),
             // Without an index, the response only tells of a newer term.
             MessageType::AppendResponse if message.index > 0 => Some(Promise::Entries {
-                last_index: message.index,
+                index: message.index,
+                term: elections.leaders_term_at(message.term, message.index),
             }),
             _ => None,
         }
     }
 
     fn check(&self, message: &Message, wal: &SyncedLog) -> Checked {
+        let (last_term, last_index) = wal.terms.last();
         // Recovery takes the term from the entries if the hard state is behind them.
-        let term = wal.hard_state.term.max(wal.last_term);
+        let term = wal.hard_state.term.max(last_term);
         let is_stored = match *self {
             Promise::Vote { candidate } => {
                 wal.hard_state.term == term && wal.hard_state.vote == candidate
             }
-            Promise::Entries { last_index } => wal.last_index >= last_index,
+            Promise::Entries { index, term } => {
+                let terms = term.zip(wal.terms.get(index));
+                index <= last_index && terms.is_none_or(|(leaders, synced)| leaders == synced)
+            }
         };
         // A later term replaces the vote, and its leader may replace the entries.
         if term > message.term || (term == message.term && is_stored) {
@@ -164,7 +172,6 @@ impl Promise {
         Err(Violation {
             rule: "raft: a vote or acknowledgement would not survive a power loss",
             evidence: format!("{message:?}\nis sent while the disk has {wal:?}"),
-            is_local: true,
         })
     }
 }

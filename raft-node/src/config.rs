@@ -81,7 +81,8 @@ pub struct NodeConfig {
     pub read_retry: Duration,
     /// How long the leader may delay a new commit index in order to piggyback it on the next append.
     pub commit_delay: Duration,
-    /// Random seed for election timeouts and read contexts. `None` uses the system's random source.
+    /// Random seed for election timeouts, and for the number that identifies this process in its reads and forwarded
+    /// proposals. It must differ at every start. `None` uses the system's random source.
     pub seed: Option<u64>,
     /// The recorder that metrics are registered with. Defaults to the global recorder of the `metrics` crate, if any.
     pub recorder: SharedRecorder,

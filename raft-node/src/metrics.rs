@@ -44,7 +44,7 @@ transport_core::declare_metrics! {
         "Delays close to the election timeout trigger elections; the process is starved of CPU or was paused.";
     HELD_PROPOSAL_BYTES = Gauge Bytes "raft_node_held_proposal_bytes" [],
         "Size of the proposals from other members that this member is holding while it transfers leadership.",
-        "It returns to 0 within an election timeout. Proposals that would take it above 16 MiB are dropped.";
+        "It returns to 0 within the request timeout. Proposals that would take it above 16 MiB are dropped.";
     WAL_ENTRIES_READ = Counter Count "raft_node_wal_entries_read_total" [],
         "Number of entries that this member has read from its WAL for lagging followers.",
         "If it keeps increasing, a follower is too slow for the write rate.";

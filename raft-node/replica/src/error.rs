@@ -76,7 +76,9 @@ impl From<ErrorKind> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.kind)?;
-        if self.may_still_apply {
+        if self.may_still_apply && self.kind == ErrorKind::LeaderLost {
+            f.write_str(" (the request may already have been applied)")?;
+        } else if self.may_still_apply {
             f.write_str(" (the request may still be applied)")?;
         }
         self.causes

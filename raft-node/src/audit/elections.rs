@@ -8,7 +8,11 @@ use transport_core::{
 };
 
 use super::{Checked, Violation};
-use crate::{Role, Status, log::Log, wal::commit::has_request_id};
+use crate::{
+    Role, Status,
+    log::Log,
+    wal::{commit::has_request_id, synced::Terms},
+};
 
 /// The elections and commits of one cluster.
 #[derive(Clone, Default)]
@@ -22,11 +26,11 @@ pub(super) struct Elections {
     configurations: BTreeMap<u64, Configuration>,
 }
 
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 struct Winner {
     id: MemberId,
-    /// The term and index of the last entry that it had when it was elected.
-    log_end: (u64, u64),
+    /// The entries that it had when it was elected.
+    inherited: Terms,
 }
 
 #[derive(Clone)]
@@ -41,6 +45,13 @@ impl Elections {
             let votes = self.votes.entry((message.term, message.to));
             votes.or_default().insert(message.from);
         }
+    }
+
+    /// Returns the term of the entry that the leader of `term` has at `index`, if it is known.
+    pub(super) fn leaders_term_at(&self, term: u64, index: u64) -> Option<u64> {
+        let inherited = &self.winners.get(&term)?.inherited;
+        let is_own = index > inherited.last().1;
+        inherited.get(index).or(is_own.then_some(term))
     }
 
     pub(super) fn configured(&mut self, entry: &Entry, voters: &[u64]) {
@@ -79,12 +90,15 @@ impl Elections {
 
     fn elected(&mut self, status: &Status, log: &Log) -> Checked {
         let term = status.term;
-        let positions = (log.base().0..=log.last()).rev();
-        let mut positions = positions.filter_map(|index| Some((log.term_at(index)?, index)));
-        let winner = Winner {
+        let mut winner = Winner {
             id: status.id,
-            log_end: positions.find(|(it, _)| *it < term).unwrap_or_default(),
+            inherited: Terms::default(),
         };
+        for index in log.base().0..=log.last() {
+            if let Some(earlier) = log.term_at(index).filter(|it| *it < term) {
+                winner.inherited.push(index, earlier);
+            }
+        }
         self.winners.insert(term, winner.clone());
         let Some((&commit_term, &commit)) = self.commits.range(..term).next_back() else {
             return Ok(());
@@ -106,7 +120,6 @@ impl Elections {
                 "{} wins term {term} with the votes {votes:x?}, but the voters around index {commit} are {adjacent:x?}",
                 winner.id
             ),
-            is_local: false,
         })
     }
 
@@ -132,16 +145,16 @@ impl Winner {
     /// Checks that the winner of `term` had the committed entry with this term and index. Comparing the ends is enough:
     /// if its last entry is from a later term, then the winner of that term has had to pass the same check.
     fn check_has(&self, term: u64, committed: (u64, u64)) -> Checked {
-        if self.log_end >= committed {
+        let log_end = self.inherited.last();
+        if log_end >= committed {
             return Ok(());
         }
         Err(Violation {
             rule: "raft: a leader is missing a committed entry",
             evidence: format!(
-                "{} wins term {term} with a log that ends at (term, index) {:?}, but {committed:?} is committed",
-                self.id, self.log_end
+                "{} wins term {term} with a log that ends at (term, index) {log_end:?}, but {committed:?} is committed",
+                self.id
             ),
-            is_local: false,
         })
     }
 }

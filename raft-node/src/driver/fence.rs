@@ -16,9 +16,13 @@
 //!
 //! * A proposal that failed with `LeaderLost` is never committed afterwards.
 //! * A follower never uses a fence again after it has lifted it.
+//!
+//! The first one assumes that the old leader is not restarted as etcd or an older release while a proposal is in transit.
 
-use raft::eraftpb;
-use transport_core::raftpb::Message;
+use raft::{Raft, eraftpb};
+use transport_core::{MemberId, lane::TRANSFER_ANNOUNCEMENT, raftpb::Message};
+
+use crate::log::Log;
 
 /// The condition under which a forwarded proposal may be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +59,23 @@ impl Fence {
         }
     }
 
-    pub(super) fn lift_in(self, response: &mut eraftpb::Message) {
-        response.log_term = self.token;
+    /// Lifts this fence in the response to the announcement that raft has just handled. Raft does not respond if the
+    /// successor's vote request has overtaken the announcement, so this adds a response in that case.
+    pub(super) fn lift(self, raft: &mut Raft<Log>, leader: MemberId) {
+        if raft.term > self.term {
+            let mut response = eraftpb::Message::default();
+            response.set_msg_type(eraftpb::MessageType::MsgHeartbeatResponse);
+            response.from = raft.id;
+            response.to = leader.0;
+            response.term = self.term;
+            response.context = TRANSFER_ANNOUNCEMENT.into();
+            raft.msgs.push(response);
+        }
+        if let Some(response) = raft.msgs.last_mut()
+            && response.context == TRANSFER_ANNOUNCEMENT
+        {
+            response.log_term = self.token;
+        }
     }
 }
 

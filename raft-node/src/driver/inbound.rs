@@ -123,11 +123,8 @@ impl Driver {
                 let committed = cx.log().committed;
                 let stepped = cx.raw.step(message);
                 commit_index::keep_bootstrap_together(cx, committed);
-                if let Some(fence) = lifted
-                    && let Some(response) = cx.raw.raft.msgs.last_mut()
-                    && response.context == ANNOUNCEMENT
-                {
-                    fence.lift_in(response);
+                if let Some(fence) = lifted {
+                    fence.lift(&mut cx.raw.raft, from);
                 }
                 stepped
             }

@@ -33,6 +33,8 @@ pub(super) struct Proposer {
     fencing_term: u64,
     /// See [`Fence::token`].
     token: u64,
+    /// The term of the last applied entry.
+    applied_term: u64,
 }
 
 /// A leadership transfer that another member has announced. Raft abandons a transfer after one election timeout.
@@ -81,25 +83,29 @@ impl Proposer {
         (transfer.age < cx.config.election_ticks).then_some(transfer.term)
     }
 
-    /// Handles a heartbeat before raft does. If it announces a transfer, proposals stay queued, and those that are already
-    /// on their way may be passed on to the successor. Returns the fence that the response must lift for that.
+    /// Handles a heartbeat before raft does. Returns the fence that the response must lift, if it announces a transfer.
     pub(super) fn heartbeat(&mut self, cx: &Context, heartbeat: &Message) -> Option<Fence> {
         let term = heartbeat.term;
-        let is_announcement = heartbeat.context == ANNOUNCEMENT;
-        if is_announcement && self.transfer.is_none_or(|known| known.term <= term) {
-            self.transfer = Some(AnnouncedTransfer { term, age: 0 });
-        }
-        if term < cx.term() {
-            return None;
-        }
-        if fence::is_advertised(heartbeat) {
+        if term >= cx.term() && fence::is_advertised(heartbeat) {
             self.fencing_term = term;
         }
-        is_announcement.then(|| {
-            self.forwarded.lift_fence(term);
-            let token = self.token;
-            Fence { term, token }
-        })
+        let is_announcement = heartbeat.context == ANNOUNCEMENT;
+        is_announcement.then(|| self.transfer_announced(term))?
+    }
+
+    /// Stops forwarding proposals to the leader of `term`, and lifts the fence of those that are already on their way, so
+    /// that they can be passed on to its successor.
+    fn transfer_announced(&mut self, term: u64) -> Option<Fence> {
+        if self.transfer.is_none_or(|known| known.term <= term) {
+            self.transfer = Some(AnnouncedTransfer { term, age: 0 });
+        }
+        if term < self.applied_term {
+            // They have failed already.
+            return None;
+        }
+        self.forwarded.lift_fence(term);
+        let token = self.token;
+        Some(Fence { term, token })
     }
 
     /// Returns the fence for proposals to the leader of `term`. There is none if that leader may ignore it, or may have to
@@ -185,6 +191,7 @@ impl Proposer {
     /// clients need not wait for a timeout. They must not be resent, because a snapshot may have contained them.
     pub(super) fn fail_lost(&mut self, cx: &mut Context, applied: u64) {
         let term = cx.raw.store().term_at(applied).unwrap_or_default();
+        self.applied_term = self.applied_term.max(term);
         fail(
             cx,
             self.forwarded.lost_before(term),

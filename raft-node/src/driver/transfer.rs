@@ -12,7 +12,7 @@
 //! Invariants:
 //!
 //! * A held proposal is released at most once. Those without a fence are released in the order of arrival.
-//! * No proposal waits for more than one election timeout for raft, or for its fence to be lifted.
+//! * No proposal waits for more than one election timeout for raft, or one request timeout for its fence to be lifted.
 //! * The held proposals never exceed [`HELD_BYTES_MAX`].
 //! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals, and by at most half an
 //!   election timeout.
@@ -48,6 +48,8 @@ pub(super) struct Transfer {
     held: VecDeque<(usize, Message)>,
     /// Proposals whose fence names a past term, and may still be lifted.
     fenced: Vec<Message>,
+    /// The tick until which a response to the last announcement is expected. By then, the clients have timed out.
+    fenced_until: usize,
     /// The total size of `held` and `fenced`.
     held_bytes: usize,
     /// The fence that each follower has lifted since the last announcement.
@@ -92,6 +94,8 @@ impl Transfer {
         let awaited: Vec<u64> = members.filter(|id| *id != from).collect();
         announce(cx, &awaited);
         self.lifted.clear();
+        let request_ticks = cx.config.request_timeout.div_duration_f64(cx.config.tick);
+        self.fenced_until = self.ticks.saturating_add(request_ticks as usize);
         self.recent_until = self.ticks + cx.config.election_ticks;
         if cx.raw.raft.lead_transferee.is_some() {
             // The previous target may still campaign, so entries that were appended now could be lost.
@@ -192,7 +196,7 @@ impl Transfer {
             return Some(proposal);
         }
         let bytes = self.held_bytes + footprint(&proposal);
-        if bytes > HELD_BYTES_MAX || (is_fenced_out && !self.is_recent()) {
+        if bytes > HELD_BYTES_MAX || (is_fenced_out && self.ticks >= self.fenced_until) {
             cx.metrics.message_dropped(DropReason::ProposalDropped);
             return None;
         }
@@ -231,7 +235,7 @@ impl Transfer {
         {
             self.drop_held(cx, &expired);
         }
-        if !self.is_recent() {
+        if self.ticks >= self.fenced_until {
             for expired in mem::take(&mut self.fenced) {
                 self.drop_held(cx, &expired);
             }

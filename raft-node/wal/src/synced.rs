@@ -22,10 +22,40 @@ pub struct SyncedLog {
     next: Option<(SegmentName, usize)>,
     /// The last synced hard state.
     pub hard_state: HardState,
-    /// The index of the last synced entry.
-    pub last_index: u64,
-    /// The term of that entry.
-    pub last_term: u64,
+    /// The terms of the synced entries.
+    pub terms: Terms,
+}
+
+/// The term of each entry in a contiguous part of a log.
+#[derive(Clone, Debug, Default)]
+pub struct Terms {
+    /// Each term, with the index of its first entry.
+    starts: Vec<(u64, u64)>,
+    last_index: u64,
+}
+
+impl Terms {
+    /// Adds an entry, which replaces all entries from its index on.
+    pub fn push(&mut self, index: u64, term: u64) {
+        let follows = index <= self.last_index + 1;
+        self.starts.retain(|(_, first)| follows && *first < index);
+        if self.starts.last().is_none_or(|(last, _)| *last != term) {
+            self.starts.push((term, index));
+        }
+        self.last_index = index;
+    }
+
+    /// Returns the term of the entry at `index`, if it is known.
+    pub fn get(&self, index: u64) -> Option<u64> {
+        let start = self.starts.iter().rfind(|(_, first)| *first <= index)?;
+        (index <= self.last_index).then_some(start.0)
+    }
+
+    /// Returns the term and index of the last entry.
+    pub fn last(&self) -> (u64, u64) {
+        let term = self.get(self.last_index).unwrap_or_default();
+        (term, self.last_index)
+    }
 }
 
 impl SyncedLog {
@@ -35,8 +65,7 @@ impl SyncedLog {
             dir: dir.into(),
             next: None,
             hard_state: HardState::default(),
-            last_index: 0,
-            last_term: 0,
+            terms: Terms::default(),
         }
     }
 
@@ -78,14 +107,15 @@ impl SyncedLog {
             RecordType::State => self.hard_state = decode_state(data).ok()?,
             RecordType::Entry => {
                 let entry = decode_entry(data).ok()?;
-                self.last_index = entry.index;
-                self.last_term = entry.term;
+                self.terms.push(entry.index, entry.term);
             }
             RecordType::Snapshot => {
                 let snapshot = decode_snapshot(data).ok()?;
-                if snapshot.index > self.last_index {
-                    self.last_index = snapshot.index;
-                    self.last_term = snapshot.term;
+                let logged = self.terms.get(snapshot.index);
+                let conflicts = logged.is_some_and(|term| term != snapshot.term);
+                if conflicts || snapshot.index > self.terms.last_index {
+                    self.terms = Terms::default();
+                    self.terms.push(snapshot.index, snapshot.term);
                 }
             }
             RecordType::Metadata | RecordType::Crc => {}

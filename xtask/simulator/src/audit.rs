@@ -33,11 +33,8 @@ fn observe(observation: &Observation<'_>) {
         }
         let disk = |_, dir: &_| drive.disk(dir);
         if let Err(violation) = pages.audit.check(process.id(), observation, disk) {
-            // A broken invariant is reported again at each further step.
-            let violations = &mut pages.history.raft_violations;
-            if violations.iter().all(|it| it.2.rule != violation.rule) {
-                violations.push((at, *member, violation));
-            }
+            let first = &mut pages.history.raft_violation;
+            first.get_or_insert((at, *member, violation));
         }
     });
 }

@@ -32,13 +32,17 @@ fn forward(follower: &mut Harness, id: u64) -> Option<Fence> {
     Fence::of(&sent[0])
 }
 
+fn announcement() -> Message {
+    advertising(Message {
+        context: ANNOUNCEMENT.into(),
+        ..from(2, T::Heartbeat, TERM)
+    })
+}
+
 /// Announces a transfer to a follower, and returns the fence that it lifts.
 fn announce(follower: &mut Harness) -> Fence {
     follower.sent.clear();
-    follower.receive(advertising(Message {
-        context: ANNOUNCEMENT.into(),
-        ..from(2, T::Heartbeat, TERM)
-    }));
+    follower.receive(announcement());
     Fence::lifted_by(&follower.sent(T::HeartbeatResponse)[0])
 }
 
@@ -95,6 +99,24 @@ fn a_follower_that_has_seen_an_announcement_waits_for_the_request_timeout() {
     let fence = forward(&mut follower, 1);
     assert_eq!(Some(announce(&mut follower)), fence);
     assert_waits_for_the_request_timeout(follower);
+}
+
+#[test]
+fn a_late_announcement_lifts_the_fence_unless_the_proposal_has_failed() {
+    let mut follower = Harness::new(3);
+    follow(&mut follower, 2, TERM, 1);
+    let fence = forward(&mut follower, 1);
+    follow(&mut follower, 3, TERM + 1, 1);
+    assert_eq!(Some(announce(&mut follower)), fence);
+    assert_waits_for_the_request_timeout(follower);
+
+    let mut follower = Harness::new(3);
+    follow(&mut follower, 2, TERM, 1);
+    forward(&mut follower, 1);
+    apply_entry_of_successor(&mut follower);
+    follower.sent.clear();
+    follower.receive(announcement());
+    assert_eq!(follower.sent(T::HeartbeatResponse), []);
 }
 
 #[test]
@@ -187,7 +209,7 @@ fn a_lifted_proposal_is_passed_on_whenever_the_response_arrives() {
 }
 
 #[test]
-fn a_held_proposal_is_dropped_unless_its_own_fence_is_lifted() {
+fn a_held_proposal_is_not_released_by_lifting_another_fence() {
     let of_earlier_process = Fence { token: 8, ..FENCE };
     let of_earlier_term = Fence { term: 1, ..FENCE };
     let mut leader = transferring_leader();
@@ -195,9 +217,18 @@ fn a_held_proposal_is_dropped_unless_its_own_fence_is_lifted() {
     leader.receive(lifting(of_earlier_process));
     leader.receive(from(2, T::Heartbeat, TERM + 1));
     leader.receive(lifting(of_earlier_term));
-    follow(&mut leader, 2, TERM + 1, 10);
-    leader.receive(lifting(FENCE));
     assert_eq!(leader.sent(T::Propose), []);
+}
+
+#[test]
+fn a_fenced_proposal_waits_for_a_slow_response_until_the_request_timeout() {
+    for (ticks, passed_on) in [(60, 1), (70, 0)] {
+        let mut leader = transferring_leader();
+        leader.receive(fenced(FENCE));
+        follow(&mut leader, 2, TERM + 1, ticks);
+        leader.receive(lifting(FENCE));
+        assert_eq!(leader.sent(T::Propose).len(), passed_on);
+    }
 }
 
 #[test]

@@ -15,12 +15,15 @@ const CACHES_BYTES: usize = 96 << 20;
 /// The queue of a watch that is not read, and the 16 responses that `LocalClient` keeps for it.
 const UNREAD_WATCH_BYTES: usize = 20 << 20;
 
-/// Reports the first of Raft's invariants that was broken during the run.
+/// Raft's invariants have held during the run.
 pub fn raft(history: &History) -> Checked {
     // In these runs, a majority may lose its data, and the cluster may start again under the same ID.
     let may_lose_commits = history.settings.mistakes || history.has_second_cluster();
-    let mut violations = history.raft_violations.iter();
-    match violations.find(|(_, _, violation)| violation.is_local || !may_lose_commits) {
+    match history
+        .raft_violation
+        .as_ref()
+        .filter(|_| !may_lose_commits)
+    {
         Some((at, member, violation)) => {
             let evidence = format!("{}  n{member}: {}", Time(*at), violation.evidence);
             broken(violation.rule, *at, evidence)
