@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, path::Path};
 use raft::eraftpb::EntryType;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{Message, MessageType},
+    raftpb::{HardState, Message, MessageType},
 };
 
 use self::{elections::Elections, proposals::Proposals};
@@ -43,6 +43,8 @@ pub struct Violation {
     pub rule: &'static str,
     /// What did happen.
     pub evidence: String,
+    /// Whether it concerns one member alone, and so must not happen even if a cluster loses its data and starts again.
+    pub is_local: bool,
 }
 
 type Checked = Result<(), Violation>;
@@ -117,6 +119,7 @@ fn check_configuration(status: &Status, log: &Log) -> Checked {
                 "entries {} and {} both change the members, but {status:?}",
                 first.index, second.index
             ),
+            is_local: true,
         });
     }
     Ok(())
@@ -156,13 +159,22 @@ impl Promise {
         let (last_term, last_index) = wal.terms.last();
         // Recovery takes the term from the entries if the hard state is behind them.
         let term = wal.hard_state.term.max(last_term);
-        let is_stored = match *self {
+        let (is_stored, is_local) = match *self {
             Promise::Vote { candidate } => {
-                wal.hard_state.term == term && wal.hard_state.vote == candidate
+                let HardState {
+                    term: voted_in,
+                    vote,
+                    ..
+                } = wal.hard_state;
+                (voted_in == term && vote == candidate, true)
             }
+            Promise::Entries { index, .. } if index > last_index => (false, true),
             Promise::Entries { index, term } => {
                 let terms = term.zip(wal.terms.get(index));
-                index <= last_index && terms.is_none_or(|(leaders, synced)| leaders == synced)
+                (
+                    terms.is_none_or(|(leaders, synced)| leaders == synced),
+                    false,
+                )
             }
         };
         // A later term replaces the vote, and its leader may replace the entries.
@@ -172,6 +184,7 @@ impl Promise {
         Err(Violation {
             rule: "raft: a vote or acknowledgement would not survive a power loss",
             evidence: format!("{message:?}\nis sent while the disk has {wal:?}"),
+            is_local: is_local || term < message.term,
         })
     }
 }

@@ -120,6 +120,7 @@ impl Elections {
                 "{} wins term {term} with the votes {votes:x?}, but the voters around index {commit} are {adjacent:x?}",
                 winner.id
             ),
+            is_local: false,
         })
     }
 
@@ -155,6 +156,7 @@ impl Winner {
                 "{} wins term {term} with a log that ends at (term, index) {log_end:?}, but {committed:?} is committed",
                 self.id
             ),
+            is_local: false,
         })
     }
 }

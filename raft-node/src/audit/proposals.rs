@@ -63,6 +63,7 @@ impl Proposals {
                         "{member} failed a proposal when the commit index was {committed}, but it is entry {} of term {}",
                         entry.index, entry.term
                     ),
+                    is_local: false,
                 })
             }
             _ => Ok(()),

@@ -59,8 +59,8 @@ impl Fence {
         }
     }
 
-    /// Lifts this fence in the response to the announcement that raft has just handled. Raft does not respond if the
-    /// successor's vote request has overtaken the announcement, so this adds a response in that case.
+    /// Lifts this fence in the response to the announcement that raft has just handled. Raft sends no heartbeat response if
+    /// the successor's vote request has overtaken the announcement, so this adds one in that case.
     pub(super) fn lift(self, raft: &mut Raft<Log>, leader: MemberId) {
         if raft.term > self.term {
             let mut response = eraftpb::Message::default();

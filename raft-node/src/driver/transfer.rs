@@ -12,7 +12,8 @@
 //! Invariants:
 //!
 //! * A held proposal is released at most once. Those without a fence are released in the order of arrival.
-//! * No proposal waits for more than one election timeout for raft, or one request timeout for its fence to be lifted.
+//! * No proposal waits for raft for more than one election timeout. One request timeout after the last announcement,
+//!   none waits for its fence to be lifted.
 //! * The held proposals never exceed [`HELD_BYTES_MAX`].
 //! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals, and by at most half an
 //!   election timeout.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use transport_core::raftpb::HardState;
 
 use crate::{
+    WalSnapshot,
     disk::fault::FaultDisk,
     frame::{self, LENGTH_BYTES, Length, RecordType},
     replay::{decode_entry, decode_snapshot, decode_state},
@@ -20,6 +21,8 @@ pub struct SyncedLog {
     dir: PathBuf,
     /// The segment and offset of the next record.
     next: Option<(SegmentName, usize)>,
+    /// A snapshot record that no hard state has committed yet, and that recovery would therefore ignore.
+    uncommitted: Option<WalSnapshot>,
     /// The last synced hard state.
     pub hard_state: HardState,
     /// The terms of the synced entries.
@@ -64,6 +67,7 @@ impl SyncedLog {
         SyncedLog {
             dir: dir.into(),
             next: None,
+            uncommitted: None,
             hard_state: HardState::default(),
             terms: Terms::default(),
         }
@@ -107,18 +111,20 @@ impl SyncedLog {
             RecordType::State => self.hard_state = decode_state(data).ok()?,
             RecordType::Entry => {
                 let entry = decode_entry(data).ok()?;
+                self.uncommitted.take_if(|it| entry.index <= it.index);
                 self.terms.push(entry.index, entry.term);
             }
-            RecordType::Snapshot => {
-                let snapshot = decode_snapshot(data).ok()?;
-                let logged = self.terms.get(snapshot.index);
-                let conflicts = logged.is_some_and(|term| term != snapshot.term);
-                if conflicts || snapshot.index > self.terms.last_index {
-                    self.terms = Terms::default();
-                    self.terms.push(snapshot.index, snapshot.term);
-                }
-            }
+            RecordType::Snapshot => self.uncommitted = Some(decode_snapshot(data).ok()?),
             RecordType::Metadata | RecordType::Crc => {}
+        }
+        let commit = self.hard_state.commit;
+        if let Some(snapshot) = self.uncommitted.take_if(|it| it.index <= commit) {
+            let logged = self.terms.get(snapshot.index);
+            let conflicts = logged.is_some_and(|term| term != snapshot.term);
+            if conflicts || snapshot.index > self.terms.last_index {
+                self.terms = Terms::default();
+                self.terms.push(snapshot.index, snapshot.term);
+            }
         }
         Some(LENGTH_BYTES + body.len() + padding as usize)
     }

@@ -33,8 +33,14 @@ fn observe(observation: &Observation<'_>) {
         }
         let disk = |_, dir: &_| drive.disk(dir);
         if let Err(violation) = pages.audit.check(process.id(), observation, disk) {
-            let first = &mut pages.history.raft_violation;
-            first.get_or_insert((at, *member, violation));
+            // A broken invariant is reported again at each further step.
+            let violations = &mut pages.history.raft_violations;
+            if violations
+                .iter()
+                .all(|it| it.2.is_local != violation.is_local)
+            {
+                violations.push((at, *member, violation));
+            }
         }
     });
 }

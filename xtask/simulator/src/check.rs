@@ -5,7 +5,7 @@
 //!
 //! | check | rule |
 //! |---|---|
-//! | raft | A member campaigns only with a recent configuration. A leader has all committed entries, and a majority's votes. Votes and acknowledgements are durable. A proposal is not committed after it has failed with its leader. See [`raft_node::audit`]. |
+//! | raft | A member campaigns only with a recent configuration. A leader has all committed entries, and a majority's votes. Votes and acknowledgements are durable. A proposal is not committed after it has failed with its leader. Where a cluster may lose its data and start again, only the rules about a single member apply. |
 //! | agreement | A term has one leader, and does not begin again once a member has followed in it. All members apply the same entry at an index, across restarts. |
 //! | KV | Each answer equals the model's. A write without an answer is applied once or never, a refused one never. |
 //! | real time | Linearizability: a request sees each revision that any client had received before it was sent, unless it is serializable. |

@@ -61,8 +61,8 @@ pub struct History {
     pub faults: Vec<(Range<Duration>, Harm)>,
     /// Panics, members that have ended without a reason, and work that was not done in time: the rule, and what happened.
     pub troubles: Vec<(Duration, &'static str, String)>,
-    /// The first violation of Raft's invariants, with the member.
-    pub raft_violation: Option<(Duration, usize, Violation)>,
+    /// The first local and the first cluster-wide violation of Raft's invariants, each with the member.
+    pub raft_violations: Vec<(Duration, usize, Violation)>,
     /// What the checks of mistakes read, with the machine.
     pub signs: Vec<(Duration, usize, Sign)>,
     /// What the checks of `--members-file` read, with the machine.

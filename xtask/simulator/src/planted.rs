@@ -156,7 +156,7 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
         "old-leader-revokes" => &["handovers"],
         "window-counts-messages" => &["narrow_link"],
         "probe-repeats-entries" => &["reads_beside_a_hanging_disk"],
-        "forwarding-ignores-fence" => &["handovers"],
+        "forwarding-ignores-fence" => &["returning_leaders"],
         "refusal-denies-lease" | "refusal-forces-election" | "refusal-shortens-lease" => {
             &["refusals"]
         }

@@ -133,8 +133,7 @@ pub async fn recover(cluster: &Arc<Cluster>, time_max: Duration) {
     let after = mem::replace(&mut pages.history, before);
     pages.history.ledger.extend(after.ledger);
     pages.history.troubles.extend(after.troubles);
-    let earlier = pages.history.raft_violation.take();
-    pages.history.raft_violation = earlier.or(after.raft_violation);
+    pages.history.raft_violations.extend(after.raft_violations);
 }
 
 /// Asks one member after the other, until one has done it.

@@ -49,7 +49,7 @@ fn observe(observation: &Observation<'_>) {
     };
     let State { audit, disks } = &mut *state.borrow_mut();
     let checked = audit.check(0, observation, |id, _| disks[&id.0].0.lock().clone());
-    if let Err(Violation { rule, evidence }) = checked {
+    if let Err(Violation { rule, evidence, .. }) = checked {
         panic!("{rule}\n{evidence}");
     }
 }

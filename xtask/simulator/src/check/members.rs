@@ -19,11 +19,8 @@ const UNREAD_WATCH_BYTES: usize = 20 << 20;
 pub fn raft(history: &History) -> Checked {
     // In these runs, a majority may lose its data, and the cluster may start again under the same ID.
     let may_lose_commits = history.settings.mistakes || history.has_second_cluster();
-    match history
-        .raft_violation
-        .as_ref()
-        .filter(|_| !may_lose_commits)
-    {
+    let mut violations = history.raft_violations.iter();
+    match violations.find(|(_, _, violation)| violation.is_local || !may_lose_commits) {
         Some((at, member, violation)) => {
             let evidence = format!("{}  n{member}: {}", Time(*at), violation.evidence);
             broken(violation.rule, *at, evidence)

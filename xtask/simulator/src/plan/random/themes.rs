@@ -32,6 +32,7 @@ impl Draft {
             149..152 => ("slow_disks", Draft::slow_disks),
             152..156 => ("catching_up", Draft::catching_up),
             156..164 => ("missed_changes", Draft::missed_changes),
+            164..168 => ("returning_leaders", Draft::returning_leaders),
             _ => ("anything", Draft::anything),
         }
     }
@@ -105,6 +106,18 @@ impl Draft {
             self.strike(at_ms + 1, 0, hand_over);
         }
         3
+    }
+
+    /// One leader after another is replaced while proposals are on their way to it, and receives them when it returns.
+    pub(super) fn returning_leaders(&mut self) -> usize {
+        for _ in 0..4 {
+            self.client(Task::Keys { bytes: 200 }, REQUESTS / 2);
+        }
+        for at_ms in (5000..LENGTH_MS - FAULT_MS).step_by(6000) {
+            let fault = self.one_of(&[Fault::Pause, Fault::Pause, Fault::Deaf, Fault::Cut]);
+            self.strike(at_ms, 3000, alone(fault));
+        }
+        self.one_of(&[3, 3, 5])
     }
 
     /// Members lose power in elections.
