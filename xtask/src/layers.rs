@@ -70,7 +70,8 @@ const ORDERS: &[(&str, &str)] = &[
         wal_loop apply snapshot_files
         shared
         inbox driver
-        exchange fatal waiters recovery
+        fatal waiters recovery
+        exchange
         durable_log
         conf_change metrics observation
         admit append_responses backpressure bootstrap config log mailbox state_machine transport yielding
@@ -131,6 +132,7 @@ const ORDERS: &[(&str, &str)] = &[
         replicas restore
         check client
         cluster model
+        audit
         journal member
         network
         channel
