@@ -146,7 +146,7 @@ impl Promise {
             MessageType::RequestVoteResponse => Some(Promise::Vote {
                 candidate: message.to,
             }),
-            // Without an index, the response only tells of a newer term.
+            // Without an index, the response only reports a newer term.
             MessageType::AppendResponse if message.index > 0 => Some(Promise::Entries {
                 index: message.index,
                 term: elections.leaders_term_at(message.term, message.index),

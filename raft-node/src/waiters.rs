@@ -61,7 +61,7 @@ impl<R> Waiters<R> {
         self.shard(id).lock().callers.contains_key(&id)
     }
 
-    /// Sends the result to whoever is waiting for this request ID.
+    /// Sends the result to the caller that is registered under this request ID, if there is one.
     pub(crate) fn answer(&self, id: u64, result: Result<R, ProposeError>) {
         let waiting = self.shard(id).lock().callers.remove(&id);
         if let Some((_, waiting)) = waiting {

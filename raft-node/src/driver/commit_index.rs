@@ -33,10 +33,10 @@ pub(super) fn commit_proven(cx: &mut Context) {
     }
 }
 
-/// Takes back an advance from `before` that may cover only some of the initial members. With just the first of these
+/// Resets the commit index to `before` if it may cover only some of the bootstrap entries. With just the first of these
 /// entries applied, an initial member that joins late would consider itself the only voter.
 ///
-/// The advance is only delayed, because every leader has an entry of its own term after them.
+/// The commit is only delayed, because every leader has an entry of its own term after them.
 pub(super) fn keep_bootstrap_together(cx: &mut Context, before: u64) {
     let term = cx.term();
     let log = &mut cx.raw.raft.raft_log;

@@ -17,7 +17,8 @@
 //! * A proposal that failed with `LeaderLost` is never committed afterwards.
 //! * A follower never uses a fence again after it has lifted it.
 //!
-//! The first one assumes that the old leader is not restarted as etcd or an older release while a proposal is in transit.
+//! The first invariant assumes that the old leader is not restarted as etcd or an older release while a proposal is in
+//! transit.
 
 use raft::{Raft, eraftpb};
 use transport_core::{MemberId, lane::TRANSFER_ANNOUNCEMENT, raftpb::Message};

@@ -1,7 +1,7 @@
 //! Finds the snapshots that recovery may start from (etcd: server/storage/wal/wal.go, `ValidSnapshotEntries`).
 //!
 //! A crash can separate the record of a received snapshot from the hard state that commits it. The member then starts
-//! without that snapshot, and deletes its database. If it goes on to receive the entries instead, the record is
+//! without that snapshot, and deletes its database. If it later receives the entries instead, the record is
 //! *abandoned*: the commit index passes it, but the snapshot can no longer be installed.
 
 use std::path::Path;
