@@ -51,8 +51,8 @@ pub struct Lessor {
     checkpoints: bool,
     /// The term in which this member is the leader, or `None` if it is not.
     term: Option<u64>,
-    /// Whether this term began with [`Lessor::promote_early`].
-    is_early: bool,
+    /// Until when the previous leader may acknowledge renewals, if this term began with [`Lessor::promote_early`].
+    overlap_end: Option<Instant>,
     timers: HashMap<i64, Timer>,
     /// When each lease is due to be revoked, or its revocation retried.
     revocations: BTreeSet<(Instant, i64)>,
@@ -98,7 +98,7 @@ impl Lessor {
             extension: election_timeout,
             checkpoints,
             term: None,
-            is_early: false,
+            overlap_end: None,
             timers: HashMap::new(),
             revocations: BTreeSet::new(),
             due_checkpoints: BTreeSet::new(),
@@ -143,7 +143,7 @@ impl Lessor {
         leases: impl IntoIterator<Item = (i64, LeaseTimes)>,
     ) {
         self.promote(now + self.extension, term, leases);
-        self.is_early = true;
+        self.overlap_end = Some(now + 2 * self.extension);
     }
 
     /// Discards all timers. Call this when the member is no longer the leader.
@@ -182,7 +182,8 @@ impl Lessor {
         }
     }
 
-    /// Renews a lease for its granted TTL.
+    /// Renews a lease for its granted TTL. As in etcd, this discards the delay that a new leader adds to spread out
+    /// expiries.
     pub fn renew(&mut self, now: Instant, id: i64) -> Renewal {
         if self.term.is_none() {
             return Renewal::NotPrimary;
@@ -198,8 +199,10 @@ impl Lessor {
         }
         self.unschedule(id, &timer);
         let mut expiry = after(now, timer.granted_s);
-        if self.is_early {
-            expiry = expiry.max(timer.expiry);
+        if let Some(overlap_end) = self.overlap_end {
+            // Keep the time that the previous leader may still promise, but not the delay that `spread` added.
+            let promised = timer.expiry.min(after(overlap_end, timer.granted_s));
+            expiry = expiry.max(promised);
         }
         let renewed = Timer {
             expiry,

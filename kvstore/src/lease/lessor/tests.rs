@@ -144,6 +144,39 @@ fn an_early_leader_adds_two_election_timeouts_that_a_renewal_does_not_remove() {
 }
 
 #[test]
+fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
+    const LEASES: i64 = 15_000;
+    let mut leader = Clocked::new(false);
+    let times = LeaseTimes {
+        granted_s: 30,
+        checkpointed_s: 0,
+    };
+    let leases = (1..=LEASES).map(|id| (id, times));
+    leader.lessor.promote_early(leader.now, 2, leases);
+    // The previous leader may promise 30 s until 2 s after the election.
+    for (id, at_ms, remaining_ms) in [
+        (LEASES, 0, 32_000),
+        (LEASES, 500, 31_500),
+        (LEASES - 1, 1_500, 30_500),
+        (LEASES - 2, 3_000, 30_000),
+    ] {
+        assert_eq!(leader.at(at_ms).renew(id), Renewal::Renewed { ttl_s: 30 });
+        assert_eq!(leader.remaining_ms(id), Some(remaining_ms));
+    }
+    let unrenewed = leader.remaining_ms(LEASES - 3);
+    assert!(unrenewed > Some(48_000), "{unrenewed:?}");
+}
+
+#[test]
+fn a_lease_granted_after_an_early_election_is_not_extended() {
+    let mut leader = Clocked::new(false);
+    leader.lessor.promote_early(leader.now, 2, []);
+    leader.grant(1, 5);
+    assert_eq!(leader.at(500).renew(1), Renewal::Renewed { ttl_s: 5 });
+    assert_eq!(leader.remaining_ms(1), Some(5_000));
+}
+
+#[test]
 fn leases_that_expire_together_are_revoked_at_the_maximum_rate() {
     let mut leader = Clocked::leading(false, &[]);
     for id in 1..=2_500 {
