@@ -16,6 +16,7 @@ mod handshakes;
 mod introduction;
 mod log_gate;
 mod lookup;
+mod pin;
 mod race;
 mod resolver;
 mod system_files;
@@ -52,6 +53,7 @@ pub mod internal {
         introduction::Introduction,
         log_gate::LogGate,
         lookup::{lookup, reverse_lookup},
+        pin::{AddressPin, ReachedAddresses},
         race::race,
         resolver::Resolver,
     };

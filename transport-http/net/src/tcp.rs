@@ -18,6 +18,7 @@ use tokio::{
 
 use super::{
     connector::{Accepted, Acceptor, BoxFuture, BoxIo, Connector},
+    pin::PinnedAddresses,
     race::race,
     resolver::Resolver,
     url::PeerUrl,
@@ -30,15 +31,53 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// Connects over plain TCP, or through a Unix socket if the URL names one.
 ///
 /// A host's addresses are tried in order until one connects. Each attempt starts when the previous one fails or has run
-/// for 250 ms. Clones share the DNS cache.
+/// for 250 ms. While a transport has a Raft stream open to the same host and port, the stream's address is tried
+/// first, before any lookup. Clones share these addresses and the DNS cache.
 #[derive(Clone, Debug, Default)]
 pub struct TcpConnector {
     resolver: Arc<Resolver>,
+    pinned: PinnedAddresses,
     /// The source address of TCP connections. By default, the kernel chooses one.
     local: Option<IpAddr>,
 }
 
 impl TcpConnector {
+    /// Creates a connector that does not use the system's resolver, for tests.
+    #[doc(hidden)]
+    pub fn with_resolver(resolver: Resolver) -> Self {
+        TcpConnector {
+            resolver: Arc::new(resolver),
+            ..TcpConnector::default()
+        }
+    }
+
+    /// Connects to the pinned address of `url`, or else to the addresses of its host.
+    ///
+    /// A pinned address can stop accepting connections while its stream stays open, as a draining proxy does. The
+    /// lookup therefore remains as a second attempt, which cannot delay the first.
+    async fn reach(&self, url: &PeerUrl) -> io::Result<(TcpStream, IpAddr)> {
+        let attempt = async |pinned: Option<IpAddr>| {
+            let addresses = match pinned {
+                Some(address) => Arc::from([address]),
+                None => self.resolver.resolve(url.host()).await?,
+            };
+            self.open_any(&addresses, url.port()).await
+        };
+        let Some(pinned) = self.pinned.get(url).filter(|ip| self.can_reach(*ip)) else {
+            return attempt(None).await;
+        };
+        let attempts = vec![attempt(Some(pinned)), attempt(None)];
+        race(attempts).await.unwrap_or_else(no_address)
+    }
+
+    async fn open_any(&self, addresses: &[IpAddr], port: u16) -> io::Result<(TcpStream, IpAddr)> {
+        let attempts = addresses
+            .iter()
+            .filter(|address| self.can_reach(**address))
+            .map(|&address| async move { Ok((self.open(address, port).await?, address)) });
+        race(attempts.collect()).await.unwrap_or_else(no_address)
+    }
+
     /// Whether `remote` has the same address family as the source address, if there is one.
     fn can_reach(&self, remote: IpAddr) -> bool {
         self.local
@@ -61,6 +100,14 @@ impl TcpConnector {
     }
 }
 
+/// The result of a dial without attempts. The resolver returns at least one address or an error, so this happens only
+/// if [`TcpConnector::can_reach`] excludes them all.
+fn no_address<T>() -> io::Result<T> {
+    let text =
+        "no suitable address found: the peer and the local address use different IP versions";
+    Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text))
+}
+
 impl Connector for TcpConnector {
     fn connect<'a>(
         &'a self,
@@ -73,17 +120,8 @@ impl Connector for TcpConnector {
             if let Some(path) = url.socket() {
                 return Ok(Box::new(tokio::net::UnixStream::connect(path).await?) as BoxIo);
             }
-            let addresses = self.resolver.resolve(url.host()).await?;
-            let attempts = addresses
-                .iter()
-                .filter(|address| self.can_reach(**address))
-                .map(|address| self.open(*address, url.port()));
-            // The resolver returns at least one address or an error, so only the filter can leave none.
-            let none = || {
-                let text = "no suitable address found: the peer and the local address use different IP versions";
-                Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text))
-            };
-            let stream = race(attempts.collect()).await.unwrap_or_else(none)?;
+            let (stream, address) = self.reach(url).await?;
+            self.pinned.reached(url, address);
             // Not every system supports all options, and the connection works without them.
             let _ = tune(&stream, user_timeout);
             Ok(Box::new(stream) as BoxIo)
@@ -170,11 +208,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let addresses = ["127.0.0.2", "127.0.0.1"].map(|text| text.parse().unwrap());
-        let resolver = Arc::new(Resolver::new(move |_| Ok(addresses.to_vec())));
-        let connector = TcpConnector {
-            resolver,
-            local: None,
-        };
+        let connector = TcpConnector::with_resolver(Resolver::new(move |_| Ok(addresses.to_vec())));
         let url = PeerUrl::parse(&format!("http://host:{}", address.port())).unwrap();
         let connected = connector.connect(&url, Duration::from_secs(5)).await;
         assert!(connected.is_ok());

@@ -20,6 +20,7 @@ use transport_core::{
     MemberId,
     handshake::{DialVerdict, Headers, StreamKind},
 };
+use transport_http_net::internal::{AddressPin, ReachedAddresses};
 
 use crate::{
     environment::PeerContext,
@@ -109,12 +110,16 @@ impl DialLimit {
 /// exceed 256 KiB.
 const APPEND_READ_BYTES: usize = 64 << 10;
 
+/// A stream that the peer has accepted.
+pub(crate) struct OpenStream {
+    pub(crate) response: HttpConnection,
+    /// Lets other connections to the stream's URL use its address, so that they do not depend on the name server.
+    _pin: Option<AddressPin>,
+}
+
 /// Requests a stream of this kind from `peer`. After a failure the picker moves to the peer's next URL. Cancel-safe:
 /// dropping the future closes the connection.
-pub(crate) async fn dial(
-    peer: &PeerContext,
-    kind: StreamKind,
-) -> Result<HttpConnection, DialError> {
+pub(crate) async fn dial(peer: &PeerContext, kind: StreamKind) -> Result<OpenStream, DialError> {
     let picker = &peer.picker;
     let mut dialer = peer.env.dialer.clone();
     if kind == StreamKind::MsgAppV2 {
@@ -124,13 +129,17 @@ pub(crate) async fn dial(
     let connecting = dialer.connect_any_inspecting(picker, |error| {
         all_refused.fetch_and(is_connection_refused(error), Relaxed);
     });
-    let connection = match connecting.await {
+    let (connected, reached) = ReachedAddresses::record(connecting).await;
+    let connection = match connected {
         Err(error) if all_refused.load(Relaxed) => return Err(DialError::NotListening(error)),
         connected => connected?,
     };
     let url = Arc::clone(connection.url());
     let requested = request_stream(peer, kind, connection).await;
-    requested.inspect_err(|_| picker.unreachable(&url))
+    let response = requested.inspect_err(|_| picker.unreachable(&url))?;
+    // Only now has the server at this address shown that it is this member of this cluster.
+    let _pin = reached.pin(&url);
+    Ok(OpenStream { response, _pin })
 }
 
 fn is_connection_refused(error: &ClientError) -> bool {

@@ -25,10 +25,9 @@ use transport_http_net::internal::LogGate;
 use crate::{
     environment::PeerContext,
     error::ClientError,
-    net::http_connection::HttpConnection,
     observe::metrics::{STREAM_ENDS, StreamInMetrics, TIMED_EVERY},
     stream::{
-        dial::{DialError, DialLimit, dial},
+        dial::{DialError, DialLimit, OpenStream, dial},
         inbox::Inbox,
         outbox::Outbox,
     },
@@ -120,8 +119,8 @@ impl StreamReader {
         let mut quick_retries = None;
         loop {
             match dial(&self.peer, self.kind).await {
-                Ok(response) => {
-                    self.receive(response).await;
+                Ok(stream) => {
+                    self.receive(stream).await;
                     quick_retries =
                         (self.kind == StreamKind::Message).then(|| QUICK_RETRIES_MS.iter());
                 }
@@ -204,7 +203,7 @@ impl StreamReader {
         }
     }
 
-    async fn receive(&self, response: HttpConnection) {
+    async fn receive(&self, stream: OpenStream) {
         let open = self.peer.activity.stream_opened();
         self.peer.warned_not_ready.store(false, Relaxed);
         if let Some(held_back) = self.opened.open() {
@@ -216,7 +215,7 @@ impl StreamReader {
                 "established TCP streaming connection with remote peer"
             );
         }
-        let end = self.decode_loop(response).await;
+        let end = self.decode_loop(stream).await;
         drop(open);
         self.metrics.reconnects.count(end.cause(), 1);
         if matches!(end, StreamEnd::Ended) {
@@ -244,7 +243,7 @@ impl StreamReader {
         (self.peer.activity).deactivate(self.kind.into(), Action::Read, &end);
     }
 
-    async fn decode_loop(&self, mut response: HttpConnection) -> StreamEnd {
+    async fn decode_loop(&self, mut stream: OpenStream) -> StreamEnd {
         let config = &self.peer.env.config;
         let read_timeout = config.read_timeout;
         let mut decoder = StreamDecoder::new(self.kind, config.id, self.peer.id);
@@ -263,7 +262,7 @@ impl StreamReader {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                if let Poll::Ready(piece) = response.poll_chunk(cx) {
+                if let Poll::Ready(piece) = stream.response.poll_chunk(cx) {
                     return Poll::Ready(Some(piece));
                 }
                 in_turn = 0;

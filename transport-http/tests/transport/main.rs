@@ -18,6 +18,7 @@ mod merged_appends;
 mod message_pump;
 mod metrics;
 mod mounted;
+mod name_resolution;
 mod panics;
 mod pipeline;
 mod queues;
