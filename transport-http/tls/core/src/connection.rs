@@ -22,6 +22,7 @@ use super::{
     certificate::CertificateNames,
     fields::Fields,
     lifetime::{Lifetime, shown_in},
+    origin::CheckedStream,
     refusal::{explained, unreadable},
     reload::Tls,
 };
@@ -211,13 +212,17 @@ impl Tls {
             Some([own, ..]) => Some(CertificateNames::read(own).map_err(unreadable)?),
             _ => None,
         };
-        if let Some(names) = &names
-            && !self.settings().skip_client_san_verification
-        {
-            self.origins().check(names, remote).await?;
-        }
+        let origin = match &names {
+            Some(names) if !self.settings().skip_client_san_verification => {
+                self.origins().check(names, remote).await?
+            }
+            _ => None,
+        };
         Ok(SecureConnection {
-            io: Box::new(stream),
+            io: Box::new(CheckedStream {
+                io: stream,
+                _origin: origin,
+            }),
             common_name: names
                 .filter(|_| self.settings().client_cert_auth)
                 .map(|names| names.common_name),

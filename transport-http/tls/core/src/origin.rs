@@ -2,9 +2,17 @@
 //!
 //! etcd: client/pkg/transport/listener_tls.go, `checkCertSAN`.
 
-use std::{io, net::IpAddr};
+use std::{
+    io::{self, IoSlice},
+    net::IpAddr,
+    pin::Pin,
+    sync::{Arc, Weak},
+    task::{Context, Poll},
+};
 
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use transport_http_net::{
     BoxFuture, HandshakeCause, HandshakeError,
     internal::{Resolver, reverse_lookup},
@@ -22,6 +30,15 @@ type ReverseLookup = dyn Fn(IpAddr) -> BoxFuture<'static, io::Result<Vec<String>
 pub(super) struct OriginChecker {
     forward: Resolver,
     reverse: Box<ReverseLookup>,
+    /// The origins that DNS has confirmed. Each lasts as long as a connection from it is open.
+    confirmed: Mutex<Vec<Weak<Origin>>>,
+}
+
+/// A source address and the DNS names in its certificate, one of which matched the address.
+#[derive(Debug)]
+pub(super) struct Origin {
+    remote: IpAddr,
+    names: Vec<String>,
 }
 
 impl OriginChecker {
@@ -30,20 +47,23 @@ impl OriginChecker {
         OriginChecker {
             forward: Resolver::default(),
             reverse: Box::new(|address| Box::pin(reverse_lookup(address))),
+            confirmed: Mutex::default(),
         }
     }
 
     /// Fails if the certificate has SANs and none of them matches `remote`.
     ///
-    /// A DNS name matches if a reverse lookup of `remote` returns it, or if it resolves to `remote`.
+    /// A DNS name matches if a reverse lookup of `remote` returns it, or if it resolves to `remote`. Such a match
+    /// returns an [`Origin`], and is not looked up again while that is held. Otherwise a peer whose Raft stream is open
+    /// could not send any other request while the name server is down.
     pub(super) async fn check(
         &self,
         names: &CertificateNames,
         remote: IpAddr,
-    ) -> Result<(), HandshakeError> {
+    ) -> Result<Option<Arc<Origin>>, HandshakeError> {
         let remote = remote.to_canonical();
         if names.ips.contains(&remote) || (names.ips.is_empty() && names.dns.is_empty()) {
-            return Ok(());
+            return Ok(None);
         }
         let refuse = |message| Err(HandshakeError::new(HandshakeCause::Name, message));
         if names.dns.is_empty() {
@@ -53,11 +73,29 @@ impl OriginChecker {
                 valid.join(", ")
             ));
         }
+        if let Some(origin) = self.find_confirmed(remote, &names.dns) {
+            return Ok(Some(origin));
+        }
         match self.resolves(remote, &names.dns).await {
-            Ok(true) => Ok(()),
+            Ok(true) => Ok(Some(self.confirm(remote, &names.dns))),
             Ok(false) => refuse(mismatch(remote, &names.dns)),
             Err(error) => refuse(format!("{} ({error})", mismatch(remote, &names.dns))),
         }
+    }
+
+    fn find_confirmed(&self, remote: IpAddr, names: &[String]) -> Option<Arc<Origin>> {
+        let confirmed = self.confirmed.lock();
+        let mut open = confirmed.iter().filter_map(Weak::upgrade);
+        open.find(|origin| origin.remote == remote && origin.names == names)
+    }
+
+    fn confirm(&self, remote: IpAddr, names: &[String]) -> Arc<Origin> {
+        let names = names.to_vec();
+        let origin = Arc::new(Origin { remote, names });
+        let mut confirmed = self.confirmed.lock();
+        confirmed.retain(|origin| origin.strong_count() > 0);
+        confirmed.push(Arc::downgrade(&origin));
+        origin
     }
 
     /// Runs the reverse and forward lookups concurrently, so that one slow lookup does not use up the handshake
@@ -87,6 +125,52 @@ impl OriginChecker {
             }
         }
         outcome
+    }
+}
+
+/// An accepted connection that keeps its [`Origin`] confirmed until it is dropped.
+pub(super) struct CheckedStream<S> {
+    pub(super) io: S,
+    pub(super) _origin: Option<Arc<Origin>>,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for CheckedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for CheckedStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
 
@@ -135,6 +219,7 @@ mod tests {
                 let names = reverse.iter().map(ToString::to_string);
                 Box::pin(ready(Ok(names.collect())))
             }),
+            confirmed: Mutex::default(),
         };
         let names = CertificateNames {
             common_name: String::new(),
@@ -143,7 +228,7 @@ mod tests {
         };
         let remote = format!("::ffff:{REMOTE}").parse().unwrap();
         let checked = checker.check(&names, remote).await;
-        checked.map_err(|error| error.to_string())
+        checked.map(drop).map_err(|error| error.to_string())
     }
 
     #[tokio::test]
@@ -198,7 +283,35 @@ mod tests {
         let silent = OriginChecker {
             forward: Resolver::new(move |_| Ok(vec![remote])),
             reverse: Box::new(|_| Box::pin(pending())),
+            confirmed: Mutex::default(),
         };
-        assert_eq!(silent.check(&names("m7.example"), remote).await, Ok(()));
+        assert!(silent.check(&names("m7.example"), remote).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn an_origin_needs_no_lookup_only_while_a_connection_from_it_is_open() {
+        let names = |name: &str| CertificateNames {
+            dns: vec![name.into()],
+            ..CertificateNames::default()
+        };
+        // The name server goes down after its first response.
+        let record = Mutex::new(Some(vec!["m7.example.".to_owned()]));
+        let checker = OriginChecker {
+            forward: Resolver::new(|_| Err(io::Error::other("down"))),
+            reverse: Box::new(move |_| {
+                let found = record.lock().take();
+                Box::pin(ready(found.ok_or_else(|| io::Error::other("down"))))
+            }),
+            confirmed: Mutex::default(),
+        };
+        let own = names("m7.example");
+        let remote = REMOTE.parse().unwrap();
+        let stream = checker.check(&own, remote).await.unwrap();
+        assert!(checker.check(&own, remote).await.is_ok());
+        let elsewhere = "10.0.0.8".parse().unwrap();
+        assert!(checker.check(&own, elsewhere).await.is_err());
+        assert!(checker.check(&names("m8.example"), remote).await.is_err());
+        drop(stream);
+        assert!(checker.check(&own, remote).await.is_err());
     }
 }
