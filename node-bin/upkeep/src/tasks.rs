@@ -39,8 +39,6 @@ use super::{
 const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 /// Interval at which a task checks whether the database has committed.
 const COMMIT_POLL: Duration = Duration::from_millis(10);
-/// How long to wait for the versions of unresponsive members before publishing anyway.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of election timeouts without a leader after which a starting member counts as isolated. A member that has a
 /// leader waits until it has caught up instead.
 const ALONE_AFTER_TIMEOUTS: u32 = 2;
@@ -105,14 +103,15 @@ async fn complete_restore(member: Arc<RunningMember>) {
     }
 }
 
-/// Chooses the encoding for publishing this member's attributes. The other members are only queried while the cluster
-/// version is undecided.
-async fn publish_form(member: &RunningMember, has_timed_out: bool) -> Option<Form> {
+/// Chooses the encoding for publishing this member's attributes. The connected members are only queried while the
+/// cluster version is undecided.
+async fn publish_form(member: &RunningMember) -> Form {
     let decided = member.reader.cluster_version();
-    match publish::form_by_cluster(decided) {
-        Some(form) => Some(form),
-        None => publish::form(decided, &versions::others(member).await, has_timed_out),
+    if let Some(form) = publish::form_by_cluster(decided) {
+        return form;
     }
+    let known = versions::of_connected_peers(member).await;
+    publish::choose_form(decided, &known, member.config.server_version)
 }
 
 /// Proposes this member's name and client URLs until the entry is committed.
@@ -121,7 +120,6 @@ async fn publish_form(member: &RunningMember, has_timed_out: bool) -> Option<For
 /// Returns `OtherMember` if this member's name belongs to a different member of the cluster. Startup performs the same
 /// check, but may have used a stale store, so the check is repeated here once the store is up to date.
 pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result<(), BootError> {
-    let wait_until = Instant::now() + PUBLISH_TIMEOUT;
     let client_urls = url::strings(&member.config.advertise_client_urls);
     let attempts = async {
         loop {
@@ -129,8 +127,7 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
             // it is behind.
             let mut health = member.node.health();
             let _ = health.wait_for(|health| health.behind().is_none()).await;
-            let has_timed_out = Instant::now() > wait_until;
-            if publish_once(member, has_timed_out, &client_urls).await? {
+            if publish_once(member, &client_urls).await? {
                 return Ok::<(), BootError>(());
             }
             tokio::time::sleep(PUBLISH_RETRY).await;
@@ -173,11 +170,7 @@ pub async fn cannot_get_ready(member: &RunningMember) {
 
 /// Makes one attempt to publish, and returns whether the entry was committed. Failures are logged, because the member
 /// is not ready until an attempt succeeds.
-async fn publish_once(
-    member: &RunningMember,
-    has_timed_out: bool,
-    client_urls: &[String],
-) -> Result<bool, BootError> {
+async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<bool, BootError> {
     let failed = |error: MemberError| {
         tracing::warn!(local_member_id = %member.id(), %error, "failed to publish local member to cluster through raft");
         Ok(false)
@@ -185,10 +178,7 @@ async fn publish_once(
     if let Err(error) = member.try_linearizable().await {
         return failed(error.into());
     }
-    // The versions of the other members are not known yet.
-    let Some(form) = publish_form(member, has_timed_out).await else {
-        return Ok(false);
-    };
+    let form = publish_form(member).await;
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;
     let id = member.request_ids.next();
     let entry = publish::entry(form, id, member.id(), &member.config.name, client_urls);

@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use kvstore::{
     Request,
     auth::Identity,
-    membership::Membership,
+    membership::{Member, Membership},
     pb::membershippb::DowngradeInfoSetRequest,
     version::{
-        InvalidDowngrade, Version, decide_cluster_version, downgrade_is_done,
+        InvalidDowngrade, MIN_CLUSTER_VERSION, Version, decide_cluster_version, downgrade_is_done,
         reported_storage_version,
     },
 };
@@ -33,19 +33,30 @@ const VERSION_INTERVAL: Duration = Duration::from_secs(4);
 /// Polling interval while waiting for a requested snapshot.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(20);
 
-/// The versions of the other members, `None` for those that do not respond.
-pub(super) async fn others(member: &RunningMember) -> Vec<Option<Version>> {
-    let versions = versions_of_others(member).await;
-    versions.into_iter().map(|(_, version)| version).collect()
+/// Returns the versions of the connected members that respond promptly.
+pub(super) async fn of_connected_peers(member: &RunningMember) -> Vec<Version> {
+    let within = member.config.peer_dial_timeout();
+    let versions = versions_of(member, member.connected_peers(), within).await;
+    versions
+        .into_iter()
+        .filter_map(|(_, version)| version)
+        .collect()
 }
 
-/// Like [`others`], but includes the member IDs. Requests run in parallel, so several unreachable members take no
-/// longer than one.
+/// Returns the versions of all other members, with `None` for those that do not respond.
 async fn versions_of_others(member: &RunningMember) -> Vec<(MemberId, Option<Version>)> {
-    let members = member.reader.members();
-    let others = members.iter().filter(|other| other.id != member.id());
-    let requests = others.map(async |other| {
-        let within = member.config.request_timeout();
+    let mut others = member.reader.members();
+    others.retain(|other| other.id != member.id());
+    versions_of(member, others, member.config.request_timeout()).await
+}
+
+/// Requests run in parallel, so several unreachable members take no longer than one.
+async fn versions_of(
+    member: &RunningMember,
+    others: Vec<Member>,
+    within: Duration,
+) -> Vec<(MemberId, Option<Version>)> {
+    let requests = others.iter().map(async |other| {
         let versions = join::versions(&member.peers, other.id, &other.peer_urls, within).await;
         (other.id, versions.and_then(|versions| versions.server()))
     });
@@ -72,19 +83,22 @@ pub(super) async fn keep_cluster_version(member: Arc<RunningMember>) {
 }
 
 async fn update_cluster_version(member: &RunningMember) {
-    let others = others(member).await;
+    let announced = member.config.server_version;
+    let others = versions_of_others(member).await;
     let membership = member.reader.membership();
     let current = membership.cluster_version();
-    let all = others
-        .iter()
-        .copied()
-        .chain([Some(member.config.server_version)]);
+    let versions = || others.iter().map(|(_, version)| *version);
+    let all = versions().chain([Some(announced)]);
     let decided = match decide_cluster_version(current, all, downgrade_target(&membership)) {
         Ok(Some(decided)) => decided,
         Ok(None) => return,
         Err(error) => return log_impossible(error, current),
     };
-    let form = publish::form(Some(decided), &others, true).unwrap_or(Form::V3);
+    if let Some(current) = current.filter(|_| others.is_empty()) {
+        warn_of_upgrade(current, decided);
+    }
+    let known: Vec<_> = versions().flatten().collect();
+    let form = publish::choose_form(Some(decided), &known, announced);
     let api = match form {
         Form::V2 => "v2",
         Form::V3 => "v3",
@@ -106,6 +120,20 @@ async fn update_cluster_version(member: &RunningMember) {
         Err(error) => {
             tracing::warn!(%error, cluster_version = to, "failed to update cluster version")
         }
+    }
+}
+
+/// Warns that a sole member is about to raise the version. With no older member to hold it back, that happens as soon as
+/// the binary has been replaced.
+fn warn_of_upgrade(current: Version, decided: Version) {
+    if current < decided && current > MIN_CLUSTER_VERSION {
+        let from = short(current);
+        tracing::warn!(
+            from,
+            to = short(decided),
+            "raising the cluster version, after which etcd {from} cannot open this data directory; to keep the version \
+             of such a directory, set --announced-server-version={current} before its first start"
+        );
     }
 }
 

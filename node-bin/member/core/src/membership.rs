@@ -53,6 +53,14 @@ impl RunningMember {
         Ok(self.reader.members())
     }
 
+    /// Returns the other members to which this one is connected.
+    #[doc(hidden)]
+    pub fn connected_peers(&self) -> Vec<Member> {
+        let mut members = self.reader.members();
+        members.retain(|other| self.transport.active_since(other.id).is_some());
+        members
+    }
+
     /// Returns the voters, and how long this member has been connected to each.
     pub fn voters(&self) -> Vec<Voter> {
         let voters = self

@@ -2,7 +2,7 @@
 //! `publish` before 3.6).
 //!
 //! These entries have two encodings, and each encoding crashes some etcd versions. Invariant: no entry is proposed that
-//! would crash a known member.
+//! would crash a member whose version is known, or one that has this member's announced version.
 
 use bytes::Bytes;
 use kvstore::{
@@ -31,6 +31,9 @@ pub enum Form {
 /// First version that understands [`Form::V3`].
 const V3_SINCE: Version = Version::new(3, 5, 0);
 
+/// First version that publishes with [`Form::V3`].
+const V3_USED_SINCE: Version = Version::new(3, 6, 0);
+
 /// First version that crashes on [`Form::V2`].
 const V2_GONE: Version = Version::new(3, 7, 0);
 
@@ -45,25 +48,41 @@ pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
     }
 }
 
-/// Chooses an encoding that crashes no known member, or returns `None` while too little is known.
+/// Chooses an encoding that crashes none of the members whose versions are `known`. Where that leaves a choice and the
+/// cluster version is undecided, the member does what the etcd version that it has `announced` does.
+#[doc(hidden)]
+pub fn choose_form(
+    cluster_version: Option<Version>,
+    known: &[Version],
+    announced: Version,
+) -> Form {
+    if known.iter().any(|version| *version >= V2_GONE) {
+        return Form::V3;
+    }
+    if known.iter().any(|version| *version < V3_SINCE) {
+        return Form::V2;
+    }
+    form_by_cluster(cluster_version).unwrap_or(if announced >= V3_USED_SINCE {
+        Form::V3
+    } else {
+        Form::V2
+    })
+}
+
+/// Chooses an encoding that crashes no known member, or returns `None` while too little is known. The server no longer
+/// calls this function, because it does not wait for absent members.
 ///
 /// `members` holds the versions of the other members, with `None` for a member that did not respond. If `has_timed_out`
-/// is set, unresponsive members are assumed to be newer than 3.4, so that a member that is down cannot keep the others
-/// from serving.
+/// is set, unresponsive members are assumed to be newer than 3.4.
 pub fn form(
     cluster_version: Option<Version>,
     members: &[Option<Version>],
     has_timed_out: bool,
 ) -> Option<Form> {
-    let known = || members.iter().flatten();
-    if known().any(|version| *version >= V2_GONE) {
-        return Some(Form::V3);
-    }
-    if known().any(|version| *version < V3_SINCE) {
-        return Some(Form::V2);
-    }
-    form_by_cluster(cluster_version)
-        .or_else(|| (has_timed_out || members.iter().all(Option::is_some)).then_some(Form::V3))
+    let known: Vec<_> = members.iter().flatten().copied().collect();
+    let chosen = |announced| choose_form(cluster_version, &known, announced);
+    let is_settled = known.len() == members.len() || chosen(V3_SINCE) == chosen(V3_USED_SINCE);
+    (is_settled || has_timed_out).then(|| chosen(V3_USED_SINCE))
 }
 
 /// Encodes the entry that publishes a member's name and client URLs.
@@ -155,6 +174,21 @@ mod tests {
             (v("3.5.0"), Some(Form::V3)),
         ] {
             assert_eq!(form_by_cluster(cluster), expected, "{cluster:?}");
+        }
+    }
+
+    #[test]
+    fn the_announced_version_chooses_only_if_nothing_else_does() {
+        for (cluster, known, announced, expected) in [
+            (None, "3.6.18", "3.6.18", Form::V3),
+            (None, "3.6.18", "3.5.35", Form::V2),
+            (v("3.0.0"), "3.5.35", "3.4.23", Form::V2),
+            (v("3.0.0"), "3.4.23", "3.6.18", Form::V2),
+            (None, "3.7.3", "3.4.23", Form::V3),
+            (v("3.5.0"), "3.5.35", "3.5.35", Form::V3),
+        ] {
+            let chosen = choose_form(cluster, &[v(known).unwrap()], v(announced).unwrap());
+            assert_eq!(chosen, expected, "{cluster:?}, {known}, {announced}");
         }
     }
 
