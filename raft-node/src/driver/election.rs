@@ -86,6 +86,12 @@ impl Election {
         }
     }
 
+    /// Whether this member is the only voter, and is free to elect itself.
+    pub(super) fn needs_no_votes(&self, cx: &Context) -> bool {
+        let raft = &cx.raw.raft;
+        raft.prs().is_singleton() && raft.promotable() && (self.may_campaign_alone)()
+    }
+
     /// Handles a `MsgTimeoutNow`. If this member cannot campaign yet, [`resume`](Self::resume) retries it.
     pub(super) fn timeout_now(
         &mut self,

@@ -79,6 +79,12 @@ impl Driver {
         let cx = &mut self.cx;
         let mut lifted = None;
         match kind {
+            // Only a forgotten machine from an earlier cluster asks for this vote. If it won, it would replace the log.
+            MessageType::RequestPreVote | MessageType::RequestVote
+                if self.election.needs_no_votes(cx) =>
+            {
+                return cx.metrics.message_dropped(DropReason::UnknownMember);
+            }
             MessageType::RequestPreVote | MessageType::RequestVote
                 if !self.failover.admits_request(cx, now, &message) =>
             {

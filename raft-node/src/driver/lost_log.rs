@@ -124,6 +124,21 @@ mod tests {
     }
 
     #[test]
+    fn the_only_voter_votes_for_an_unknown_member_only_if_it_may_be_outdated() {
+        for (may_campaign, vote) in [(true, 0), (false, 2)] {
+            let mut harness = Harness::new(1);
+            harness.driver.election.may_campaign_alone = Box::new(move || may_campaign);
+            let request = Message {
+                index: 9,
+                log_term: 4,
+                ..from(2, MessageType::RequestVote, 5)
+            };
+            harness.driver.message(harness.now, request);
+            assert_eq!(harness.driver.cx.raw.raft.vote, vote);
+        }
+    }
+
+    #[test]
     fn a_leader_of_several_ends_only_for_a_second_leader_in_its_term() {
         let leader = || Harness::new(3).lead();
         let term = leader().driver.status().term;
