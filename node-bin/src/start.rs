@@ -17,6 +17,7 @@ mod store;
 mod version;
 
 use std::{
+    fs,
     sync::{Arc, OnceLock},
     time::{Duration, Instant, SystemTime},
 };
@@ -66,6 +67,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::MemberId;
 use transport_http::{client::Client, tls::Tls};
 
+use self::running::Origin;
 pub(crate) use self::{error::LaunchError, probes::EarlyProbes};
 pub use self::{
     error::{EmbedError, StartError},
@@ -131,11 +133,25 @@ pub(crate) async fn launch(
         client_tls,
     };
     let probes = probes::serve(early, &config, &ports, &metrics);
-    tokio::select! {
+    let mut new_dirs = vec![
+        config.snap_dir(),
+        config.member_dir(),
+        config.data_dir.clone(),
+    ];
+    new_dirs.retain(|dir| dir.symlink_metadata().is_err());
+    let launched = tokio::select! {
         biased;
         launched = Box::pin(launch_on(ports, config, metrics, start)) => launched,
         never = probes => match never {},
+    };
+    if launched.is_err() {
+        // An empty directory would get in the way of a restore, or of moving the original files back.
+        for dir in new_dirs {
+            // This fails, as it should, if the directory has any contents.
+            let _ = fs::remove_dir(dir);
+        }
     }
+    launched
 }
 
 /// Opens the WAL and the store, and starts the member on `ports`.
@@ -171,7 +187,9 @@ async fn launch_on(
         log,
         restarted,
         remotes,
-    } = boot::boot_with(&config, &plan, &options, &peers).await?;
+    } = boot::boot_with(&config, &plan, &options, &peers)
+        .await
+        .map_err(StartError::of_boot)?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
     let check_marker = || {
@@ -181,7 +199,6 @@ async fn launch_on(
     if !config.force_new_cluster {
         check_marker()?;
     }
-    let founded_alone = lost_data::has_founded_alone(&log);
     // No leader has term 1, so such a log has only the entries of a bootstrap.
     if log.snapshot().is_none() && log.term(log.last_index()) == Some(1) {
         gate.set_bootstrapped();
@@ -192,6 +209,12 @@ async fn launch_on(
     let checked = config.clone();
     let (checked, log) = boot::blocking(move || (store::check(&checked, &log), log)).await?;
     let (stored, own) = checked?;
+    let origin = Origin {
+        founded_alone: lost_data::has_founded_alone(&log),
+        // The first entry adds the first member.
+        has_unapplied_requests: stored.lacks_requests(log.entries().get(1..).unwrap_or_default()),
+        is_restored: stored.is_restored(),
+    };
     if let Some(data) = mode
         .check_stored(&config, &plan, own)
         .await
@@ -276,7 +299,7 @@ async fn launch_on(
         tls: ports.client_tls,
         tasks: TaskTracker::new(),
         stop,
-        founded_alone,
+        founded_alone: origin.founded_alone && !origin.has_unapplied_requests,
         ready: watch::Sender::new(false),
     };
     let running = Running {
@@ -288,7 +311,14 @@ async fn launch_on(
         ended,
     };
     let peers = (ports.raft_thread, &ports.security);
-    running.spawn(ports.listeners, peers, raft.followups, console, &mode);
+    running.spawn(
+        ports.listeners,
+        peers,
+        raft.followups,
+        console,
+        &mode,
+        origin,
+    );
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running

@@ -122,9 +122,9 @@ pub enum DurableLogError {
     /// The log is missing, but a rescue backup exists. A member saves such a backup when its files are deleted while it
     /// is running.
     #[error(
-        "refusing to bootstrap a new cluster, because {} shows that this member's files were deleted or moved while \
-         it ran. Stop the service and keep that file: if its name ends in .db, it is a snapshot of the member's \
-         data. Runbook: node-bin/docs/runbooks/deleted-files.md", .0.display()
+        "refusing to bootstrap a new cluster or to rejoin under the old member ID, because {} shows that this member's \
+         files were deleted or moved while it ran. Stop the service and keep that file: if its name ends in .db, it is \
+         a snapshot of the member's data. Runbook: node-bin/docs/runbooks/deleted-files.md", .0.display()
     )]
     Rescued(PathBuf),
     /// [`DurableLog::bootstrap`] was called on a log that is not empty.

@@ -61,7 +61,8 @@ pub struct ClientUrls {
     pub tasks: TaskTracker,
     /// When cancelled, stops the listener and request tasks.
     pub stop: CancellationToken,
-    /// Whether this member bootstrapped its cluster and has been its only member ever since.
+    /// Whether this member bootstrapped its cluster and has been its only member ever since. If its store has never
+    /// been written, it listens for members of an older cluster before it serves clients.
     pub founded_alone: bool,
     /// Set to true once the member has published its attributes and, if it is self-healing, has been promoted to voter.
     pub ready: watch::Sender<bool>,
@@ -115,7 +116,7 @@ impl ClientUrls {
                 let check = partial_restore::check(&self.member);
                 self.stop.run_until_cancelled(check).await.unwrap_or(Ok(()))
             };
-            // Publishing can wait seconds for an absent member, and a restart in that time would skip a later check.
+            // A restart skips the check, so it runs as early as possible.
             tokio::try_join!(tasks::publish(&self.member, &self.stop), checking).map(drop)
         });
         let isolated = async {

@@ -152,23 +152,34 @@ impl ClusterClient {
     }
 
     /// Fetches the member lists from `urls`, then from the members named in those lists, and merges the results. Some
-    /// lists may be stale.
-    pub(super) async fn members(&self, cluster: ClusterId, urls: Vec<String>) -> Vec<Member> {
-        let (mut all, mut asked, mut next) = (BTreeMap::new(), BTreeSet::new(), urls);
+    /// lists may be stale. Also returns the URLs that responded as members of `cluster`.
+    pub(super) async fn members(
+        &self,
+        cluster: ClusterId,
+        urls: Vec<String>,
+    ) -> (Vec<Member>, Vec<String>) {
+        let ask = |url: String| async move {
+            let list = join::described_by(&self.peers, &url, self.dial_timeout).await?;
+            (list.id == cluster).then_some((url, list.members))
+        };
+        let mut all = BTreeMap::new();
+        let mut sources = Vec::new();
+        let mut asked = BTreeSet::new();
+        let mut next = urls;
         for _ in 0..2 {
             next.retain(|url| asked.insert(url.clone()));
-            let lists = self.lists(&take(&mut next)).await;
-            for member in lists
-                .filter(|list| list.id == cluster)
-                .flat_map(|list| list.members)
-            {
-                next.extend(member.peer_urls.clone());
-                if has_started(&member) || !all.contains_key(&member.id) {
-                    all.insert(member.id, member);
+            let asking: Vec<_> = take(&mut next).into_iter().map(ask).collect();
+            for (url, members) in join_all(asking).await.into_iter().flatten() {
+                sources.push(url);
+                for member in members {
+                    next.extend(member.peer_urls.clone());
+                    if has_started(&member) || !all.contains_key(&member.id) {
+                        all.insert(member.id, member);
+                    }
                 }
             }
         }
-        all.into_values().collect()
+        (all.into_values().collect(), sources)
     }
 
     /// Filters `members` down to those that have a WAL and respond, because startup would otherwise wait for each

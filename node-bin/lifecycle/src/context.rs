@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use node_config::{Config, healing::HealingConfig};
-use node_member_core::bootstrap::{boot::blocking, lost_data};
+use node_member_core::bootstrap::lost_data;
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
 use parking_lot::Mutex;
 use raft_node::wal::Metadata;
@@ -85,9 +85,7 @@ impl Context {
                 "member {by} has removed this member with --force-new-cluster, and may be missing writes that this \
                  member has"
             );
-            let config = self.config.clone();
-            // A failure to write the marker is logged, and the process exits in any case.
-            let _ = blocking(move || lost_data::record(&config, id, reason)).await;
+            lost_data::fence(&self.config, id, reason).await;
         }
     }
 

@@ -119,6 +119,7 @@ impl MembersFile {
         let conflicts = dir.run(move |dir| dir.conflicts(id)).await?;
         *self.checks.lock() = Checks {
             stored_index: stored.membership_index,
+            stored_urls: stored.member_urls.clone(),
             conflicts,
             ..Checks::default()
         };

@@ -114,6 +114,8 @@ pub(super) struct MemberState {
 pub(super) struct Checks {
     /// The membership index in its files. The applied one is lower until the WAL has been replayed.
     pub stored_index: u64,
+    /// The members' peer URLs in its files.
+    pub stored_urls: BTreeSet<String>,
     pub is_opposed: bool,
     pub conflicts: Conflicts,
     pub is_verified: bool,
@@ -284,6 +286,17 @@ impl Survey {
     pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
         let forced = self.running_in(cluster).find(|it| it.has_dropped_asker);
         forced.map_or(Ok(()), |it| Err(HealError::Dropped(MemberId(it.id))))
+    }
+
+    /// Deletes the conflict at `url` from every report.
+    pub(super) fn forget_conflicts_at(&mut self, url: &str) {
+        for response in self.0.values_mut() {
+            if let Response::Report(report) = response
+                && let State::Running(state) = &mut report.state
+            {
+                state.conflicts.remove(url);
+            }
+        }
     }
 
     /// Whether a cluster has yielded to another: one of its members has recorded a conflict, and none is admitted.

@@ -7,8 +7,10 @@ use std::{mem, path::Path, time::Duration};
 use kvstore::{membership::Member, pb::etcdserverpb::MemberRemoveRequest};
 use node_config::url;
 use node_host::listen::PeerListener;
-use node_member_core::{bootstrap::plan::StartPlan, peer_port::PeerSecurity};
-use node_upkeep::files::rescued;
+use node_member_core::{
+    bootstrap::{lost_data::rescued, plan::StartPlan},
+    peer_port::PeerSecurity,
+};
 use raft_node::wal::Metadata;
 use tokio::time::sleep;
 use transport_core::ClusterId;

@@ -1,5 +1,7 @@
 //! What intact files say about their member, before Raft has replayed the WAL.
 
+use std::collections::BTreeSet;
+
 use kvstore::{backend::Batch, membership::Membership};
 use raft_node::{DurableLog, wal::Metadata};
 use transport_core::raftpb::{EntryType, decode_conf_change};
@@ -13,6 +15,8 @@ pub struct StoredMember {
     /// Whether it has applied its own removal. Until then, the remaining members may still need it.
     pub(super) is_removed: bool,
     pub(super) membership_index: u64,
+    /// The peer URLs of all members of its cluster.
+    pub(super) member_urls: BTreeSet<String>,
 }
 
 impl StoredMember {
@@ -42,8 +46,14 @@ impl StoredMember {
             peer_urls,
             is_removed,
             membership_index: membership_index(&membership),
+            member_urls: member_urls(&membership),
         }
     }
+}
+
+pub(super) fn member_urls(membership: &Membership) -> BTreeSet<String> {
+    let members = membership.members();
+    members.flat_map(|it| it.peer_urls.clone()).collect()
 }
 
 /// Returns a number that grows with every addition, promotion and removal. An ID only ever advances from learner to

@@ -83,6 +83,16 @@ pub enum StartError {
     Url(#[from] transport_http::UrlError),
 }
 
+impl StartError {
+    /// Converts a boot error. Earlier releases reported a rescued snapshot as [`StartError::Log`].
+    pub(super) fn of_boot(error: BootError) -> StartError {
+        match error {
+            BootError::Log(error @ raft_node::DurableLogError::Rescued(_)) => error.into(),
+            error => error.into(),
+        }
+    }
+}
+
 /// An error from starting or stopping an embedded member.
 #[derive(Debug, thiserror::Error)]
 pub enum EmbedError {

@@ -1,6 +1,6 @@
 //! A running member and its background tasks.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_console::Console;
@@ -18,16 +18,20 @@ use node_upkeep::{
     watchers,
 };
 use raft_node::{FatalError, MemberId};
-use tokio::{
-    sync::{mpsc, watch},
-    task::spawn_blocking,
-    time::timeout,
-};
+use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
 
-/// Timeout for writing the marker file that records a data loss, after which the member terminates anyway.
-const RECORDING_MAX: Duration = Duration::from_secs(5);
+/// What a member's files showed when it started.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    /// Whether it bootstrapped its cluster alone, and has never added a member.
+    pub founded_alone: bool,
+    /// Whether the WAL has client requests that the database is missing.
+    pub has_unapplied_requests: bool,
+    /// Whether the database has just been restored from a snapshot.
+    pub is_restored: bool,
+}
 
 /// A running member. Dropping it leaves the member running.
 pub struct Running {
@@ -54,7 +58,7 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
 
 /// Returns another member that leads before this one is ready. If this member bootstrapped its cluster alone, no client
 /// can have added that leader yet. This catches an old cluster that replicates its member list faster than
-/// [`founder::old_member`] polls for unknown peers.
+/// [`founder::watch`] polls for unknown peers.
 async fn early_leader(
     member: &RunningMember,
     mut ready: watch::Receiver<bool>,
@@ -71,14 +75,14 @@ async fn early_leader(
 async fn failure_or_removal(
     member: &RunningMember,
     gate: &ReadinessGate,
-    founded_alone: bool,
+    origin: Origin,
     ready: watch::Receiver<bool>,
 ) -> Ended {
     let old_member = async {
         // A member that is known to be outdated serves nobody, and may still catch up.
         gate.unblocked().await;
         tokio::select! {
-            old = founder::old_member(member) => old,
+            old = founder::watch(member, gate.has_bootstrapped(), origin.has_unapplied_requests) => old,
             Some(old) = early_leader(member, ready), if !member.config.has_members_file() => old,
         }
     };
@@ -90,13 +94,13 @@ async fn failure_or_removal(
     };
     let loss = tokio::select! {
         failure = member.node.failure() => match failure {
-            FatalError::LogLost(reason) if founded_alone && member.reader.members().len() <= 1 => {
+            FatalError::LogLost(reason) if origin.founded_alone && member.reader.members().len() <= 1 => {
                 format!("{reason}; {cause}")
             }
             FatalError::LogLost(reason) => reason,
             other => return Ended::Fatal(other.to_string()),
         },
-        old = old_member, if founded_alone => {
+        old = old_member, if origin.founded_alone => {
             format!("this member has lost data: {cause}, but member {old} of its cluster is running")
         }
         error = member.transport.critical_error() => {
@@ -105,15 +109,12 @@ async fn failure_or_removal(
             return Ended::Removed;
         }
     };
-    noted(member, loss).await
-}
-
-/// Records the data loss on disk.
-async fn noted(member: &RunningMember, loss: String) -> Ended {
-    let (config, id, reason) = (member.config.clone(), member.id(), loss.clone());
-    let recording = spawn_blocking(move || lost_data::record(&config, id, reason).to_string());
-    let recorded = timeout(RECORDING_MAX, recording).await;
-    Ended::Fatal(recorded.ok().and_then(Result::ok).unwrap_or(loss))
+    let lost = if origin.is_restored {
+        lost_data::fence_restored(&member.config, member.id(), loss).await
+    } else {
+        lost_data::fence(&member.config, member.id(), loss).await
+    };
+    Ended::Fatal(lost.to_string())
 }
 
 impl Running {
@@ -124,6 +125,7 @@ impl Running {
         followups: mpsc::Receiver<Followup>,
         console: Option<Console>,
         mode: &Mode,
+        origin: Origin,
     ) {
         let (member, clients, tasks) = (&self.member, &self.clients, &self.tasks);
         let stop = &clients.stop;
@@ -154,10 +156,10 @@ impl Running {
         self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
         let (watched, stop_watching) = (member.clone(), stop.clone());
-        let (gate, founded_alone) = (self.gate.clone(), clients.founded_alone);
+        let gate = self.gate.clone();
         let ready = clients.ready.subscribe();
         self.ends_with(async move {
-            let end = failure_or_removal(&watched, &gate, founded_alone, ready);
+            let end = failure_or_removal(&watched, &gate, origin, ready);
             Some(match stop_watching.run_until_cancelled(end).await? {
                 Ended::Fatal(reason) => Ended::Fatal(files::rescue(&watched, reason).await),
                 removed => removed,

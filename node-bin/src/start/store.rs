@@ -15,7 +15,7 @@ use kvstore::{
     salvage::ApplyRules,
     version::detect_downgrade,
 };
-use node_config::{ClusterState, Config};
+use node_config::Config;
 use node_host::memory;
 use node_lifecycle::StoredMember;
 use node_member_core::{
@@ -23,8 +23,8 @@ use node_member_core::{
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
 };
-use node_upkeep::{files, tasks::Ended};
-use raft_node::{DurableLog, DurableLogError, DurableLogOptions};
+use node_upkeep::tasks::Ended;
+use raft_node::{DurableLog, DurableLogOptions};
 use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
@@ -199,9 +199,7 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
     Err(StartError::DatabaseMissing(path))
 }
 
-/// Checks that a non-empty database still has its WAL. Without this check, startup would create a new WAL and then
-/// fail. The check also prevents an empty cluster from being bootstrapped in place of a cluster whose files were
-/// deleted.
+/// Checks that a non-empty database still has its WAL. Without this check, startup would create a new WAL and then fail.
 pub(super) fn check_log(
     config: &Config,
     plan: &StartPlan,
@@ -214,14 +212,7 @@ pub(super) fn check_log(
         let wal_dir = config.wal_dir();
         return Err(StartError::LogLost { index, wal_dir });
     }
-    match files::rescued(config) {
-        Some(backup)
-            if config.initial_cluster_state == ClusterState::New && *plan == StartPlan::ByFlags =>
-        {
-            Err(DurableLogError::Rescued(backup).into())
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// Returns the path of the store file that earlier releases used.

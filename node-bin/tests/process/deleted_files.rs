@@ -2,9 +2,13 @@
 
 use std::{fs, path::Path};
 
+use kvstore::pb::etcdserverpb::{MemberRemoveRequest, StatusRequest};
+use testkit::request;
+
 use crate::{
+    cluster::{Cluster, wait_for_cluster_version},
     healing::waits_for,
-    member::{MemberProcess, Ports, SERVING, command, refusal},
+    member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
     tool::output_of,
 };
 
@@ -41,6 +45,53 @@ fn a_sole_member_whose_directory_is_deleted_saves_its_data_and_founds_no_new_clu
         "--initial-cluster=m=http://localhost:2380",
     ]);
     assert_eq!(MemberProcess::alone(&restored, &[]).revision(), revision);
+}
+
+/// Moves the `member` directory of the last of three running members to `aside`, and checks that the member then stays
+/// down in both cluster states. Returns the other members, and its ID.
+fn rescue_last(cluster: &Cluster, aside: &Path) -> (Vec<MemberProcess>, u64) {
+    let mut members = cluster.start();
+    // A put that every member has applied proves that all of them know that the last one has started.
+    for member in &members {
+        eventually("put", || member.put("key", "value").is_ok());
+    }
+    let mut last = members.pop().unwrap();
+    let header = last.call(StatusRequest {}).unwrap().header.unwrap();
+    let files = cluster.path(2).join("member");
+    fs::rename(&files, aside).unwrap();
+    assert_eq!(last.end().1, Some(1));
+    for state in ["new", "existing"] {
+        let mut command = cluster.command(2);
+        command.args(["--initial-cluster-state", state]);
+        let reason = refusal(command);
+        assert!(reason.contains("runbooks/deleted-files.md"), "{reason}");
+        assert!(!files.exists(), "{state}");
+    }
+    (members, header.member_id)
+}
+
+#[test]
+fn a_rescued_member_does_not_rejoin_empty_and_starts_when_its_files_are_back() {
+    let cluster = Cluster::new(3, &[]);
+    let _others = rescue_last(&cluster, &cluster.path(9));
+    fs::rename(cluster.path(9), cluster.path(2).join("member")).unwrap();
+    cluster.restart(2);
+}
+
+#[test]
+fn a_replacement_joins_next_to_a_rescued_snapshot() {
+    let cluster = Cluster::new(3, &["--strict-reconfig-check=false"]);
+    let (others, id) = rescue_last(&cluster, &cluster.path(9));
+    wait_for_cluster_version(others[0].ports);
+    eventually("removed", || {
+        others[0].call(MemberRemoveRequest { id }).is_ok()
+    });
+    let add = request::add_voter(url(cluster.ports[2].peer));
+    eventually("added", || others[0].call(add.clone()).is_ok());
+    eventually("applied", || others[1].put("key", "value").is_ok());
+    let mut command = cluster.command(2);
+    command.args(["--initial-cluster-state", "existing"]);
+    MemberProcess::serving(command, cluster.ports[2]);
 }
 
 #[test]

@@ -178,6 +178,28 @@ fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
 }
 
 #[test]
+fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
+    let cluster = Cluster::new(3, &FLAGS);
+    let mut members = cluster.start();
+    eventually("put", || members[2].put("key", "old").is_ok());
+    let last = members.pop();
+    members.clear();
+    let reinstall = |at| {
+        fs::remove_dir_all(cluster.path(at)).unwrap();
+        spawn(&cluster, at)
+    };
+    members.extend([0, 1].map(reinstall));
+    for member in &members {
+        waits_for(member, "waiting for a quorum");
+    }
+    drop(last);
+    members.push(reinstall(2));
+    for member in &mut members {
+        member.until(SERVING);
+    }
+}
+
+#[test]
 fn two_of_five_take_turns() {
     let cluster = Cluster::new(5, &FLAGS);
     let mut members = cluster.start();

@@ -11,6 +11,8 @@ use crate::{
     tool::{output, output_of},
 };
 
+const REJECTED_STRANGER: &str = "rejected a member of an earlier cluster with the same cluster ID";
+
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
 pub(crate) fn grown(cluster: &Cluster, at: usize) -> Command {
     let list = cluster.list();
@@ -109,13 +111,33 @@ fn the_hash_of_a_wiped_first_member_does_not_end_the_others() {
     members[1].terminate();
     drop(members);
     fs::remove_dir_all(cluster.path(0)).unwrap();
-    let mut wiped = MemberProcess::serving(grown(&cluster, 0), cluster.ports[0]);
+    let wiped = MemberProcess::serving(grown(&cluster, 0), cluster.ports[0]);
     wiped.put("key", "stray").unwrap();
     let mut checking = grown(&cluster, 1);
     checking.arg("--feature-gates=InitialCorruptCheck=true");
     let mut other = MemberProcess::spawn(checking, cluster.ports[1]);
     other.until("initial corruption checking passed; no corruption");
-    assert_eq!(wiped.end().1, Some(1));
+}
+
+#[test]
+fn a_forgotten_machine_does_not_stop_a_member_that_has_data() {
+    let cluster = Cluster::new(2, &[]);
+    drop(grow(&cluster));
+    fs::remove_dir_all(cluster.path(0)).unwrap();
+    let start = |at| MemberProcess::spawn(grown(&cluster, at), cluster.ports[at]);
+    let mut rebuilt = start(0);
+    rebuilt.until(SERVING);
+    rebuilt.put("key", "only copy").unwrap();
+    drop(rebuilt);
+    let _forgotten = start(1);
+    // After the kill, the write is only in the WAL. The graceful stop then commits it to the database.
+    for _ in 0..2 {
+        let mut rebuilt = start(0);
+        rebuilt.until(REJECTED_STRANGER);
+        let found = eventually("read", || rebuilt.call(request::get("key")).ok());
+        assert_eq!(found.count, 1);
+        assert_eq!(rebuilt.terminate().code(), Some(0));
+    }
 }
 
 #[test]
@@ -142,10 +164,13 @@ fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_d
     ]);
     let reason = refusal(grown(&cluster, 0));
     assert!(reason.contains("has lost data"), "{reason}");
+    assert!(reason.contains("restore this member again"), "{reason}");
     // A new leader of the old cluster would apply its log to the backup.
     drop(members);
     let reason = refusal(grown(&cluster, 0));
     assert!(reason.contains("will not start while"), "{reason}");
+    assert!(reason.ends_with("runbooks/restored-member.md"), "{reason}");
+    assert!(!reason.contains("volume"), "{reason}");
     let note = reason.split(' ').find(|word| word.ends_with(".lost"));
     fs::remove_file(note.expect("the file")).unwrap();
     MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
@@ -189,6 +214,24 @@ fn a_member_that_was_left_out_of_a_restore_exits() {
 #[test]
 fn a_member_that_was_left_out_of_a_compacted_restore_exits() {
     empty_member_of_a_restored_cluster_stays_down(&["--bump-revision=1000", "--mark-compacted"]);
+}
+
+#[test]
+fn a_late_initial_member_is_not_taken_for_a_partial_restore() {
+    for is_compacted in [false, true] {
+        let cluster = Cluster::new(3, &[]);
+        let mut early = [0, 1].map(|at| cluster.spawn(at));
+        early[0].until(SERVING);
+        for key in ["a", "b", "c"] {
+            eventually("put", || early[0].put(key, "value").is_ok());
+        }
+        if is_compacted {
+            early[0].call(request::physical_compaction(3)).unwrap();
+        }
+        let late = cluster.restart(2);
+        let found = eventually("read", || late.call(request::get("c")).ok());
+        assert_eq!(found.count, 1);
+    }
 }
 
 pub(crate) fn copy(from: &Path, to: &Path) {

@@ -5,11 +5,10 @@
 //! were deleted. The operating system frees a deleted file as soon as the process exits.
 //!
 //! Invariants: a rescued copy contains every entry that this member has applied. While the copy is in the data
-//! directory, the member does not bootstrap a cluster.
+//! directory, the member neither bootstraps a cluster nor joins one under an ID that has started before.
 
 use std::{
     error::Error,
-    fs,
     path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -17,7 +16,7 @@ use std::{
 
 use kvstore::{Reader, offline::SnapshotFile};
 use node_config::Config;
-use node_member_core::server::RunningMember;
+use node_member_core::{bootstrap::lost_data::RESCUED, server::RunningMember};
 use raft_node::{
     Damage,
     disk::{Disk, RealDisk},
@@ -38,8 +37,6 @@ const MISSES_MAX: u32 = 5;
 const RESCUE_MAX: Duration = Duration::from_secs(600);
 /// Buffer size for copying.
 const COPY_BYTES: usize = 256 << 10;
-/// File name prefix of a rescued copy, which is named `rescued-SECONDS.db`.
-const RESCUED: &str = "rescued-";
 
 /// Stops the Raft node if the database file disappears.
 pub(super) async fn watch(member: Arc<RunningMember>) {
@@ -95,7 +92,7 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     let path = config.data_dir.join(format!("{RESCUED}{seconds}.db"));
     tracing::warn!(path = %path.display(), "the database file was deleted; saving a snapshot from the open file descriptor");
     RealDisk.create_dir(&config.data_dir)?;
-    // If the copy fails, this marker still prevents the member from bootstrapping a cluster.
+    // If the copy fails, this marker still proves the loss.
     let marker = path.with_extension("failed");
     RealDisk.create(&marker)?;
     RealDisk.sync_dir(&config.data_dir)?;
@@ -111,11 +108,4 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     file.finish()?;
     RealDisk.remove(&marker)?;
     Ok(path)
-}
-
-/// Returns the path of a rescued copy in the data directory, or of the marker left by a failed attempt.
-pub fn rescued(config: &Config) -> Option<PathBuf> {
-    let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
-    let copy = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED));
-    copy.map(|entry| entry.path())
 }

@@ -2,27 +2,47 @@
 //! cluster with the same ID.
 //!
 //! kubeadm and similar tools configure the first member with an `--initial-cluster` that lists only itself. That member
-//! therefore bootstraps a new cluster whenever its data is wiped.
+//! therefore bootstraps a new cluster whenever its data is wiped. The rule is in [`founder`], which `Replica` uses too.
 
 use std::time::Duration;
 
 use node_member_core::server::RunningMember;
-use raft_node_runtime::founder;
+use raft_node_runtime::founder::{self, Probation};
 use transport_core::MemberId;
 
 /// Interval between checks while the member is serving.
 const WATCH_STEP: Duration = Duration::from_millis(500);
+/// The revision of the keys, and that of the users and roles, in a store that no client has written to.
+const FIRST_REVISION: u8 = 1;
 
-/// Waits briefly to see whether a member of an older cluster connects, and returns if none does. If one does connect,
-/// this function never returns, and [`old_member`] causes this member to exit.
+/// If the store has never been written, waits briefly to see whether a member of an older cluster connects. If one does,
+/// this function does not return, and [`old_member`] causes this member to exit.
 pub async fn listen(member: &RunningMember) {
-    founder::listen(|| stranger(member)).await;
+    founder::listen(|| !is_written(member), || stranger(member)).await;
 }
 
-/// Resolves when a member of an older cluster with the same ID has connected.
+/// Resolves when a member of an older cluster with the same ID connects before the store has been written.
 pub async fn old_member(member: &RunningMember) -> MemberId {
+    watch(member, false, false).await
+}
+
+/// Like [`old_member`], but also covers the first seconds of a run that `has_bootstrapped` the cluster. A store that
+/// `has_unapplied_requests` in the WAL at startup only looks unwritten.
+#[doc(hidden)]
+pub async fn watch(
+    member: &RunningMember,
+    has_bootstrapped: bool,
+    has_unapplied_requests: bool,
+) -> MemberId {
+    let probation = Probation::start(has_bootstrapped);
     let is_alone = || member.reader.members().len() <= 1 && member.transport.peers().is_empty();
-    founder::watch(WATCH_STEP, is_alone, || stranger(member)).await
+    let is_on_probation = || probation.lasts(has_unapplied_requests || is_written(member));
+    founder::watch(WATCH_STEP, is_alone, is_on_probation, || stranger(member)).await
+}
+
+fn is_written(member: &RunningMember) -> bool {
+    member.reader.revision() > FIRST_REVISION.into()
+        || member.reader.auth().revision() > FIRST_REVISION.into()
 }
 
 /// Finds a peer that connected with this cluster's ID, but was never added to this member's cluster.

@@ -4,7 +4,7 @@
 //! Raft takes them to be equal, so the empty member would never receive the restored keys.
 //!
 //! Invariant: after a linearizable read, a member's store has reached every revision and compaction that a peer reported
-//! before that read. Only a violation of this stops the member; a peer that does not respond proves nothing.
+//! before that read. Only a violation of this stops the member; a peer that is absent proves nothing.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use kvstore::membership::Member;
 use node_member_core::{
     backend::ServerBackend,
     bootstrap::{
-        boot::{BootError, blocking},
+        boot::BootError,
         join::{BOOTSTRAP_TIME, described_by},
         lost_data,
     },
@@ -32,8 +32,7 @@ pub async fn check(member: &RunningMember) -> Result<(), BootError> {
     let _ = leadership.wait_for(|now| now.leader.is_some()).await;
     // The store does not list the peers until it has applied the first entries.
     catch_up(member).await;
-    let mut peers = member.reader.members();
-    peers.retain(|peer| peer.id != member.id());
+    let peers = member.connected_peers();
     let results = join_all(peers.iter().map(|peer| has_other_data(member, peer))).await;
     let Some((peer, _)) = peers.iter().zip(results).find(|(_, differs)| *differs) else {
         return Ok(());
@@ -43,8 +42,7 @@ pub async fn check(member: &RunningMember) -> Result<(), BootError> {
          snapshot; a snapshot must be restored on every member (see node-bin/docs/runbooks/restored-member.md)",
         peer.id
     );
-    let (config, id) = (member.config.clone(), member.id());
-    let lost = blocking(move || lost_data::record(&config, id, reason)).await?;
+    let lost = lost_data::fence(&member.config, member.id(), reason).await;
     Err(DurableLogError::Lost(lost.to_string()).into())
 }
 

@@ -13,6 +13,7 @@ use std::{
 
 use prost::Message;
 use raft_node::{ClusterId, ConfChange, DurableLog, Entry, MemberId};
+use raft_node_runtime::founder::Probation;
 use tokio::time::{Instant, sleep};
 use transport_core::raftpb::EntryType;
 use transport_http::client::Client;
@@ -149,6 +150,10 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
         (EntryType::Normal, (_, Request::Started(member, history, _))) => Some((member.0, history)),
         _ => None,
     };
+    let is_command = |entry: &Entry| {
+        entry.kind() == Some(EntryType::Normal)
+            && matches!(entry::parse(&entry.data), Ok((_, Request::Command(..))))
+    };
     let placed = |entry: &Entry| {
         let data = (entry.kind()? == EntryType::ConfChange).then_some(&entry.data[..])?;
         let raw = ConfChange::decode(data).ok()?;
@@ -186,6 +191,8 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
             .collect(),
         is_blank: !urls.is_empty() && log.term(log.last_index()) == Some(FOUNDING_TERM),
         has_founded_alone: has_founded_alone(log),
+        probation: Probation::start(log.term(log.last_index()) == Some(FOUNDING_TERM)),
+        is_written: members.beginning.is_continued || entries.iter().any(is_command),
         beginning: members.beginning.clone(),
         voters: members.voters().count(),
         urls: urls.into_values().collect(),

@@ -2,10 +2,7 @@
 //!
 //! All functions block. Invariant: if [`open`] or [`load`] rejects a directory, it does so before modifying anything.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::Path};
 
 use prost::Message;
 use raft_node::{
@@ -14,7 +11,7 @@ use raft_node::{
     disk::DiskFile,
     wal::{Metadata, WalError},
 };
-use raft_node_runtime::marker;
+use raft_node_runtime::marker::{Marker, MarkerKind};
 
 use crate::{
     bookmark::Bookmark, error::StartError, machine::Saved, membership::Beginning,
@@ -32,8 +29,8 @@ pub(crate) fn open(
 ) -> Result<Option<DurableLog>, StartError> {
     let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id.0);
     let unreadable = || StartError::io(format!("read {dir}"));
-    check_note(settings, Tombstone::Lost)?;
-    check_note(settings, Tombstone::Replaced)?;
+    check_note(settings, MarkerKind::Lost)?;
+    check_note(settings, MarkerKind::Replaced)?;
     let names = match disk.list(&options.snap_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         names => Some(names.map_err(unreadable())?),
@@ -167,27 +164,13 @@ pub(crate) fn load<S: Application>(
     Ok((state, bookmark, saved))
 }
 
-/// The reason why a member must never restart from this directory.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Tombstone {
-    Lost,
-    /// The member's cluster was replaced by a recovery.
-    Replaced,
-}
-
-impl Tombstone {
-    fn path(self, settings: &Settings) -> PathBuf {
-        let extension = match self {
-            Tombstone::Lost => marker::LOST,
-            Tombstone::Replaced => "replaced",
-        };
-        marker::path(&settings.dir, settings.id, extension)
-    }
+fn marker(settings: &Settings, kind: MarkerKind) -> Marker<'_> {
+    Marker::new(&*settings.disk, &settings.dir, settings.id, kind)
 }
 
 /// Writes a marker file that prevents this member from restarting.
-pub(crate) fn keep_down(settings: &Settings, note: Tombstone, reason: &str) {
-    if let Err(error) = marker::write(&*settings.disk, &note.path(settings), reason) {
+pub(crate) fn keep_down(settings: &Settings, kind: MarkerKind, reason: &str) {
+    if let Err(error) = marker(settings, kind).write(reason) {
         tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to mark a directory as outdated; do not start a member from it again");
     }
 }
@@ -226,28 +209,29 @@ pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
         dir: old_dir.into(),
         ..settings.clone()
     };
-    let exists = |path: PathBuf| old.disk.exists(&path).unwrap_or(false);
-    if exists(old_dir.join("wal")) && !exists(Tombstone::Replaced.path(&old)) {
+    let has_log = old.disk.exists(&old_dir.join("wal")).unwrap_or(false);
+    if has_log && !marker(&old, MarkerKind::Replaced).exists().unwrap_or(false) {
         let reason = format!(
             "it was recovered as a new cluster in {}",
             settings.dir.display()
         );
-        keep_down(&old, Tombstone::Replaced, &reason);
+        keep_down(&old, MarkerKind::Replaced, &reason);
     }
 }
 
-fn check_note(settings: &Settings, note: Tombstone) -> Result<(), StartError> {
-    let path = note.path(settings);
+fn check_note(settings: &Settings, kind: MarkerKind) -> Result<(), StartError> {
+    let marker = marker(settings, kind);
     let unreadable = StartError::io(format!("read {}", settings.dir.display()));
-    let Some(reason) = marker::read(&*settings.disk, &path).map_err(unreadable)? else {
+    let Some(reason) = marker.read().map_err(unreadable)? else {
         return Ok(());
     };
-    let (id, path) = (settings.id.0, path.display());
+    let id = settings.id.0;
+    let path = marker.path().display();
     let text = format!("member {id} will not start while {path} exists ({reason})");
-    Err(match note {
-        Tombstone::Lost => StartError::LostData(text),
-        Tombstone::Replaced => StartError::Replaced(format!(
+    Err(match kind {
+        MarkerKind::Replaced => StartError::Replaced(format!(
             "{text}. Delete that file only if you have permanently abandoned the new cluster"
         )),
+        _ => StartError::LostData(text),
     })
 }

@@ -92,6 +92,7 @@ impl<S: Application> Machine<S> {
         let (index, shared) = (self.bookmark.index, &self.shared);
         let answer = match request {
             Request::Command(token, bytes) => self.bookmark.tokens.once(token, index, || {
+                shared.has_applied_command.store(true, Relaxed);
                 if index <= self.ahead {
                     return Ok(None);
                 }

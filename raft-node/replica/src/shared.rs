@@ -13,8 +13,10 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use raft_node::{ClusterId, MemberId, Node};
+use raft_node::{ClusterId, MemberId, Message, Node};
+use raft_node_runtime::founder::Probation;
 use tokio::sync::{oneshot, watch};
+use transport_core::raftpb::MessageType;
 
 use crate::{
     bookmark::Head,
@@ -45,6 +47,9 @@ pub(crate) struct StartupState {
     pub urls: Vec<String>,
     /// Whether the log shows that this member bootstrapped a single-member cluster and never added another member.
     pub has_founded_alone: bool,
+    pub probation: Probation,
+    /// Whether the log has a command, or the cluster continues from an earlier state.
+    pub is_written: bool,
     pub beginning: Beginning,
     /// The number of voters in the bookmark.
     pub voters: usize,
@@ -92,6 +97,10 @@ pub(crate) struct Shared<S: Application> {
     /// Whether messages from other members are passed to raft. Until they are, this member can neither vote nor lead
     /// other members.
     pub takes_part: AtomicBool,
+    /// Whether a command has been applied in this run.
+    pub has_applied_command: AtomicBool,
+    /// Another member that has acted as the leader of this [sole](Self::is_alone) member.
+    pub other_leader: OnceLock<MemberId>,
     /// Set once the node is running. A weak reference, because the node owns this struct.
     pub node: OnceLock<Weak<Node<Answer<S>>>>,
     /// The membership as of the last applied entry.
@@ -131,6 +140,8 @@ impl<S: Application> Shared<S> {
             state_is_free: watch::Sender::new(()),
             past,
             takes_part: AtomicBool::new(false),
+            has_applied_command: AtomicBool::new(false),
+            other_leader: OnceLock::new(),
             node: OnceLock::new(),
             membership: RwLock::default(),
             watches: Watches::new(),
@@ -163,10 +174,25 @@ impl<S: Application> Shared<S> {
         self.past.has_founded_alone && self.membership.read().version <= 1
     }
 
-    /// Returns whether incoming messages are passed to raft. A cluster's only member ignores all messages, because
-    /// their sender must belong to an older cluster and must not become this member's leader.
-    pub(crate) fn hears(&self) -> bool {
-        self.takes_part.load(Relaxed) && !self.is_alone()
+    /// Returns whether a message is passed to raft. A cluster's only member ignores all messages, because their sender
+    /// must belong to an older cluster and must not become this member's leader. It only notes that such a leader exists.
+    pub(crate) fn hears(&self, message: &Message) -> bool {
+        if !self.is_alone() {
+            return self.takes_part.load(Relaxed);
+        }
+        if matches!(
+            message.kind(),
+            Some(MessageType::Append | MessageType::Heartbeat)
+        ) {
+            self.other_leader.get_or_init(|| MemberId(message.from));
+        }
+        false
+    }
+
+    /// Returns whether a member of an older cluster stops this one.
+    pub(crate) fn yields_to_strangers(&self) -> bool {
+        let is_written = self.past.is_written || self.has_applied_command.load(Relaxed);
+        self.past.probation.lasts(is_written) || self.other_leader.get().is_some()
     }
 
     pub(crate) fn is_diverged(&self) -> bool {

@@ -6,6 +6,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use raft_node::{ClusterId, DurableLog, DurableLogOptions, Node, wal::Metadata};
+use raft_node_runtime::marker::MarkerKind;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use transport_http::{
@@ -70,7 +71,7 @@ pub(crate) async fn start<S: Application>(
         // starts.
         Err(StartError::Replaced(reason)) if logged.is_some() => {
             return blocking(move || {
-                directory::keep_down(&opened.settings, directory::Tombstone::Replaced, &reason);
+                directory::keep_down(&opened.settings, MarkerKind::Replaced, &reason);
                 Err(StartError::Replaced(reason))
             })
             .await;

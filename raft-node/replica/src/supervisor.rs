@@ -15,13 +15,12 @@ use std::{
 
 use futures_util::FutureExt;
 use raft_node::{Damage, FatalError, Health, MemberId, Node, Role, Trouble};
-use raft_node_runtime::founder;
+use raft_node_runtime::{founder, marker::MarkerKind};
 use tokio::time::{sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    directory::{self, Tombstone},
-    entry,
+    directory, entry,
     error::{Ended, REPLACE, StartError},
     membership::Change,
     metrics::Metrics,
@@ -113,7 +112,7 @@ impl<S: Application> Running<S> {
             );
             pending().await
         };
-        let mut note = Tombstone::Lost;
+        let mut note = MarkerKind::Lost;
         let lost = tokio::select! {
             biased;
             failure = self.node.failure() => match failure {
@@ -129,20 +128,20 @@ impl<S: Application> Running<S> {
             refusal = refused => match refusal {
                 StartError::LostData(reason) => reason,
                 StartError::Replaced(reason) => {
-                    note = Tombstone::Replaced;
+                    note = MarkerKind::Replaced;
                     reason
                 }
                 StartError::Removed => return self.removed().await,
                 other => return Ended::Failed(other.to_string()),
             },
-            stranger = founder::watch(FOUNDER_CHECK, || self.shared.is_alone(), || self.stranger()) => {
+            stranger = founder::watch(FOUNDER_CHECK, || self.shared.is_alone(), || self.shared.yields_to_strangers(), || self.stranger()) => {
                 format!("this member has lost data: it bootstrapped a new cluster, but member {} of its previous \
                     cluster is still running", stranger.0)
             }
             never = background => return never,
         };
         self.shared.watches.close();
-        self.has_lost_data.store(note == Tombstone::Lost, Relaxed);
+        self.has_lost_data.store(note == MarkerKind::Lost, Relaxed);
         let (settings, reason) = (self.settings.clone(), lost.clone());
         let noted =
             tokio::task::spawn_blocking(move || directory::keep_down(&settings, note, &reason));
@@ -296,7 +295,7 @@ impl<S: Application> Running<S> {
                 }
             }
             if self.shared.past.has_founded_alone {
-                founder::listen(|| self.stranger()).await;
+                founder::listen(|| self.shared.yields_to_strangers(), || self.stranger()).await;
             }
             if self.node.fatal().now_or_never().is_some() {
                 pending::<()>().await;
@@ -311,7 +310,8 @@ impl<S: Application> Running<S> {
 
     /// Returns a connected peer that belongs to an older cluster with the same cluster ID, if there is one.
     fn stranger(&self) -> Option<MemberId> {
-        let caller = self.peers.remotes().first().copied();
+        let leader = self.shared.other_leader.get().copied();
+        let caller = leader.or_else(|| self.peers.remotes().first().copied());
         caller.filter(|_| self.shared.is_alone())
     }
 }

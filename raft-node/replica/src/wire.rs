@@ -24,7 +24,7 @@ pub(crate) struct Inbound<S: Application> {
 
 impl<S: Application> Raft for Inbound<S> {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        if !self.shared.hears() {
+        if !self.shared.hears(&message) {
             return Err(ProcessError::Dropped(
                 "this member is still verifying its data directory".into(),
             ));
@@ -43,7 +43,7 @@ impl<S: Application> Raft for Inbound<S> {
     }
 
     fn try_process(&self, message: Message) -> Tried {
-        if !self.shared.hears() && message.kind() != Some(MessageType::Snapshot) {
+        if !self.shared.hears(&message) && message.kind() != Some(MessageType::Snapshot) {
             // Drop the message. Raft retransmits whatever is lost.
             return Tried::Done(Ok(()));
         }

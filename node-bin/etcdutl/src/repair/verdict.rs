@@ -3,7 +3,8 @@
 
 use kvstore::{OpenError, membership::Membership, pb::etcdserverpb::RangeRequest};
 use node_cli::{columns::output_width, path, quotes::for_shell, wrap::hanging};
-use raft_node::wal::salvage::Flaw;
+use raft_node::{disk::RealDisk, wal::salvage::Flaw};
+use raft_node_runtime::marker::{Marker, MarkerKind};
 
 use super::{
     Repair,
@@ -105,11 +106,11 @@ pub(super) fn text(
 
 /// Whether the member has written the marker file that keeps it from starting after a data loss.
 fn is_outdated(options: &Repair, evidence: &Evidence) -> bool {
-    let marker = |id| options.data_dir.join(format!("member/{id}.lost"));
-    evidence
-        .log
-        .owner
-        .is_some_and(|owner| marker(owner.node_id).exists())
+    let dir = options.data_dir.join("member");
+    evidence.log.owner.is_some_and(|owner| {
+        let marker = Marker::new(&RealDisk, &dir, owner.node_id, MarkerKind::Lost);
+        marker.exists().unwrap_or(false)
+    })
 }
 
 fn row(label: &str, text: &str) -> String {

@@ -1,6 +1,8 @@
 //! Decides whether a member that has started Raft with `--members-file` may serve clients.
 //!
-//! Invariant: silence never clears a conflict with another cluster.
+//! Invariant: neither silence nor an unusable file clears a conflict with another cluster.
+
+use std::collections::BTreeSet;
 
 use transport_core::ClusterId;
 
@@ -18,6 +20,8 @@ pub(crate) struct Applicant {
     is_pinned: bool,
     /// The latest response from each URL, which outlasts silence.
     known: Survey,
+    /// The URLs that this member has seen in its list. Those with a conflict were listed when it was recorded.
+    once_listed: BTreeSet<String>,
     pub conflicts: Conflicts,
 }
 
@@ -37,6 +41,7 @@ impl Applicant {
             cluster,
             is_pinned,
             known: Survey::default(),
+            once_listed: BTreeSet::new(),
             conflicts,
         }
     }
@@ -47,6 +52,29 @@ impl Applicant {
             .all(|it| it.name == own_name || !self.known.at(&it.urls).is_silent())
     }
 
+    /// Forgets the conflicts at URLs that the operator has deleted from the file, which holds `list`.
+    ///
+    /// A URL in `member_urls` belongs to this member's own cluster, so the other cluster has probably replaced this one.
+    /// Its conflict is forgotten only if this cluster is serving anyway, which shows that the operator has chosen it.
+    pub(crate) fn dismiss_unlisted(
+        &mut self,
+        list: &MemberList,
+        member_urls: &BTreeSet<String>,
+        survey: &Survey,
+    ) {
+        let listed: BTreeSet<_> = list.0.iter().flat_map(|it| it.urls.clone()).collect();
+        let is_serving = survey.running_in(self.cluster).any(|peer| peer.is_admitted);
+        self.once_listed.extend(self.conflicts.keys().cloned());
+        for url in self.once_listed.difference(&listed) {
+            if is_serving || !member_urls.contains(url) {
+                self.conflicts.remove(url);
+                // A peer that is running reports its record again, until its own file has changed too.
+                self.known.forget_conflicts_at(url);
+            }
+        }
+        self.once_listed.extend(listed);
+    }
+
     /// Takes in one round of responses.
     pub(crate) fn observe(&mut self, list: &MemberList, survey: Survey) {
         let own = self.cluster;
@@ -54,7 +82,6 @@ impl Applicant {
             .0
             .iter()
             .filter(|it| survey.at(&it.urls).cluster() == Some(own));
-        let is_serving = survey.running_in(own).any(|peer| peer.is_admitted);
         let is_majority = 2 * (1 + peers.count()) > list.0.len();
         self.known.0.retain(|_, earlier| match earlier.running() {
             // A minority that is down must not keep the majority from starting.
@@ -66,11 +93,8 @@ impl Applicant {
             .extend(survey.0.into_iter().filter(|(_, it)| !it.is_silent()));
 
         let known = &self.known;
-        // An operator has chosen this cluster if it is serving anyway, and the other one is no longer listed.
-        let is_dismissed =
-            |url: &String| is_serving && !list.0.iter().any(|it| it.urls.contains(url));
         self.conflicts
-            .retain(|url, _| !answers_for(known, url, own) && !is_dismissed(url));
+            .retain(|url, _| !answers_for(known, url, own));
         for url in list.0.iter().flat_map(|listed| &listed.urls) {
             let admitted = known.0.get(url).filter(|it| it.is_admitted());
             if let Some(other) = admitted.and_then(Response::cluster).filter(|id| *id != own) {
@@ -90,8 +114,8 @@ impl Applicant {
             let other = ClusterId(*other);
             return Some(format!(
                 "the listed members belong to two clusters, {own} and {other}. Cluster {other} was serving first, at \
-                 {url}, so this member stays out of service even if that URL stops responding. To choose one \
-                  cluster, see \"Two clusters\" in the manual's page on --members-file"
+                 {url}, so this member stays out of service even if that URL stops responding. To unlist a stray \
+                 server, or to choose one cluster, see \"Two clusters\" in the manual's page on --members-file"
             ));
         }
         known

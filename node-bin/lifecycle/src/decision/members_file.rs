@@ -29,8 +29,8 @@ pub(crate) struct Observation {
     pub member_lists: Vec<RemoteCluster>,
     /// The random ID under which this process asks to be added.
     pub new_id: MemberId,
-    /// The first cluster that the process has seen since it started to wait.
-    pub earlier_cluster: Option<ClusterId>,
+    /// A URL at which the process has seen a cluster and no empty member since, and that cluster.
+    pub earlier_cluster: Option<(String, ClusterId)>,
     /// A cluster that connects to this process, but cannot be reached from here.
     pub unreachable: Option<ClusterId>,
     /// A cluster that has recently asked for this process's report.
@@ -300,10 +300,10 @@ fn bootstrap_veto(config: &Config, local: &Local, seen: &Observation) -> Option<
         never("--initial-cluster-state is \"existing\"")
     } else if let Some(snapshot) = &local.rescued {
         never(&DurableLogError::Rescued(snapshot.clone()).to_string())
-    } else if let Some(cluster) = seen.earlier_cluster {
+    } else if let Some((url, cluster)) = &seen.earlier_cluster {
         never(&format!(
-            "it has seen cluster {cluster} since it was started. List a running member of that cluster or, if it is \
-             gone for good, restart this member"
+            "it has seen cluster {cluster} at {url}, and no empty member there since. List a running member of that \
+             cluster or, if it is gone for good, restart this member"
         ))
     } else if let Some(cluster) = seen.surveyor {
         format!(

@@ -26,7 +26,7 @@ pub(crate) struct Observation {
     pub configured: BTreeSet<ClusterId>,
     /// The clusters that list this member's name and peer URLs, including those that only connect to it.
     pub listing: BTreeSet<ClusterId>,
-    /// Whether this member's own cluster has been seen at any time since the process started to wait.
+    /// Whether this member's own cluster has been seen at a URL that has not reported an empty member since.
     pub has_seen_cluster: bool,
     /// Whether the process has listened long enough for an existing cluster to connect.
     pub has_listened: bool,

@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use node_member_core::{
-    bootstrap::{boot::blocking, lost_data},
+    bootstrap::lost_data,
     readiness::{Admission, ReadinessGate},
     server::RunningMember,
 };
@@ -18,6 +18,7 @@ use crate::{
     error::HealError,
     list::{ListedMember, MemberList},
     report::Survey,
+    stored::member_urls,
     view::has_started,
 };
 
@@ -66,10 +67,8 @@ async fn catch_up(member: &RunningMember) -> Result<(), HealError> {
         "the cluster has lost data that this member has: entry {committed} is committed here, but the leader has only \
          committed entry {index}. The other members were probably restored from older copies"
     );
-    let (config, id) = (member.config.clone(), member.id());
-    Err(HealError::LostData(
-        blocking(move || lost_data::record(&config, id, reason)).await?,
-    ))
+    let lost = lost_data::fence(&member.config, member.id(), reason).await;
+    Err(HealError::LostData(lost))
 }
 
 async fn check_until_admitted(
@@ -96,7 +95,14 @@ async fn check_until_admitted(
         let list = last_list.clone().unwrap_or_else(|| stored_list(member));
         // The deciding survey must start after the quorum has formed, because any member of it may have an objection.
         let has_quorum = caught_up.is_cancelled();
-        applicant.observe(&list, Survey::by_member(member, Some(&list)).await);
+        let survey = Survey::by_member(member, Some(&list)).await;
+        if last_list.is_some() {
+            // The store is missing members until it has replayed the WAL.
+            let mut urls = member_urls(&member.reader.membership());
+            urls.extend(mode.checks.lock().stored_urls.iter().cloned());
+            applicant.dismiss_unlisted(&list, &urls, &survey);
+        }
+        applicant.observe(&list, survey);
         if saved != applicant.conflicts && save(mode, member, applicant.conflicts.clone()).await {
             saved.clone_from(&applicant.conflicts);
         }

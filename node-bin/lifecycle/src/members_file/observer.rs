@@ -1,6 +1,6 @@
 //! Collects the facts for the startup decision from the listed members.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 use transport_core::{ClusterId, MemberId};
@@ -11,7 +11,7 @@ use crate::{
     data::Data,
     decision::{Local, members_file::Observation},
     listener::{LISTEN, PassiveListener},
-    report::Survey,
+    report::{State, Survey},
 };
 
 pub(crate) struct Observer<'a> {
@@ -19,6 +19,8 @@ pub(crate) struct Observer<'a> {
     pub seen: Observation,
     /// When the current list was loaded. A running cluster that receives the same list contacts this process.
     listening_since: Instant,
+    /// The URLs at which this process has seen a cluster that it could join, and no empty member since.
+    sightings: BTreeMap<String, ClusterId>,
 }
 
 impl<'a> Observer<'a> {
@@ -27,6 +29,7 @@ impl<'a> Observer<'a> {
             mode,
             seen: Observation::new(mode.settings.clone(), mode.file.current(), random_id()),
             listening_since: Instant::now(),
+            sightings: BTreeMap::new(),
         }
     }
 
@@ -42,10 +45,7 @@ impl<'a> Observer<'a> {
             self.listening_since = Instant::now();
         }
         let seen = &mut self.seen;
-        *seen = Observation {
-            earlier_cluster: seen.earlier_cluster,
-            ..Observation::new(seen.settings.clone(), list, seen.new_id)
-        };
+        *seen = Observation::new(seen.settings.clone(), list, seen.new_id);
         let (peers, within) = (client.peers(), config.peer_dial_timeout());
         if let (Data::OtherUrls(ids, _), Ok(list)) = (&local.data, &seen.list) {
             let others = list.0.iter().filter(|it| it.name != config.name);
@@ -69,12 +69,16 @@ impl<'a> Observer<'a> {
             .await;
 
         if let Some(cluster) = named.or(seen.survey.listed_cluster(&list)) {
-            seen.earlier_cluster.get_or_insert(cluster);
             // The list may omit the leader.
             urls.extend(member_urls(&seen.survey, cluster).filter(|url| !own.urls.contains(url)));
             seen.survey
                 .ask(peers, urls.clone(), seen.new_id, within)
                 .await;
+            for (url, response) in &seen.survey.0 {
+                if response.cluster() == Some(cluster) {
+                    self.sightings.insert(url.clone(), cluster);
+                }
+            }
             if seen.survey.confirms_removal(cluster) {
                 seen.new_id = random_id();
             }
@@ -85,15 +89,24 @@ impl<'a> Observer<'a> {
         }
 
         seen.has_listened = self.listening_since.elapsed() >= LISTEN;
+        let sighted = self.sightings.keys().cloned().collect();
+        seen.survey.ask(peers, sighted, seen.new_id, within).await;
+        for (url, response) in &seen.survey.0 {
+            if let Some(State::Empty(_)) = response.state() {
+                self.sightings.remove(url);
+            }
+        }
         for request in listener.recent() {
-            let members = client.members(request.cluster, request.urls).await;
+            let (members, sources) = client.members(request.cluster, request.urls).await;
             if members.iter().any(|member| own.shares_url(member)) {
-                seen.earlier_cluster.get_or_insert(request.cluster);
+                self.sightings
+                    .extend(sources.into_iter().map(|url| (url, request.cluster)));
             } else if members.is_empty() {
                 seen.unreachable = Some(request.cluster);
                 break;
             }
         }
+        seen.earlier_cluster = self.sightings.clone().pop_first();
         seen.surveyor = listener.surveyor();
         if let Some(path) = &seen.settings.root_password_file {
             seen.password_error = root_user::read_password(path).await.err();

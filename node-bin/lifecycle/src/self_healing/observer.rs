@@ -25,6 +25,8 @@ pub(crate) struct Observer<'a> {
     configured: Vec<String>,
     seen: Observation,
     listening_since: Instant,
+    /// The URLs at which this process has seen its cluster, and no empty member since.
+    sightings: BTreeSet<String>,
     has_logged_damage: bool,
 }
 
@@ -50,6 +52,7 @@ impl<'a> Observer<'a> {
                 ..Observation::default()
             },
             listening_since: Instant::now(),
+            sightings: BTreeSet::new(),
             has_logged_damage: local.finding().is_some(),
         })
     }
@@ -64,13 +67,12 @@ impl<'a> Observer<'a> {
         let seen = &mut self.seen;
         *seen = Observation {
             derived: seen.derived,
-            has_seen_cluster: seen.has_seen_cluster,
             has_listened: self.listening_since.elapsed() >= LISTEN,
             ..Observation::default()
         };
         if let Some(record) = local.record.as_ref().filter(|_| local.is_healing) {
             let cluster = ClusterId(record.cluster_id);
-            let members = client.members(cluster, record.others.clone()).await;
+            let (members, _) = client.members(cluster, record.others.clone()).await;
             seen.view = client.view(cluster, members).await;
             return Ok(seen);
         }
@@ -86,27 +88,33 @@ impl<'a> Observer<'a> {
         }
         let from = |cluster: ClusterId| requests.iter().filter(move |it| it.cluster == cluster);
         let mut candidates: BTreeSet<_> = requests.iter().map(|it| it.cluster).collect();
-        seen.has_seen_cluster |= candidates.contains(&seen.derived);
         candidates.extend(&seen.configured);
         candidates.insert(named.unwrap_or(seen.derived));
         let mut lists = BTreeMap::new();
         for cluster in candidates {
             let mut urls = self.configured.clone();
             urls.extend(from(cluster).flat_map(|it| it.urls.clone()));
-            let members = client.members(cluster, urls).await;
+            let (members, sources) = client.members(cluster, urls).await;
             if !client.matching(&members).await?.is_empty() {
                 seen.listing.insert(cluster);
-                lists.insert(cluster, members);
+                lists.insert(cluster, (members, sources));
             }
         }
         let own = seen.own_clusters(named);
-        seen.has_seen_cluster |= !own.is_empty();
+        if own.is_empty() && is_new(self.config, local) {
+            let sighted: Vec<_> = self.sightings.iter().cloned().collect();
+            let not_empty = client.not_empty(&sighted, seen.derived).await;
+            self.sightings = not_empty.into_iter().collect();
+        }
+        let sources = own.iter().flat_map(|cluster| &lists[cluster].1);
+        let callers = from(seen.derived).flat_map(|it| &it.urls);
+        self.sightings.extend(sources.chain(callers).cloned());
+        seen.has_seen_cluster = !self.sightings.is_empty() || from(seen.derived).next().is_some();
         let agrees = seen.agrees_to_bootstrap(self.config, local);
         listener.offer_bootstrap((agrees && seen.has_listened).then_some(seen.derived));
         if let [cluster] = own[..] {
-            seen.view = client
-                .view(cluster, lists.remove(&cluster).unwrap_or_default())
-                .await;
+            let (members, _) = lists.remove(&cluster).unwrap_or_default();
+            seen.view = client.view(cluster, members).await;
             seen.matching = client.matching(&seen.view.members).await?;
             seen.expected = from(cluster).map(|it| it.to).collect();
         } else if agrees {

@@ -67,6 +67,59 @@ fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
 }
 
 #[test]
+fn unlisting_a_stray_server_clears_its_conflict() {
+    let machines = Machines::listing(&[0, 1]);
+    drop(machines.start([0, 1]));
+    let stray = MemberProcess::serving(machines.without_file(2), machines.ports[2]);
+    machines.list(&[0, 1, 2]);
+    for at in [0, 1] {
+        waits_for(&machines.spawn(at), "was serving first");
+    }
+    drop(stray);
+    fs::remove_file(machines.path("members")).unwrap();
+    let mut members = [0, 1].map(|at| machines.spawn(at));
+    for member in &members {
+        waits_for(member, "was serving first");
+    }
+    machines.list(&[0, 1]);
+    for member in &mut members {
+        member.until(SERVING);
+    }
+}
+
+#[test]
+fn a_reinstalled_cluster_forms_after_its_members_have_seen_the_old_one() {
+    let machines = Machines::listing(&[0, 1, 2]);
+    let [_, _, last] = machines.start([0, 1, 2]);
+    let reinstall = |at| {
+        fs::remove_dir_all(machines.path(&format!("n{at}"))).unwrap();
+        machines.spawn(at)
+    };
+    let mut members = Vec::from([0, 1].map(reinstall));
+    for member in &members {
+        waits_for(member, "waiting for a leader");
+    }
+    drop(last);
+    waits_for(&members[0], "and no empty member there since");
+    members.push(reinstall(2));
+    for member in &mut members {
+        member.until(SERVING);
+    }
+}
+
+#[test]
+fn a_former_leader_that_restarts_last_is_not_ahead_of_its_cluster() {
+    let machines = Machines::listing(&[0, 1, 2]);
+    let members = machines.start([0, 1, 2]);
+    let leader = eventually("led", || members.iter().position(MemberProcess::leads));
+    puts(&members[leader], "last");
+    drop(members);
+    let _others = machines.start([1, 2].map(|offset| (leader + offset) % 3));
+    let [former_leader] = machines.start([leader]);
+    has(&former_leader, "last");
+}
+
+#[test]
 fn a_stray_member_without_a_quorum_gives_way_even_if_it_starts_first() {
     let machines = Machines::listing(&[2, 3]);
     drop(machines.start([2, 3]));

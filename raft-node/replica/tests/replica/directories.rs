@@ -164,6 +164,53 @@ async fn a_wiped_member_is_refused_however_it_starts() {
     assert!(matches!(refusal(founder()).await, StartError::LostData(_)));
 }
 
+/// Grows a cluster from member 1, stops it, and rebuilds member 1 on its own with one command. Then starts the other
+/// members again, and returns them.
+async fn rebuild_first(root: &Path, members: &[(u64, String)]) -> Vec<Replica<List>> {
+    let first = || builder(1, root).bootstrap(members[..1].to_vec());
+    let mut replicas = vec![start(first()).await];
+    for (id, url) in &members[1..] {
+        surely(async || replicas[0].add_learner(*id, url).await).await;
+        replicas.push(start(builder(*id, root).listen(url).join(&members[0].1)).await);
+        surely(async || replicas[0].promote(*id).await).await;
+    }
+    for replica in &replicas {
+        list(replica).await;
+    }
+    stop(&replicas).await;
+    fs::remove_dir_all(root.join("1")).unwrap();
+    let rebuilt = start(first()).await;
+    fill(&rebuilt, 0..1).await;
+    rebuilt.stop().await.unwrap();
+    let mut others = Vec::new();
+    for (id, url) in &members[1..] {
+        others.push(start(builder(*id, root).listen(url)).await);
+    }
+    others
+}
+
+#[tokio::test]
+async fn a_forgotten_member_does_not_stop_a_sole_member_that_has_data() {
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
+    let others = rebuild_first(root.path(), &members).await;
+    let rebuilt = start(builder(1, root.path()).bootstrap(members[..1].to_vec())).await;
+    // The old member shuts down once it has reached the rebuilt one.
+    awaited(others[0].ended()).await;
+    fill(&rebuilt, 1..2).await;
+    assert_eq!(list(&rebuilt).await, [0, 1]);
+    rebuilt.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_leader_of_an_older_cluster_stops_a_sole_member_that_has_data() {
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
+    let others = rebuild_first(root.path(), &members).await;
+    fill(&others[0], 0..1).await;
+    assert_lost(|| builder(1, root.path()).bootstrap(members[..1].to_vec())).await;
+}
+
 #[tokio::test]
 async fn a_wiped_first_member_is_refused_and_a_removed_one_is_told() {
     let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));

@@ -64,7 +64,7 @@ fn peers(words: &str) -> (MemberList, Survey) {
                 has_dropped_asker: has("forced"),
                 membership_index: if has("newer") { 9 } else { 6 },
                 conflicts: has("yielded")
-                    .then(|| (url_of('c'), 9))
+                    .then(|| (url_of(if has("to-d") { 'd' } else { 'c' }), 9))
                     .into_iter()
                     .collect(),
                 members,
@@ -108,6 +108,7 @@ fn plan(conditions: &str, responses: &str) -> String {
         match condition {
             "intact" | "cloned" | "removed" => {
                 let stored = StoredMember {
+                    member_urls: Default::default(),
                     ids: IDS,
                     peer_urls: Some(vec![url_of(if condition == "cloned" { 'z' } else { 'a' })]),
                     is_removed: condition == "removed",
@@ -127,7 +128,7 @@ fn plan(conditions: &str, responses: &str) -> String {
             "unlisted" => config.name = "z".into(),
             "snapshot" => seen.settings.snapshot_file = Some("s".into()),
             "just-started" => seen.has_listened = false,
-            "saw-cluster" => seen.earlier_cluster = Some(OWN),
+            "saw-cluster" => seen.earlier_cluster = Some((url_of('c'), OWN)),
             "bad-file" => seen.list = Err("bad file".into()),
             "bad-password" => seen.password_error = Some("bad password".into()),
             "updated" => seen.member_lists.push(RemoteCluster {
@@ -207,7 +208,10 @@ fn admission(rounds: &str) -> &'static str {
             applicant = Applicant::new(OWN, (round == "pin").then_some(OWN), applicant.conflicts);
             continue;
         }
-        let (list, survey) = peers(round);
+        let (list, survey) = peers(round.trim_start_matches("unreadable"));
+        if !round.starts_with("unreadable") {
+            applicant.dismiss_unlisted(&list, &['a', 'b', 'c'].map(url_of).into(), &survey);
+        }
         applicant.observe(&list, survey);
         verdict = match (
             applicant.conflict(&list, true),
@@ -240,6 +244,13 @@ fn admission_follows_the_safety_rules_in_the_manual() {
         ("peer foreign, pin, peer foreign, peer silent", "conflict"),
         ("yielded silent, silent silent", "conflict"),
         ("foreign+yielded foreign+opposed", "admitted"),
+        // Unlisting clears a conflict at a URL that no member has, here that of `d`.
+        ("opposed opposed etcd, restart, opposed opposed silent", "conflict"),
+        ("opposed opposed etcd, restart, opposed opposed", "admitted"),
+        ("opposed opposed etcd, restart, unreadable peer peer", "conflict"),
+        ("yielded+to-d opposed silent, silent opposed", "admitted"),
+        ("opposed opposed etcd, yielded+to-d opposed", "conflict"),
+        ("yielded+to-d opposed, silent opposed", "conflict"),
         // If both clusters are starting, the larger one goes first.
         ("opposed foreign+opposed", "admitted"),
         ("opposed foreign+starting", "conflict"),

@@ -19,6 +19,7 @@ use super::{
     cluster_version::Incompatible,
     history,
     join::{self, JoinError, MEMBERS_TIME, RemoteCluster},
+    lost_data,
     plan::StartPlan,
     registry::{self, RegistryError},
     v2_data::{self, V2DataError},
@@ -203,7 +204,10 @@ async fn first_start(
     let metadata;
     match plan {
         StartPlan::ByFlags => match config.initial_cluster_state {
-            ClusterState::New => (metadata, members) = bootstrap_new(config, peers).await?,
+            ClusterState::New => {
+                check_not_rescued(config)?;
+                (metadata, members) = bootstrap_new(config, peers).await?;
+            }
             ClusterState::Existing => (metadata, remotes) = join_existing(config, peers).await?,
         },
         StartPlan::Bootstrap {
@@ -345,8 +349,18 @@ async fn join_existing(config: &Config, peers: &PeerClient) -> Result<Joined, Bo
     let members = cluster.peers();
     let members = blocking(move || initial.join(&members, &SystemResolver::start())).await??;
     let node_id = own_id(&members, &config.name)?;
+    // A replacement has a new ID, so the rescued snapshot says nothing about it.
+    if cluster.has_started(node_id) {
+        check_not_rescued(config)?;
+    }
     check_versions(config, peers, &cluster, node_id).await?;
     joined(config, &cluster, node_id)
+}
+
+/// Fails if the member's files were deleted while it ran. It must then neither bootstrap an empty cluster in place of the
+/// lost one, nor vote again under its old ID.
+fn check_not_rescued(config: &Config) -> Result<(), DurableLogError> {
+    lost_data::rescued(config).map_or(Ok(()), |path| Err(DurableLogError::Rescued(path)))
 }
 
 async fn check_versions(

@@ -64,6 +64,12 @@ impl RemoteCluster {
             .collect()
     }
 
+    /// Whether the member has published its client URLs, which means that it has run before.
+    pub(super) fn has_started(&self, id: MemberId) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.id == id && !member.client_urls.is_empty())
+    }
+
     /// Checks the number of learners against `--max-learners`.
     pub fn check_learners(&self, max_learners: usize) -> Result<(), JoinError> {
         let learners = self
@@ -157,10 +163,7 @@ fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
 pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
     for url in urls {
         if let Some(cluster) = described_by(peers, url, BOOTSTRAP_TIME).await {
-            return cluster
-                .members
-                .iter()
-                .any(|member| member.id == own && !member.client_urls.is_empty());
+            return cluster.has_started(own);
         }
     }
     false

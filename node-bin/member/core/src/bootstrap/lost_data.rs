@@ -1,12 +1,21 @@
 //! Self-fencing. Once a member's data is known not to match the cluster, the marker file `member/ID.lost` prevents it
-//! from starting.
+//! from starting. Every rule that fences a member does so through this module, which also chooses the advice.
 
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use node_config::Config;
 use raft_node::{DurableLog, disk::RealDisk};
-use raft_node_runtime::marker;
+use raft_node_runtime::marker::{Marker, MarkerKind};
+use tokio::{task::spawn_blocking, time::timeout};
 use transport_core::MemberId;
+
+/// Timeout for writing the marker file, after which the member exits anyway.
+const RECORDING_MAX: Duration = Duration::from_secs(5);
+/// Introduces advice in a marker file. It is stored if a later start could not derive it.
+const STORED_STEP: &str = "\nNext step: ";
+/// File name prefix of the snapshot `rescued-SECONDS.db`, which a member saves if its database is deleted while it runs.
+#[doc(hidden)]
+pub const RESCUED: &str = "rescued-";
 
 /// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. Returns false
 /// if the WAL starts with a snapshot, as it does after a restore or a long run, because the early entries are gone.
@@ -14,27 +23,40 @@ pub fn has_founded_alone(log: &DurableLog) -> bool {
     log.has_founded_alone()
 }
 
+/// Returns the path of a rescued snapshot in the data directory, or of the file left by a failed attempt to save one.
+/// Either proves that a member has lost its files.
+#[doc(hidden)]
+pub fn rescued(config: &Config) -> Option<PathBuf> {
+    let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
+    let copy = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED));
+    copy.map(|entry| entry.path())
+}
+
 /// A member has lost its data.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{reason}. Member {id} will not start while {} exists. Next step: {step}. \
-     Runbook: node-bin/docs/runbooks/lost-data.md",
-    note.display()
-)]
+#[error("{reason}. Member {id} will not start while {} exists. Next step: {step}", marker.display())]
 pub struct LostData {
     id: MemberId,
     reason: String,
-    note: PathBuf,
+    marker: PathBuf,
     step: String,
+}
+
+impl LostData {
+    fn new(config: &Config, id: MemberId, reason: String) -> LostData {
+        LostData {
+            id,
+            reason,
+            marker: marker(config, id).path().into(),
+            step: next_step(config) + ". Runbook: node-bin/docs/runbooks/lost-data.md",
+        }
+    }
 }
 
 /// Returns the next step for the member's mode. It destroys nothing, because the member knows only that its data
 /// differs from the cluster's, not which of the two should be kept.
 fn next_step(config: &Config) -> String {
-    let mut dirs = config.data_dir.display().to_string();
-    if !config.wal_dir().starts_with(&config.data_dir) {
-        dirs += &format!(" and {}", config.wal_dir().display());
-    }
+    let dirs = directories(config);
     let flag = match &config.healing {
         None => return format!("check that the correct volume is mounted at {dirs}"),
         Some(_) if config.has_members_file() => "--members-file",
@@ -46,60 +68,92 @@ fn next_step(config: &Config) -> String {
     )
 }
 
-fn note_of(config: &Config, id: MemberId) -> PathBuf {
-    marker::path(&config.member_dir(), id, marker::LOST)
+fn directories(config: &Config) -> String {
+    let mut dirs = config.data_dir.display().to_string();
+    if !config.wal_dir().starts_with(&config.data_dir) {
+        dirs += &format!(" and {}", config.wal_dir().display());
+    }
+    dirs
+}
+
+fn marker(config: &Config, id: MemberId) -> Marker<'static> {
+    Marker::new(&RealDisk, &config.member_dir(), id, MarkerKind::Lost)
 }
 
 /// Writes the marker file, which prevents the next start. This function blocks.
 pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
-    let note = note_of(config, id);
-    if let Err(error) = marker::write(&RealDisk, &note, &format!("{reason}\n")) {
-        tracing::error!(path = %note.display(), %error, "failed to write the marker file that records this member's data loss; do not restart the member");
-    }
+    write(config, id, &reason);
+    LostData::new(config, id, reason)
+}
+
+/// Like [`record`], but does not block, and gives up on a disk that hangs.
+#[doc(hidden)]
+pub async fn fence(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
+    write_in_time(config.clone(), id, reason.clone()).await;
+    LostData::new(config, id, reason)
+}
+
+/// Like [`fence`], for a member that has just been restored from a snapshot. Its volume is the right one.
+#[doc(hidden)]
+pub async fn fence_restored(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
+    let step = format!(
+        "this member was restored while its old cluster was still running, so stop all members, move the contents of \
+         {} to a safe place, and restore this member again. Runbook: node-bin/docs/runbooks/restored-member.md",
+        directories(config)
+    );
+    write_in_time(config.clone(), id, format!("{reason}{STORED_STEP}{step}")).await;
     LostData {
-        id,
-        reason,
-        note,
-        step: next_step(config),
+        step,
+        ..LostData::new(config, id, reason)
+    }
+}
+
+async fn write_in_time(config: Arc<Config>, id: MemberId, text: String) {
+    let writing = spawn_blocking(move || write(&config, id, &text));
+    if timeout(RECORDING_MAX, writing).await.is_err() {
+        tracing::error!(
+            "timed out writing the marker file that records this member's data loss; do not restart the member"
+        );
+    }
+}
+
+fn write(config: &Config, id: MemberId, text: &str) {
+    let marker = marker(config, id);
+    if let Err(error) = marker.write(&format!("{text}\n")) {
+        tracing::error!(path = %marker.path().display(), %error, "failed to write the marker file that records this member's data loss; do not restart the member");
     }
 }
 
 /// Whether the marker file exists.
 #[doc(hidden)]
 pub fn is_noted(config: &Config, id: MemberId) -> bool {
-    note_of(config, id).exists()
+    marker(config, id).exists().unwrap_or(false)
 }
 
 /// Fails if the marker file exists. With `--force-new-cluster`, the operator has chosen to keep this data, so the
 /// marker is removed instead.
 pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
-    let note = note_of(config, id);
-    let files = fs::read_dir(config.member_dir()).into_iter().flatten();
-    for other in files.flatten().map(|file| file.path()) {
-        if other != note && other.extension() == Some(marker::LOST.as_ref()) {
-            tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring a data-loss marker file that belongs to another member; you can delete it");
-        }
+    let marker = marker(config, id);
+    for other in marker.siblings() {
+        tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring a data-loss marker file that belongs to another member; you can delete it");
     }
     if !is_noted(config, id) {
         return Ok(());
     }
     // The marker counts even if it is unreadable because another user wrote it.
-    let text = marker::read(&RealDisk, &note)
-        .ok()
-        .flatten()
-        .unwrap_or_default();
-    if config.force_new_cluster && fs::remove_file(&note).is_ok() {
+    let text = marker.read().ok().flatten().unwrap_or_default();
+    if config.force_new_cluster && marker.remove().is_ok() {
         return Ok(());
     }
-    let reason = match text.trim() {
-        "" => "this member has lost data".into(),
-        reason => reason.into(),
-    };
-    Err(LostData {
-        id,
-        reason,
-        note,
-        step: next_step(config),
+    let lost = |reason: &str| LostData::new(config, id, reason.into());
+    let text = text.trim();
+    Err(match text.split_once(STORED_STEP) {
+        Some((reason, step)) => LostData {
+            step: step.into(),
+            ..lost(reason)
+        },
+        None if text.is_empty() => lost("this member has lost data"),
+        None => lost(text),
     })
 }
 
