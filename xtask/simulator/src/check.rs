@@ -39,7 +39,7 @@ mod wellness;
 
 use std::time::Duration;
 
-pub use self::wellness::watched_seconds;
+pub use self::{mistakes::intact_machines, wellness::watched_seconds};
 use crate::{
     history::{History, Time},
     model::Model,

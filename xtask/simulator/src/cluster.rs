@@ -6,6 +6,7 @@
 mod exits;
 mod flags;
 mod members_file;
+mod process;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,19 +15,15 @@ use raft_node::disk::fault::FaultDisk;
 use tokio::time::sleep;
 
 use crate::{
-    channel::Receiver,
-    disk::{Disks, Drive, Health, create_bucket, empty_disks},
-    history::{Harm, ListEvent, Sign},
+    disk::{Disks, Health, create_bucket, empty_disks},
+    history::Harm,
     journal::Journal,
-    member::{Exit, Member, Setup},
+    member::Member,
     network::{Link, Network, second_url, url},
     plan::{Connections, Fault, Listing, MEMBERS_MAX, Settings, Volume},
     scheduler::Clock,
     system,
 };
-
-/// Pause before a member that has ended by itself is started again.
-const RESTART_PAUSE: Duration = Duration::from_millis(500);
 
 /// All machines. Only tasks of the first process use it, and these share one thread.
 pub struct Cluster {
@@ -58,6 +55,8 @@ struct Machine {
     has_refused: bool,
     /// Whether a server of another cluster runs in its place.
     is_stranger: bool,
+    /// Whether that server runs without the members file.
+    is_stray: bool,
     /// Whether its replica continues alone, as a new cluster.
     is_survivor: bool,
     /// Whether the operator has asked for its removal.
@@ -140,6 +139,7 @@ impl Cluster {
             loss: Loss::None,
             has_refused: false,
             is_stranger: false,
+            is_stray: false,
             is_survivor: false,
             is_leaving: false,
             was_slow: false,
@@ -407,76 +407,6 @@ impl Cluster {
             }
         }
         link
-    }
-
-    fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
-        // Ends the connections from before a power loss.
-        self.network.leave(number);
-        machine.mount_files();
-        let drive = Drive::new(machine.disks.clone()).with_bucket(machine.bucket.clone());
-        let drive = Arc::new(drive);
-        let network = self.network.clone();
-        let (member, exits) = if self.settings.replica {
-            let (initial, settings) = (machine.initial.clone(), self.settings.clone());
-            Member::start_replica(
-                Setup {
-                    number,
-                    initial,
-                    is_survivor: machine.is_survivor,
-                    settings,
-                    network,
-                },
-                (clock, drive),
-            )
-        } else {
-            let flags = flags::of_server(&self.settings, number, machine);
-            Member::start(number, flags, (clock, drive), network)
-        };
-        let mut pages = self.journal.open();
-        pages.members.insert(member.process, number);
-        let may_bootstrap =
-            machine.loss != Loss::None && machine.initial.len() == 1 && !self.settings.heals;
-        if may_bootstrap || (machine.is_stranger && self.settings.members_file) {
-            pages.outsiders.insert(member.process);
-        }
-        pages.history.starts.push((system::now(), number));
-        drop(pages);
-        let member = machine.member.insert(Arc::new(member));
-        machine.was_slow = false;
-        tokio::spawn(self.clone().supervise(number, member.clone(), exits));
-    }
-
-    /// Waits until a member ends by itself, judges its reason, and starts it again.
-    async fn supervise(
-        self: Arc<Self>,
-        number: usize,
-        member: Arc<Member>,
-        mut exits: Receiver<Exit>,
-    ) {
-        let Some(Some(exit)) = member.gone.run_until_cancelled(exits.receive()).await else {
-            return;
-        };
-        if member.gone.is_cancelled() {
-            return;
-        }
-        let text = format!("n{number} {exit}");
-        if self.settings.mistakes && matches!(exit, Exit::Removed) {
-            self.journal.open().sign(number, Sign::EndsAsRemoved);
-        } else if exits::found_no_copy(&exit) {
-            let event = (system::now(), number, ListEvent::FindsNoCopy);
-            self.journal.open().history.list_events.push(event);
-        }
-        let judge = |machine: &mut Machine| match self.settings.mistakes {
-            true => None,
-            false => machine.judge(&exit, &member.drive),
-        };
-        let broken = self.state.lock().machines.get_mut(&number).and_then(judge);
-        match broken {
-            None => self.journal.tell(text),
-            Some(rule) => self.journal.trouble(rule, text),
-        }
-        let down = Harm::new(Fault::Kill, vec![number]);
-        self.suffer(&down, sleep(RESTART_PAUSE)).await;
     }
 }
 

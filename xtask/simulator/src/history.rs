@@ -109,6 +109,8 @@ pub enum Sign {
     ReadyAsLearner,
     /// It exits with 0, as after a person's removal.
     EndsAsRemoved,
+    /// It exits with an error.
+    Fails,
 }
 
 /// A member has applied an entry of the log.

@@ -3,6 +3,7 @@
 mod loss;
 mod members_file;
 mod mistakes;
+mod strays;
 mod volumes;
 
 use std::{sync::Arc, time::Duration};
@@ -69,6 +70,10 @@ impl Operator {
             return self.edit(listing, time).await;
         } else if let Fault::Reattach { size, replaced } = fault {
             return self.reattach(client, size, replaced, time).await;
+        } else if fault == Fault::Forgotten {
+            return self.power_on_forgotten(time).await;
+        } else if fault == Fault::Stray {
+            return self.list_stray(time).await;
         } else if fault == Fault::Rollback && cluster.settings.members_file {
             return self.roll_back(client, strike.first, time).await;
         } else if fault.loses_data() && cluster.settings.members_file {
@@ -139,6 +144,8 @@ impl Operator {
             Fault::Rollback => "rollbacks",
             Fault::Clone => "cloned clusters",
             Fault::Reattach { .. } => "reattached clusters",
+            Fault::Forgotten => "forgotten machines",
+            Fault::Stray => "stray servers",
             Fault::Damage(_) => "damaged directories",
             Fault::LateVolume => "late volumes",
             Fault::Restore => "restores",

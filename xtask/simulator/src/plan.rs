@@ -202,6 +202,10 @@ pub enum Fault {
         size: usize,
         replaced: usize,
     },
+    /// A cluster that grew from the same sole member was abandoned, and its second machine is powered on again.
+    Forgotten,
+    /// The operator lists a machine that runs a cluster of its own, restarts all members, and later unlists it.
+    Stray,
 }
 
 /// The connections that a firewall rejects.

@@ -27,17 +27,19 @@
 //! | `posted-appends-overtake` | the pipeline posts four appends at once | links |
 //! | `blocked-leader-is-ready` | a leader that commits nothing stays ready | health |
 //! | `healing-keeps-old-id` | with `--heal`, a wiped member starts under its old id | agreement |
-//! | `mistake-puts-whole-aside` | with `--mistakes`, as the next four: whole files that do not fit begin a healing | last copy |
+//! | `mistake-puts-whole-aside` | with `--mistakes`, as the next five: whole files that do not fit begin a healing | last copy |
 //! | `mistake-deletes-old-files` | a healing deletes what the last one has put aside | last copy |
 //! | `mistake-founds-without-all` | two empty founders are enough | last copy |
 //! | `mistake-trusts-caller` | any caller names the cluster | identity |
 //! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
-//! | `list-bootstraps-without-all` | with `--members-file`, as the next five: a silent member does not prevent a bootstrap | members file 1 |
+//! | `mistake-yields-to-forgotten` | a forgotten machine stops a sole member that has data | liveness |
+//! | `list-bootstraps-without-all` | with `--members-file`, as the next six: a silent member does not prevent a bootstrap | members file 1 |
 //! | `list-ignores-other-copies` | the leader follows its own copy of the file alone | members file 2 |
 //! | `list-removes-silent-voter` | a silent voter counts as having lost its data | members file 4 |
 //! | `list-starts-clone` | a member starts Raft on data that has other peer URLs | volumes 1 |
 //! | `list-forgets-conflict` | silence clears a conflict with another cluster | volumes 2 |
 //! | `list-serves-outdated` | a starting member ignores a peer's newer membership | volumes 3 |
+//! | `list-keeps-unlisted-conflict` | a stray server keeps the cluster down after it has been unlisted | liveness |
 //! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader appends a forwarded proposal twice | KV |
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
@@ -46,6 +48,7 @@
 //! | `recovery-trusts-bootstrap` | it takes a bootstrap entry for proof that the one before it is committed | crash points |
 //! | `forwarding-ignores-fence` | a former leader passes on a proposal that its origin has already failed | raft |
 //! | `wiped-member-serves` | a member goes on although its cluster shows that it has lost data | real time, KV |
+//! | `sole-voter-elects-forgotten` | the only voter votes for a forgotten machine | liveness |
 //! | `quiet-leader-stays` | a leader whose disk hangs hands over only after further writes | service: client |
 //! | `behind-keeps-watchers` | a member that cannot follow keeps its streams open | service: watch |
 //! | `snap-failure-ignored` | a member goes on when it has no space for a `.snap` file | service: full disk |
@@ -162,6 +165,7 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
         }
         "removal-not-synced" => &["one_or_two"],
         "snap-failure-ignored" => &["full_data_disk"],
+        "sole-voter-elects-forgotten" => &["forgotten"],
         "vote-forgotten" => &["elections"],
         "wal-sends-overwritten" => &["overwritten_wals"],
         "watch-queue-unbounded" => &["large"],

@@ -3,7 +3,7 @@
 use std::{mem, sync::Arc, thread, time::Duration};
 
 use anyhow::Result;
-use kvstore::pb::etcdserverpb::HashKvRequest;
+use kvstore::pb::etcdserverpb::{HashKvRequest, StatusRequest};
 use node_bin::{grpc::error::ServerError, metrics::Metrics};
 use tokio::{
     runtime::Builder,
@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{
     audit,
-    check::{check, watched_seconds},
+    check::{check, intact_machines, watched_seconds},
     client::{Client, ask_readiness},
     cluster::Cluster,
     disk::{Drive, empty_disks},
@@ -111,7 +111,7 @@ async fn play(plan: Plan, journal: Journal) {
     steps.join_all().await;
     journal.open().history.traffic = cluster.network.traffic();
     if cluster.settings.mistakes {
-        return;
+        return examine_intact(&cluster).await;
     }
     let serving = if cluster.settings.members_file {
         operator.converge().await
@@ -130,6 +130,34 @@ async fn play(plan: Plan, journal: Journal) {
     }
     if cluster.settings.backup {
         exports::examine(&cluster).await;
+    }
+}
+
+/// Examines the voters that no mistake has left without their data, if they are a majority.
+async fn examine_intact(cluster: &Arc<Cluster>) {
+    let journal = &cluster.journal;
+    sleep(RECOVERY_MAX).await;
+    let intact = intact_machines(&journal.open().history);
+    let client = &mut Client::new(cluster.clone(), 0);
+    let mut voters = Vec::new();
+    for member in intact {
+        client.member = member;
+        // A member remains a learner if its directory was erased while it was healing.
+        if !client
+            .call(StatusRequest {})
+            .await
+            .is_ok_and(|status| status.is_learner)
+        {
+            voters.push(member);
+        }
+    }
+    if 2 * voters.len() <= cluster.numbers().len() {
+        return;
+    }
+    journal.open().count("intact majorities");
+    for member in voters {
+        let survivor = examine(cluster, member).await;
+        journal.open().history.survivors.push(survivor);
     }
 }
 

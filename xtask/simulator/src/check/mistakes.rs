@@ -1,4 +1,4 @@
-//! What `--self-heal` promises after any number of operators' mistakes. The cluster need not stay available.
+//! What `--self-heal` promises after any number of operators' mistakes.
 //!
 //! | check | rule |
 //! |---|---|
@@ -6,10 +6,13 @@
 //! | last copy | No whole directory is put aside, and nothing that is aside is deleted. A ready member has each acknowledged write. |
 //! | rollout | A member that the rollout has wiped is not ready before it votes. |
 //! | exit status | No member ends with success, because no person removes one. No member panics. |
+//! | liveness | A member whose data is intact and current never exits. If such members are a majority, they all serve once the mistakes have ended. Otherwise, the manual leaves the quorum loss to the operator. |
 //!
 //! A missing write is excused after what the page *Self-healing* says that the rules cannot exclude: all founders were
 //! empty, a member lost its log before it had ever served, or whole files lacked entries. Only a third of the plans
 //! have mistakes of the last kind. Status 0 is excused after all founders were empty, or two members had old copies.
+//! Wherever a missing write is excused, so is liveness: the member with that write is fenced, and the operator chooses
+//! which data to keep.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +35,23 @@ struct Machine {
     was_joining: bool,
 }
 
+impl Machine {
+    /// Whether it has served clients on the files that it has now.
+    fn is_intact(&self) -> bool {
+        self.has_served && !self.is_emptied && !self.is_stranger
+    }
+}
+
 pub fn healing(history: &History) -> Checked {
+    replay(history).map(drop)
+}
+
+/// Returns the machines whose data is intact and current, or none if the cluster may have lost a write.
+pub fn intact_machines(history: &History) -> Vec<usize> {
+    replay(history).unwrap_or_default()
+}
+
+fn replay(history: &History) -> Checked<Vec<usize>> {
     let mut machines: BTreeMap<usize, Machine> = BTreeMap::new();
     let (mut strangers, mut with_old_files) = (BTreeSet::new(), BTreeSet::<usize>::new());
     // From here on, raft and the rules cannot exclude the loss of a write.
@@ -91,14 +110,19 @@ pub fn healing(history: &History) -> Checked {
             Sign::EndsAsRemoved if with_old_files.len() < 2 && !has_twin => {
                 return fails("exit status: 0, although no person has removed the member");
             }
+            Sign::Fails if machine.is_intact() && !is_excused && !has_twin => {
+                return fails("liveness: a member with intact data exits");
+            }
             Sign::EndsAsRemoved
+            | Sign::Fails
             | Sign::Serves
             | Sign::PutsAside { .. }
             | Sign::Lacks(_)
             | Sign::ReadyAsLearner => {}
         }
     }
-    Ok(())
+    machines.retain(|_, machine| machine.is_intact() && !is_excused && !has_twin);
+    Ok(machines.into_keys().collect())
 }
 
 #[cfg(test)]
@@ -134,5 +158,17 @@ mod tests {
         let ends = (1, Sign::EndsAsRemoved);
         assert!(rule(&[emptied(0), founds.clone(), ends.clone()]).contains("exit status"));
         assert_eq!(rule(&[emptied(0), emptied(1), founds, lacks, ends]), "");
+    }
+
+    #[test]
+    fn only_a_member_whose_files_were_changed_may_exit() {
+        let files = Sign::Files {
+            are_old: false,
+            by_rollout: false,
+        };
+        let signs = [(0, Sign::Serves), (1, Sign::Serves), (0, files)];
+        let after_exit_of = |number| rule(&[&signs[..], &[(number, Sign::Fails)]].concat());
+        assert_eq!(after_exit_of(0), "");
+        assert!(after_exit_of(1).contains("intact data exits"));
     }
 }

@@ -25,6 +25,13 @@ const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
 const BACKUP: [&str; 2] = ["--backup-recipient=none", "--unsafe-upkeep-speed=20"];
 
 pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -> Vec<String> {
+    if machine.is_stray && machine.is_stranger {
+        return [
+            member::flags("default", number),
+            FLAGS.map(String::from).into(),
+        ]
+        .concat();
+    }
     if settings.members_file {
         return with_members_file(settings, &format!("n{number}"), number);
     }

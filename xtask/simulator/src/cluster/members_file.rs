@@ -29,6 +29,13 @@ impl Cluster {
         }
     }
 
+    /// Sets whether a machine's next process is a single-member cluster that ignores the members file.
+    pub fn set_stray(&self, number: usize, is_stray: bool) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+            machine.is_stray = is_stray;
+        }
+    }
+
     /// Starts a process on each copy of a machine's volume. Returns them with their numbers, which no machine has.
     pub fn start_clones(&self, volumes: Vec<(usize, Disks)>) -> Vec<(usize, Member)> {
         // Skips the address that `Listing::Strangers` names.

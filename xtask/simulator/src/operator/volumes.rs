@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The time that a member gets to start, survey its peers and record the result.
-const SURVEY_MAX: Duration = Duration::from_secs(4);
+pub(super) const SURVEY_MAX: Duration = Duration::from_secs(4);
 /// Members that start together wait this long for each other's hashes, which delays their first survey.
 const CORRUPT_CHECK_MAX: Duration = Duration::from_secs(8);
 /// The interval between checks of a client port.
@@ -208,7 +208,7 @@ impl Operator {
         self.inject(Fault::Kill, &[number], copying).await
     }
 
-    async fn replace_volume(&self, number: usize, disks: Disks, is_stranger: bool) {
+    pub(super) async fn replace_volume(&self, number: usize, disks: Disks, is_stranger: bool) {
         let cluster = &self.cluster;
         let swapping = async {
             let loss = (system::now(), number, ListEvent::LosesData);
@@ -222,7 +222,7 @@ impl Operator {
         self.inject(Fault::Kill, &[number], swapping).await;
     }
 
-    async fn inject<T>(
+    pub(super) async fn inject<T>(
         &self,
         fault: Fault,
         numbers: &[usize],

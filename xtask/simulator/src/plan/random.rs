@@ -7,6 +7,7 @@
 //! overlap in part of these runs, and some wait for a dangerous moment such as an election or a sync. The other plans
 //! have one long fault of a minority, and clients that show who is served meanwhile.
 
+mod forgotten;
 mod healing;
 mod links;
 mod members_file;

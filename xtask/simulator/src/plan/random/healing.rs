@@ -44,9 +44,10 @@ impl Plan {
     pub fn of_healing(seed: u64) -> Plan {
         let mut draft = Draft::new(seed);
         draft.clients_beside_healing();
-        let members = match draft.random.random_range(0..10) {
+        let members = match draft.random.random_range(0..11) {
             0..2 => draft.last_witness(),
             2..4 => draft.grown(),
+            4 => draft.forgotten_machine(),
             _ => {
                 draft.losses(SETTLED_MS, 2);
                 draft.one_of(&[3, 3, 3, 4, 5])

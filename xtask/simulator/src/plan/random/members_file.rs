@@ -1,6 +1,7 @@
 //! Plans for `--members-file`: edits that reach each machine at a different time, mixed with crashes, partitions and
 //! lost data. All five machines run throughout, whether they are listed or not. Some plans also start clones. One
-//! plan in eight reattaches the volumes of an earlier cluster instead, and another one rolls a volume back.
+//! plan in eight reattaches the volumes of an earlier cluster instead, another one rolls a volume back, and a third
+//! lists a stray server.
 
 use rand::Rng;
 
@@ -45,6 +46,7 @@ impl Plan {
         let members = match seed % 8 {
             1 => draft.old_volumes(),
             2 => draft.outdated_volume(),
+            3 => draft.stray_server(),
             _ => draft.edits_and_losses(),
         };
         draft.flags.push("--unsafe-upkeep-speed=4");
@@ -59,7 +61,7 @@ impl Plan {
 }
 
 impl Draft {
-    /// Like the next two, adds the steps of a scenario and returns the initial size of the cluster.
+    /// Like the next three, adds the steps of a scenario and returns the initial size of the cluster.
     fn edits_and_losses(&mut self) -> usize {
         match self.random.random_range(0..6) {
             0 => self.disturb(0, &[]),
@@ -135,6 +137,15 @@ impl Draft {
         let unreachable_ms = self.one_of(&[0, 3000, 15_000]);
         self.strike(0, unreachable_ms, rollback);
         self.one_of(&[1, 1, 1, 2, 3, 5])
+    }
+
+    fn stray_server(&mut self) -> usize {
+        self.strike(0, 12_000, alone(Fault::Stray));
+        for _ in 0..self.random.random_range(0..4) {
+            let at_ms = self.random.random_range(12_000..40_000);
+            self.disturb(at_ms, &[]);
+        }
+        self.one_of(&[1, 2, 3, 3])
     }
 
     fn cue_if(&mut self, is_cued: bool, cues: &[&str]) -> Option<(String, u64)> {

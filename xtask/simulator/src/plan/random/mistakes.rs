@@ -2,7 +2,7 @@
 //!
 //! With `--mistakes`, any number of these hit members that heal, at once and beside kills, power losses and partitions:
 //! wipes, damage, old copies, volumes that come late or under a running process, restores of some members, a stranger
-//! at a member's address, and a rollout that trusts the probes.
+//! at a member's address, and a rollout that trusts the probes. A few plans power on a forgotten machine instead.
 
 use rand::Rng;
 
@@ -35,7 +35,9 @@ impl Plan {
     /// The plan of a seed for operators' mistakes.
     pub fn of_mistakes(seed: u64) -> Plan {
         let mut draft = Draft::new(seed);
+        let is_forgotten = draft.random.random_ratio(1, 15);
         let (members, first_ms) = match draft.one_of(&[1, 3, 3, 3, 5]) {
+            _ if is_forgotten => (draft.forgotten_machine(), 17_000),
             1 => {
                 draft.strike(3000, 0, alone(Fault::Learner));
                 draft.strike(10_000, 0, alone(Fault::Learner));
@@ -44,13 +46,13 @@ impl Plan {
             members => (members, 7000),
         };
         draft.client_in(0, first_ms + MISTAKES_MS + 12_000, Task::Witness, 100);
-        if draft.random.random_ratio(1, 20) {
+        if !is_forgotten && draft.random.random_ratio(1, 20) {
             // One follower heals twice.
             for at_ms in [first_ms, first_ms + MISTAKES_MS] {
                 let damage = alone(Fault::Damage(Part::AllPages));
                 draft.strike(at_ms, 0, Strike { first: 1, ..damage });
             }
-        } else {
+        } else if !is_forgotten {
             draft.mistakes(first_ms);
         }
         let mut plan = draft.finish(seed, members);

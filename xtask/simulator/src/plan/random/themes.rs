@@ -33,6 +33,7 @@ impl Draft {
             152..156 => ("catching_up", Draft::catching_up),
             156..164 => ("missed_changes", Draft::missed_changes),
             164..168 => ("returning_leaders", Draft::returning_leaders),
+            168..172 => ("forgotten", Draft::forgotten),
             _ => ("anything", Draft::anything),
         }
     }
@@ -56,6 +57,11 @@ impl Draft {
             self.flags.push("--snapshot-catchup-entries=0");
         }
         self.one_of(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
+    }
+
+    fn forgotten(&mut self) -> usize {
+        self.client(Task::Keys { bytes: 200 }, REQUESTS / 2);
+        self.forgotten_machine()
     }
 
     /// More data than a member may keep in memory, beside a watcher that does not read. No fault ends the process.

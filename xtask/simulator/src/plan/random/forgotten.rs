@@ -1,0 +1,28 @@
+//! A sole member, and a forgotten machine from an earlier cluster with the same ID.
+
+use rand::Rng;
+
+use super::{Draft, alone};
+use crate::plan::Fault;
+
+/// By this time, the member has data and has outlasted the first seconds after its bootstrap.
+const ESTABLISHED_MS: u64 = 16_000;
+/// How long the forgotten machine runs.
+const POWERED_MS: u64 = 25_000;
+
+impl Draft {
+    /// Adds the machine, and restarts the member while it runs. The caller adds clients that write from the start.
+    pub(super) fn forgotten_machine(&mut self) -> usize {
+        self.strike(ESTABLISHED_MS, POWERED_MS, alone(Fault::Forgotten));
+        for _ in 0..self.one_of(&[0, 2, 5]) {
+            let at_ms = ESTABLISHED_MS + self.random.random_range(POWERED_MS / 3..POWERED_MS);
+            let restart = alone(self.one_of(&[Fault::Kill, Fault::PowerLoss, Fault::Stop]));
+            self.strike(at_ms, 100, restart);
+        }
+        if self.random.random_ratio(3, 4) {
+            // After its first snapshot, the member no longer watches for unknown peers.
+            self.flags.push("--snapshot-count=100000");
+        }
+        1
+    }
+}
