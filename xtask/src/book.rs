@@ -54,6 +54,7 @@ pub fn book() -> Result<()> {
     }
     problems.extend(site.broken_links());
     problems.extend(site.broken_mentions(&mentions()?));
+    problems.extend(missing_safeguard_tests()?);
 
     println!("The book is at {}", html.join("index.html").display());
     for problem in &problems {
@@ -140,6 +141,23 @@ fn mentions() -> Result<String> {
     grep.arg(format!(r"{DOCS}[a-zA-Z0-9_/-]+\.md(#[a-z0-9_-]+)?"));
     // The tests in this file name pages that do not exist.
     workspace::output_of(grep.args(["--", concat!(":!", file!())]))
+}
+
+/// Checks that the tests in the last column of *Architecture*'s table of safeguards exist.
+fn missing_safeguard_tests() -> Result<Vec<String>> {
+    let page = workspace::read(&workspace::root().join(DOCS).join("architecture.md"))?;
+    let mut sections = page.split("\n## ");
+    let section = sections.find(|section| section.starts_with("Safeguards"));
+    let rows = section
+        .context("architecture.md has no section on safeguards")?
+        .lines();
+    let names = rows.filter_map(|row| row.strip_suffix("` |")?.rsplit('`').next());
+    let is_missing = |name: &&str| {
+        let mut grep = workspace::command("git grep --untracked --quiet --fixed-strings");
+        workspace::output_of(grep.arg(format!("fn {name}(")).args(["--", "*.rs"])).is_err()
+    };
+    let problem = |name| format!("architecture.md: names the test {name}, which does not exist");
+    Ok(names.filter(is_missing).map(problem).collect())
 }
 
 /// The built book.
