@@ -13,7 +13,8 @@ pub(super) type SnapshotSlot = [OwnedSemaphorePermit; 2];
 
 /// An open database. Each read specifies its offset, because a read for a failed request may still be running.
 pub(super) struct Database {
-    open: Arc<Mutex<Open>>,
+    /// `None` once the database is closed.
+    open: Arc<Mutex<Option<Open>>>,
     pub(super) len: u64,
     blocks: bool,
     /// Timeout for each read.
@@ -38,11 +39,11 @@ impl Database {
             len: source.len(),
             blocks: source.blocks(),
             within,
-            open: Arc::new(Mutex::new(Open {
+            open: Arc::new(Mutex::new(Some(Open {
                 source,
                 at: 0,
                 _slot: slot,
-            })),
+            }))),
         }
     }
 
@@ -81,12 +82,14 @@ impl Database {
     /// Closes the source and releases the send permits. Like reading, closing may block on disk I/O.
     pub(super) async fn close(self) {
         let open = self.open;
+        let within = self.within;
         let closing = step(self.blocks, move || {
-            drop(open);
+            // A read for a failed request may still hold a reference, so dropping this one would release nothing.
+            drop(open.try_lock_for(within).and_then(|mut open| open.take()));
             Ok(())
         });
         // If a thread is stuck in the source, it keeps the send permits, so the next snapshot is rejected.
-        let _ = timeout(self.within, closing).await;
+        let _ = timeout(within, closing).await;
     }
 
     async fn with<T: Send + 'static>(
@@ -94,7 +97,10 @@ impl Database {
         work: impl FnOnce(&mut Open) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (open, within) = (Arc::clone(&self.open), self.within);
-        let working = step(self.blocks, move || work(&mut open.lock()));
+        let working = step(self.blocks, move || {
+            let mut open = open.lock();
+            work(open.as_mut().ok_or(io::ErrorKind::NotConnected)?)
+        });
         timeout(within, working).await.unwrap_or_else(|_| {
             let text = format!("no progress for {within:?}");
             Err(io::Error::new(io::ErrorKind::TimedOut, text))
