@@ -114,7 +114,7 @@ async fn publish_form(member: &RunningMember) -> Form {
     publish::choose_form(decided, &known, member.config.server_version)
 }
 
-/// Proposes this member's name and client URLs until the entry is committed.
+/// Proposes this member's name and client URLs until the entry is committed, unless the cluster already has them.
 ///
 /// # Errors
 /// Returns `OtherMember` if this member's name belongs to a different member of the cluster. Startup performs the same
@@ -168,7 +168,7 @@ pub async fn cannot_get_ready(member: &RunningMember) {
     }
 }
 
-/// Makes one attempt to publish, and returns whether the entry was committed. Failures are logged, because the member
+/// Makes one attempt to publish, and returns whether the cluster has the attributes. Failures are logged, because the member
 /// is not ready until an attempt succeeds.
 async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<bool, BootError> {
     let failed = |error: MemberError| {
@@ -178,8 +178,15 @@ async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<
     if let Err(error) = member.try_linearizable().await {
         return failed(error.into());
     }
-    let form = publish_form(member).await;
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;
+    // The read has shown that the store is current, so an entry would only cost two more round trips.
+    let own = member.reader.member(member.id());
+    if own.is_some_and(|own| own.name == member.config.name && own.client_urls == client_urls)
+        && !client_urls.is_empty()
+    {
+        return Ok(true);
+    }
+    let form = publish_form(member).await;
     let id = member.request_ids.next();
     let entry = publish::entry(form, id, member.id(), &member.config.name, client_urls);
     member
