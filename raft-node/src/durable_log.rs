@@ -3,6 +3,7 @@
 //! Invariants: a snapshot is used at startup only if the WAL has a record of it. Opening the log modifies no files.
 
 mod beginning;
+mod newest_snapshot;
 
 use std::{fmt, io, path::PathBuf, sync::Arc};
 
@@ -238,9 +239,7 @@ impl DurableLog {
 
     /// Reads the entries after the newest snapshot, without modifying any file. The log must not be in use.
     pub fn read_entries(options: &DurableLogOptions) -> Result<Vec<Entry>, DurableLogError> {
-        let recorded = wal::snapshots(&*options.disk, &options.wal_dir)?;
-        let (snapshot, _) = options.snapshotter().find_newest(&recorded)?;
-        let snapshot = newest_record(&recorded, &snapshot).or(snapshot);
+        let (snapshot, _) = newest_snapshot::find(options, true)?;
         let start = start(&snapshot);
         Ok(wal::entries(&*options.disk, &options.wal_dir, start)?)
     }
@@ -260,10 +259,7 @@ impl DurableLog {
 
     fn open_from(options: &DurableLogOptions, any_record: bool) -> Result<Self, DurableLogError> {
         let snapshotter = options.snapshotter();
-        let recorded = wal::snapshots(&*options.disk, &options.wal_dir)?;
-        let (snapshot, broken) = snapshotter.find_newest(&recorded)?;
-        let newer = newest_record(&recorded, &snapshot).filter(|_| any_record);
-        let snapshot = newer.or(snapshot);
+        let (snapshot, broken) = newest_snapshot::find(options, any_record)?;
         let start = start(&snapshot);
         let disk = options.disk.clone();
         let (wal, replay) = Wal::open_unrepaired(disk, &options.wal_dir, start, options.wal())
@@ -392,23 +388,6 @@ impl DurableLog {
         let of_snapshot = metadata.filter(|metadata| metadata.index == index);
         entry.map(|e| e.term).or(of_snapshot.map(|m| m.term))
     }
-}
-
-/// Returns the newest snapshot recorded in the WAL, without data, if it is newer than the snapshot `of_file` that was
-/// read from a file. Records written by etcd 3.4 are skipped, because they do not include the configuration and are
-/// unusable without their `.snap` file.
-fn newest_record(recorded: &[WalSnapshot], of_file: &Option<Snapshot>) -> Option<Snapshot> {
-    let after = of_file.as_ref().map_or(0, Snapshot::index);
-    let usable = |record: &&WalSnapshot| record.index > after && record.conf_state.is_some();
-    let newest = recorded.iter().filter(usable).max_by_key(|r| r.index)?;
-    Some(Snapshot {
-        data: Bytes::new(),
-        metadata: Some(SnapshotMetadata {
-            conf_state: newest.conf_state.clone(),
-            index: newest.index,
-            term: newest.term,
-        }),
-    })
 }
 
 /// Returns the WAL position from which to replay after a snapshot.

@@ -131,3 +131,46 @@ fn a_forced_cluster_keeps_the_entries_that_a_later_change_proves_committed() {
     assert_eq!(log.entries()[3..5], torn[..2]);
     assert_eq!(log.committed(0), (8, voters(&[1])));
 }
+
+#[test]
+fn damage_prevents_a_start_only_in_a_segment_that_recovery_needs() {
+    let metadata = Metadata {
+        node_id: MemberId(1),
+        cluster_id: ClusterId(2),
+    };
+    let snapshot = |index| testkit::raftpb::snapshot(index, 1, voters(&[1]), "");
+    let disk = FaultDisk::new(1);
+    let mut log = DurableLog::open_or_create(&options(&disk), metadata).expect("create");
+    for index in 1..=20 {
+        let state = HardState {
+            term: 1,
+            vote: 1,
+            commit: index,
+        };
+        let entries = [entry(index, 1, vec![7; 4000])];
+        log.store
+            .wal
+            .append(Some(&state), &entries)
+            .expect("append");
+    }
+    log.store.save_snapshot(&snapshot(12)).expect("save");
+    // A crash leaves a newer file without its record.
+    log.store.snapshotter.save(&snapshot(19)).expect("save");
+    drop(log);
+    let dir = Path::new("member/wal");
+    let mut names = disk.list(dir).expect("list");
+    names.sort();
+    let first_index = |name: &str| u64::from_str_radix(&name[17..33], 16).expect("a segment");
+    let needed = names.iter().rposition(|name| first_index(name) <= 12);
+    let needed = needed.filter(|at| *at > 1).expect("several older segments");
+    for (at, name) in names[..=needed].iter().enumerate() {
+        disk.set_content(&dir.join(name), &[7; 64]).expect("damage");
+        let opened = DurableLog::open(&options(&disk));
+        let indexes = opened.map(|log| (log.snapshot().map(Snapshot::index), log.last_index()));
+        assert_eq!(
+            indexes.ok(),
+            (at < needed).then_some((Some(12), 20)),
+            "{name}"
+        );
+    }
+}

@@ -44,7 +44,7 @@ mod zeros;
 
 pub use metrics::{WalMetrics, declared_metrics};
 pub use replay::{entries, exists, verify};
-pub use snapshot_records::snapshots;
+pub use snapshot_records::{snapshots, snapshots_since};
 #[doc(hidden)]
 pub use writer::Retention;
 pub use writer::Wal;

@@ -170,6 +170,17 @@ impl Snapshotter {
         Ok((None, broken))
     }
 
+    /// Returns the indexes in the names of the `.snap` files, newest first.
+    #[doc(hidden)]
+    pub fn indexes(&self) -> Result<Vec<u64>, SnapError> {
+        let names = self.names(".snap")?;
+        Ok(names
+            .iter()
+            .rev()
+            .filter_map(|name| index_of(name))
+            .collect())
+    }
+
     /// Renames these files by appending `.broken`.
     pub fn mark_broken(&self, names: &[String]) -> Result<(), SnapError> {
         for name in names {

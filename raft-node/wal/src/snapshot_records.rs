@@ -19,17 +19,43 @@ use crate::disk::{Access, Disk};
 /// Returns the committed snapshots that the log records, in order. A snapshot file that is not in this list must not be
 /// used.
 pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
+    let (records, first_index) = read(disk, dir, 0)?;
+    Ok(records.usable(first_index))
+}
+
+/// Like [`snapshots`], but reads only the segments that a replay from `index` needs, and returns only the snapshots from
+/// `index` on. If there is one, the newest is the same as in the complete list.
+#[doc(hidden)]
+pub fn snapshots_since(
+    disk: &dyn Disk,
+    dir: &Path,
+    index: u64,
+) -> Result<Vec<WalSnapshot>, WalError> {
+    let (Records { all, commit, .. }, _) = read(disk, dir, index)?;
+    // An abandoned record is a last resort, and an earlier segment may have a better one.
+    let is_usable = |it: &Record| !it.is_abandoned && (index..=commit).contains(&it.snapshot.index);
+    Ok(all
+        .into_iter()
+        .filter(is_usable)
+        .map(|it| it.snapshot)
+        .collect())
+}
+
+/// Reads the segments from the one that contains `index`. Also returns the first index of those segments.
+fn read(disk: &dyn Disk, dir: &Path, index: u64) -> Result<(Records, u64), WalError> {
     let names = segment::list(disk, dir)?;
     // An interrupted purge may have left a gap. The segments before it are not needed.
-    let first = names
+    let after_gap = names
         .windows(2)
         .rposition(|pair| pair[0].seq.checked_add(1) != Some(pair[1].seq))
         .map_or(0, |hole| hole + 1);
+    let containing = names.iter().rposition(|name| name.index <= index);
+    let first = after_gap.max(containing.unwrap_or(0));
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
     let mut records = Records::default();
     let scanned = scan(dir, &segments, &mut |kind, data| records.add(kind, data));
     scanned.map_err(|error| unless_in_use(disk, dir, error))?;
-    Ok(records.usable(names.get(first).map_or(0, |name| name.index)))
+    Ok((records, names.get(first).map_or(0, |name| name.index)))
 }
 
 #[derive(Default)]
