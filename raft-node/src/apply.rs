@@ -32,6 +32,9 @@ use crate::{
     shared::Shared,
 };
 
+/// The size of an image is compared with the entries that a follower is missing, so it must include the recent ones.
+const MEASURE_EVERY_BYTES: usize = 1 << 20;
+
 /// Drives the state machine and reports progress to the node.
 ///
 /// After a configuration change, the loop pauses until raft has returned the new configuration.
@@ -40,6 +43,8 @@ pub(crate) struct ApplyLoop<S: StateMachine, T> {
     pub mailbox: Arc<Mailbox<ApplyTask>>,
     /// The last known result of [`StateMachine::image_bytes`], or 0.
     pub image_bytes: Arc<AtomicU64>,
+    /// Size of the entries that were applied since then.
+    unmeasured_bytes: usize,
     machine: S,
     transport: Arc<T>,
     /// Index of the last entry that the state machine contained at startup.
@@ -115,6 +120,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             shared,
             mailbox: Arc::new(Mailbox::new()),
             image_bytes: Arc::new(machine.image_bytes().unwrap_or(0).into()),
+            unmeasured_bytes: 0,
             machine,
             transport,
             contained,
@@ -149,6 +155,10 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             }
             let bytes = mem::take(&mut self.bytes);
             self.publish(bytes);
+            self.unmeasured_bytes += bytes;
+            if self.unmeasured_bytes >= MEASURE_EVERY_BYTES {
+                self.measure_image();
+            }
             match self.queue.pop_front() {
                 Some(task) => self.task(task)?,
                 None => break,
@@ -286,7 +296,8 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         shared.inbox.event(Event::Applied { index, bytes });
     }
 
-    fn measure_image(&self) {
+    fn measure_image(&mut self) {
+        self.unmeasured_bytes = 0;
         if let Some(bytes) = self.machine.image_bytes() {
             self.image_bytes.store(bytes, Ordering::Relaxed);
         }

@@ -71,7 +71,7 @@ use self::{
     monitor::{HealthInputs, Monitor},
     outbox::Outbox,
     persistence::Persistence,
-    proposer::Proposer,
+    proposer::{Proposer, append_as_leader},
     read_index::{Origin, ReadIndex},
     snapshot_sender::SnapshotSender,
     snapshots::Snapshots,
@@ -232,7 +232,14 @@ impl Driver {
             }
             Event::Removed => self.membership.removal_reported(),
             Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),
-            Event::SnapshotReport { to, ok } => self.snapshot_sender.finished(cx, now, to, ok),
+            Event::SnapshotReport { to, ok } => {
+                let delivered = self.snapshot_sender.finished(cx, now, to, ok);
+                if cx.is_leader() && delivered == Some(cx.log().last_index()) {
+                    // etcd does not advance its applied index when it installs a snapshot, so its reads wait for the next
+                    // entry. If this one is dropped because of a transfer, the next leader appends its own.
+                    let _ = append_as_leader(cx, vec![Default::default()], &mut self.commits);
+                }
+            }
             Event::Transfer { to, reply } => drop(reply.send(self.transfer(to))),
             Event::Successor { excluded, reply } => {
                 let successor = self

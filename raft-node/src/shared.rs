@@ -22,6 +22,7 @@ use crate::{
     metrics::Metrics,
     transport::IsRemoved,
     waiters::{ReadWaiter, Refusals, Waiters},
+    wal::reader::LogEnd,
 };
 
 /// Maximum number of unapplied entries when only one request is in flight. On a leader, there is one such entry. A
@@ -50,6 +51,8 @@ pub(crate) struct Shared<R> {
     pub leadership: watch::Sender<Leadership>,
     pub health: watch::Sender<Health>,
     pub progress: Mutex<Vec<(MemberId, u64)>>,
+    /// Where the WAL's records end. Written by the WAL thread.
+    pub log_end: Mutex<LogEnd>,
     /// See [`NodeConfig::commit_gap_max`].
     commit_gap_max: u64,
     /// Readers waiting for an index to be applied, or `None` after shutdown.
@@ -105,6 +108,7 @@ impl<R> Shared<R> {
             leadership: watch::Sender::new(Leadership::default()),
             health: watch::Sender::new(Health::Well),
             progress: Mutex::default(),
+            log_end: Mutex::default(),
             commit_gap_max: config.commit_gap_max,
             applied_waits: Mutex::new(Some(BTreeMap::new())),
             fatal: watch::Sender::new(None),

@@ -58,6 +58,7 @@ impl<R> SnapshotFileLoop<R> {
                     warn(released, CANNOT_REMOVE);
                 }
                 FileTask::ReadWal(mut read) => {
+                    read.query.end = *self.shared.log_end.lock();
                     let result = read.reader.read(&*self.disk, &self.wal_dir, &read.query);
                     read.result = result.transpose();
                     self.shared.inbox.event(Event::WalRead(read));

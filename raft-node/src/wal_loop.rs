@@ -95,6 +95,7 @@ impl<R> WalLoop<R> {
             Err(error)
         })?;
         failpoint!("raftAfterSave");
+        *self.shared.log_end.lock() = self.store.wal.end();
         if !self.tasks.is_empty() || self.tries > 0 {
             self.report_full_disk();
             self.mailbox.put_back(&mut self.tasks);

@@ -6,8 +6,9 @@
 //!    follower makes the in-memory log grow.
 //! 2. From the WAL, only committed entries of the leader's own log are sent; see [`crate::wal::reader`]. On any doubt or
 //!    read error, the follower gets a snapshot.
-//! 3. A new member gets a snapshot. So does a follower that was absent, if the snapshot is smaller than the entries or,
-//!    unless [`CatchUp::chooses_by_size`] is set, if its log ends more than `catch_up_entries` before the last snapshot.
+//! 3. A new member gets a snapshot. With [`CatchUp::chooses_by_size`], so does a follower that is missing more than the
+//!    size of a snapshot, or [several times](SNAPSHOTS_BEFORE_REPEAT) that just after one. Without it, so does a follower
+//!    that was absent, if its log ends more than `catch_up_entries` before the last snapshot.
 //! 4. For an absent follower, the WAL keeps no more than its maximum number of segments. For one that is receiving or
 //!    installing a snapshot, or is advancing, it keeps up to [`RETAINED_BYTES`] or the size of a snapshot, whichever is
 //!    larger. It keeps nothing for followers while the disk is nearly full.
@@ -43,6 +44,12 @@ const INSTALL_BYTES_PER_SECOND: u64 = 4 << 20;
 const OPEN_BYTES_PER_SECOND: u64 = 32 << 20;
 /// The WAL may retain this much for a follower that is catching up, however small a snapshot is.
 const RETAINED_BYTES: u64 = 512 << 20;
+
+/// A follower that has just received a snapshot gets another only if it is missing this many times its size. Otherwise,
+/// the entries that are written during each transfer could cause the next one.
+const SNAPSHOTS_BEFORE_REPEAT: u64 = 4;
+/// A follower that is catching up is always sent this much. A snapshot could not overtake the appends in flight.
+const PRESENT_BYTES_MIN: u64 = 4 << 20;
 
 /// Tracks the entries that lagging followers still need.
 #[derive(Default)]
@@ -158,17 +165,23 @@ impl CatchUp {
 
     /// Returns how much a follower whose log ends at `index` may get from the WAL, or `None` if it gets a snapshot.
     fn wal_bytes_max(&self, cx: &Context, to: MemberId, index: u64) -> Option<u64> {
-        match self.needs.get(&to) {
-            Some(need) if need.advanced_at.is_none() => None,
-            Some(need) if index >= need.index => Some(u64::MAX),
-            _ if self.installs.get(&to).is_some_and(|it| index >= it.0) => Some(u64::MAX),
-            _ if index < self.absent_index_min(cx) => None,
-            _ if !self.chooses_by_size => Some(u64::MAX),
-            _ => match self.image_bytes.load(Ordering::Relaxed) {
-                0 => Some(RETAINED_BYTES),
-                bytes => Some(bytes),
-            },
+        let need = self.needs.get(&to);
+        if need.is_some_and(|need| need.advanced_at.is_none()) {
+            return None;
         }
+        let has_snapshot = self.installs.get(&to).is_some_and(|it| index >= it.0);
+        let is_present = has_snapshot || need.is_some_and(|need| index >= need.index);
+        if !is_present && index < self.absent_index_min(cx) {
+            return None;
+        }
+        Some(match self.image_bytes.load(Ordering::Relaxed) {
+            _ if !self.chooses_by_size => u64::MAX,
+            0 if is_present => u64::MAX,
+            0 => RETAINED_BYTES,
+            bytes if has_snapshot => (SNAPSHOTS_BEFORE_REPEAT * bytes).max(PRESENT_BYTES_MIN),
+            bytes if is_present => bytes.max(PRESENT_BYTES_MIN),
+            bytes => bytes,
+        })
     }
 
     /// Returns the length of the shortest log with which an absent follower may catch up from the WAL.

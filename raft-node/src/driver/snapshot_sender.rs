@@ -60,10 +60,17 @@ impl SnapshotSender {
         cx.effects.apply.push(ApplyTask::Send(Box::new(message)));
     }
 
-    /// Handles the outcome of a transfer.
-    pub(super) fn finished(&mut self, cx: &mut Context, now: Duration, to: MemberId, ok: bool) {
+    /// Handles the outcome of a transfer. Returns the snapshot's index if it was delivered.
+    pub(super) fn finished(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        to: MemberId,
+        ok: bool,
+    ) -> Option<u64> {
         if ok {
-            if let Some(index) = self.catch_up.arrived(now, to)
+            let delivered = self.catch_up.arrived(now, to);
+            if let Some(index) = delivered
                 && let Some(progress) = cx.raw.raft.mut_prs().get_mut(to.0)
                 && progress.state == ProgressState::Snapshot
             {
@@ -71,7 +78,8 @@ impl SnapshotSender {
                 progress.pending_snapshot = index;
             }
             self.retries.remove(&to);
-            return cx.raw.report_snapshot(to.0, SnapshotStatus::Finish);
+            cx.raw.report_snapshot(to.0, SnapshotStatus::Finish);
+            return delivered;
         }
         self.catch_up.failed(to);
         let retry = self.retries.entry(to).or_default();
@@ -81,6 +89,7 @@ impl SnapshotSender {
             is_held: true,
         };
         self.report_due_failures(cx, now);
+        None
     }
 
     pub(super) fn report_due_failures(&mut self, cx: &mut Context, now: Duration) {

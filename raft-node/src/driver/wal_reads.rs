@@ -11,7 +11,7 @@ use transport_core::MemberId;
 use super::context::Context;
 use crate::{
     exchange::{FileTask, WalRead},
-    wal::reader::{Chunk, Query, Reader, Start, Unavailable},
+    wal::reader::{Chunk, LogEnd, Query, Reader, Start, Unavailable},
 };
 
 /// Timeout for one read, whose size is bounded. An unused reader is dropped after the same time.
@@ -52,6 +52,8 @@ impl WalReads {
             start,
             anchor: cx.raw.store().base(),
             total_bytes_max,
+            // The snapshot file loop fills this in.
+            end: LogEnd::default(),
         };
         let slot = self.by_id.entry(to).or_insert_with(|| Slot {
             started_at: now,

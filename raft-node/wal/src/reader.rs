@@ -13,7 +13,7 @@
 
 mod index;
 
-use std::{ops::RangeInclusive, path::Path};
+use std::{cmp::Ordering, ops::RangeInclusive, path::Path};
 
 use bytes::Bytes;
 use transport_core::raftpb::{Entry, EntryType, HardState};
@@ -21,7 +21,7 @@ use transport_core::raftpb::{Entry, EntryType, HardState};
 use self::index::{Index, Location, Run};
 use crate::{
     WalError,
-    disk::{Access, Disk},
+    disk::{Access, Disk, During},
     frame::RecordType,
     replay::{decode_entry, decode_snapshot, decode_state, follows},
     segment::{self, Record, Segment, SegmentName, SegmentReader, Step},
@@ -57,8 +57,17 @@ pub struct Query {
     pub start: Start,
     /// Index and term of an entry that a durable hard state in this WAL commits.
     pub anchor: (u64, u64),
-    /// The query fails if the entries from the start to the anchor are larger than this, give or take a chunk.
+    /// The query fails if the log after the start is larger than this, give or take a chunk.
     pub total_bytes_max: u64,
+    /// Where the log ends, or an earlier position.
+    pub end: LogEnd,
+}
+
+/// The end of the records. The size of the last segment does not show it, because that file is preallocated.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogEnd {
+    pub(crate) seq: u64,
+    pub(crate) offset: u64,
 }
 
 /// Consecutive committed entries.
@@ -142,11 +151,15 @@ impl Reader {
             .get_or_insert_with(|| Scan::new(first, self.chunk_bytes_max));
         scan.index.forget_before(names[0]);
 
+        let is_too_large = |scan: &Scan| scan.exceeds_limit(query, &names, first, &open);
+        if is_too_large(scan)? {
+            return Err(Unavailable::TooLarge);
+        }
         if scan.state.commit < anchor && scan.advance(&open(scan.next.segment)?, anchor)? {
             let next = names.iter().find(|name| **name > scan.next.segment);
             (scan.next.segment, scan.next.offset) = (*next.ok_or(Unavailable::Missing)?, 0);
         }
-        if scan.index.bytes_between(latest, anchor) > query.total_bytes_max {
+        if is_too_large(scan)? {
             return Err(Unavailable::TooLarge);
         }
         if scan.state.commit < anchor {
@@ -187,6 +200,41 @@ impl Scan {
             state: HardState::default(),
             index: Index::new(run_bytes_max),
         }
+    }
+
+    /// Whether the log after the query's start, which is in segment `first`, is known to be too large.
+    ///
+    /// File sizes stand in for the part that has not been scanned. A scan would delay a snapshot for so long that it
+    /// included the follower's first proposal, whose result the follower would then never see.
+    fn exceeds_limit(
+        &self,
+        query: &Query,
+        names: &[SegmentName],
+        first: SegmentName,
+        open: &dyn Fn(SegmentName) -> Result<Segment, WalError>,
+    ) -> Result<bool, WalError> {
+        if query.total_bytes_max == u64::MAX {
+            return Ok(false);
+        }
+        let latest = *query.start.after.end();
+        let is_past_start = self.index.term_at(latest).is_some();
+        let mut bytes = self.index.bytes_between(latest, u64::MAX);
+        for &name in names {
+            if name < self.next.segment || (name <= first && !is_past_start) {
+                continue;
+            }
+            let size = match name.seq.cmp(&query.end.seq) {
+                Ordering::Less => {
+                    let Segment { path, file, .. } = open(name)?;
+                    file.size().during("measure", path)?
+                }
+                Ordering::Equal => query.end.offset,
+                Ordering::Greater => 0,
+            };
+            let is_current = name == self.next.segment;
+            bytes += size.saturating_sub(if is_current { self.next.offset } else { 0 });
+        }
+        Ok(bytes > query.total_bytes_max)
     }
 
     /// Replays more of the current segment, at most until `anchor` is committed. Returns whether the segment has ended.

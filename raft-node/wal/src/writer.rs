@@ -24,6 +24,7 @@ use super::{
     frame::{self, ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES},
     mark::Marks,
     prepare::Preparer,
+    reader::LogEnd,
     repair::Unrepaired,
     replay,
     segment::{Segment, SegmentName},
@@ -305,6 +306,15 @@ impl Wal {
     #[doc(hidden)]
     pub fn location(&self) -> (Arc<dyn Disk>, PathBuf) {
         (self.disk.clone(), self.dir.clone())
+    }
+
+    /// Returns where the records end, for a [`Reader`](crate::reader::Reader).
+    #[doc(hidden)]
+    pub fn end(&self) -> LogEnd {
+        LogEnd {
+            seq: self.segments.back().map_or(0, |segment| segment.name.seq),
+            offset: self.offset,
+        }
     }
 
     /// Checks that no segment needed for recovery has been deleted, moved or replaced. Writes to a deleted file

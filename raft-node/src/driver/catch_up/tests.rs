@@ -377,3 +377,38 @@ fn a_leader_that_is_elected_again_continues_its_snapshot_if_the_transport_can() 
         assert_eq!(leader.write(30).catching_up, Some(retained));
     }
 }
+
+#[test]
+fn a_follower_that_is_catching_up_gets_a_snapshot_only_if_that_saves_enough() {
+    const IMAGE: u64 = 3 * PRESENT_BYTES_MIN;
+    for (image_bytes, advancing, after_snapshot) in [
+        (IMAGE, IMAGE, 4 * IMAGE),
+        (1, PRESENT_BYTES_MIN, PRESENT_BYTES_MIN),
+        (0, u64::MAX, u64::MAX),
+    ] {
+        let mut leader = Leader::new(None, image_bytes);
+        let driver = &mut leader.harness.driver;
+        let catch_up = &mut driver.snapshot_sender.catch_up;
+        catch_up.sending(LAGGING, 9);
+        catch_up.arrived(Duration::ZERO, LAGGING);
+        assert_eq!(
+            catch_up.wal_bytes_max(&driver.cx, LAGGING, 9),
+            Some(after_snapshot)
+        );
+        catch_up.installs.clear();
+        assert_eq!(
+            catch_up.wal_bytes_max(&driver.cx, LAGGING, 9),
+            Some(advancing)
+        );
+    }
+}
+
+#[test]
+fn a_delivered_snapshot_is_followed_by_an_entry_unless_there_is_one() {
+    for later_entries in [0, 1] {
+        let mut leader = Leader::sending(1);
+        leader.write(later_entries);
+        leader.deliver_snapshot();
+        assert_eq!(leader.harness.driver.status().last_index, 41);
+    }
+}

@@ -152,6 +152,7 @@ impl Member {
             start,
             anchor: self.position(self.commit),
             total_bytes_max: u64::MAX,
+            end: Default::default(),
         }
     }
 
@@ -359,4 +360,21 @@ fn a_large_segment_is_scanned_in_steps() {
         member.read(&mut reader, &query),
         Err(Unavailable::TooLarge)
     ));
+}
+
+#[test]
+fn the_sizes_of_later_segments_decide_without_a_scan() {
+    let mut member = Member::new(0, 0, false);
+    member.append(0, 20, 1 << 20, 0);
+    let mut query = member.query(Start::after(1));
+    query.end = member.wal.end();
+    query.total_bytes_max = 21 << 20;
+    assert_eq!(
+        member.read(&mut Reader::new(CHUNK_BYTES), &query).unwrap(),
+        2
+    );
+    // One call could not scan that much.
+    query.total_bytes_max = 18 << 20;
+    let read = Reader::new(CHUNK_BYTES).read(&member.disk, dir(), &query);
+    assert!(matches!(read, Err(Unavailable::TooLarge)));
 }

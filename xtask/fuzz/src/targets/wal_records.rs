@@ -48,6 +48,7 @@ fn catch_up(data: &[u8]) -> Option<u64> {
             start: Start::after(last),
             anchor: (anchor, anchor_term),
             total_bytes_max: u64::MAX,
+            end: Default::default(),
         };
         let read = reader.read(&disk, dir, &query).ok()?;
         let chunk = read.expect("one call scans a whole segment of this size");
