@@ -11,6 +11,7 @@ mod forced;
 mod install;
 mod load;
 mod logged;
+mod pacing;
 mod stored;
 mod threads;
 
@@ -96,6 +97,8 @@ pub struct Store {
     is_awaited: Option<Box<IsAwaited>>,
     /// See [`Store::hash_compactions_up_to`].
     hashed_bytes_max: u64,
+    /// See [`Store::admit_late_entries`].
+    ahead_of_compaction_bytes: u64,
     /// The keyspace that the last snapshot replaced.
     replaced: Option<RetiredKeyspace>,
 }
@@ -157,6 +160,7 @@ impl Store {
             replayed: Membership::default(),
             is_awaited: None,
             hashed_bytes_max: u64::MAX,
+            ahead_of_compaction_bytes: 0,
             replaced: None,
             config,
         };

@@ -16,6 +16,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use transport_core::{
@@ -34,6 +35,9 @@ use crate::{
 
 /// The size of an image is compared with the entries that a follower is missing, so it must include the recent ones.
 const MEASURE_EVERY_BYTES: usize = 1 << 20;
+
+/// Interval at which a state machine without room for late entries is asked again.
+const CATCH_UP_POLL: Duration = Duration::from_millis(5);
 
 /// Drives the state machine and reports progress to the node.
 ///
@@ -169,7 +173,14 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
 
     fn task(&mut self, task: ApplyTask) -> Result<(), ApplyError> {
         match task {
-            ApplyTask::Entries { entries, bytes } => {
+            ApplyTask::Entries {
+                entries,
+                bytes,
+                are_late,
+            } => {
+                if are_late {
+                    self.pace_catch_up(bytes);
+                }
                 self.entries = entries.into();
                 self.bytes = bytes;
             }
@@ -206,6 +217,15 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             ApplyTask::ElectedEarly { term } => self.machine.elected_early(term),
         }
         Ok(())
+    }
+
+    /// Waits until the state machine has room for `bytes` of late entries, which arrive faster than they were proposed.
+    /// A new leader must serve its cluster, and a member that is stopping must not be held up, so neither waits.
+    fn pace_catch_up(&mut self, bytes: usize) {
+        while !self.machine.admit_late_entries(bytes)
+            && !self.shared.leadership.borrow().is_self
+            && self.mailbox.pause(CATCH_UP_POLL)
+        {}
     }
 
     /// Applies one entry.

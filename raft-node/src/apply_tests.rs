@@ -146,7 +146,11 @@ impl Harness {
 }
 
 fn entries(entries: Vec<Entry>) -> ApplyTask {
-    ApplyTask::Entries { entries, bytes: 10 }
+    ApplyTask::Entries {
+        entries,
+        bytes: 10,
+        are_late: false,
+    }
 }
 
 fn conf_state(voters: &[u64]) -> ApplyTask {

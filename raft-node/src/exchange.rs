@@ -119,8 +119,12 @@ pub(crate) struct Job {
 
 /// A task for the apply loop.
 pub(crate) enum ApplyTask {
-    /// Entries that are committed and durable.
-    Entries { entries: Vec<Entry>, bytes: usize },
+    /// Entries that are committed and durable. They are late if this member is catching up.
+    Entries {
+        entries: Vec<Entry>,
+        bytes: usize,
+        are_late: bool,
+    },
     /// A received snapshot that is already durable.
     Install(Box<Snapshot>),
     /// An outgoing snapshot message that still needs the state machine's image.

@@ -146,6 +146,14 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Returns whether a follower that is catching up may apply another `bytes` of entries now. If not, it asks again
+    /// shortly, so this must not stay false unless background work is making progress.
+    #[doc(hidden)]
+    fn admit_late_entries(&mut self, bytes: usize) -> bool {
+        let _ = bytes;
+        true
+    }
+
     /// Takes a snapshot for the `.snap` file, of either the applied state or the durable state. Returns `None` if
     /// nothing is durable yet; the default implementation always does. The file is written once
     /// [`durable`](StateMachine::durable) has reached the snapshot's index.

@@ -7,7 +7,7 @@ use std::mem;
 use raft::{StateRole, eraftpb};
 use transport_core::MemberId;
 
-use super::{context::Context, logger};
+use super::{context::Context, leader_commit::LeaderCommit, logger};
 use crate::{Leadership, exchange::ApplyTask, log::entry_bytes};
 
 /// The driver's view of the apply loop.
@@ -40,15 +40,25 @@ impl ApplyProgress {
     }
 
     /// Passes committed entries to the apply loop.
-    pub(super) fn submit(&mut self, cx: &mut Context, committed: Vec<eraftpb::Entry>) {
+    pub(super) fn submit(
+        &mut self,
+        cx: &mut Context,
+        committed: Vec<eraftpb::Entry>,
+        leader_commit: &LeaderCommit,
+    ) {
         let Some(last) = committed.last() else {
             return;
         };
         let is_current_term = last.term == self.leadership.term;
+        let are_late = leader_commit.is_late(last.index);
         let bytes = committed.iter().map(entry_bytes).sum();
         self.pending_bytes += bytes;
         let entries = cx.convert(committed);
-        cx.effects.apply.push(ApplyTask::Entries { entries, bytes });
+        cx.effects.apply.push(ApplyTask::Entries {
+            entries,
+            bytes,
+            are_late,
+        });
         if is_current_term && mem::take(&mut self.unannounced) {
             self.announce(cx, true);
         }

@@ -149,7 +149,7 @@ impl Harness {
     /// Applies all committed entries.
     pub(super) fn apply(&mut self) {
         for task in std::mem::take(&mut self.tasks) {
-            if let ApplyTask::Entries { entries, bytes } = task
+            if let ApplyTask::Entries { entries, bytes, .. } = task
                 && let Some(last) = entries.last()
             {
                 self.event(Event::Applied {

@@ -23,6 +23,8 @@ const ASK_AFTER_TIMEOUTS: usize = 2;
 #[derive(Default)]
 pub(super) struct LeaderCommit {
     index: u64,
+    /// The last entry that was already committed when the leader sent it.
+    last_late: u64,
     /// Ticks since the index was last received or requested.
     silent_ticks: usize,
     /// Whether a heartbeat has arrived since the last append.
@@ -33,6 +35,12 @@ impl LeaderCommit {
     /// Returns the highest commit index that a leader has reported.
     pub(super) fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Returns whether this member is still catching up when it applies the entry at `index`. A follower that keeps up is
+    /// sent each entry before it is committed.
+    pub(super) fn is_late(&self, index: u64) -> bool {
+        index <= self.last_late
     }
 
     /// Records the commit index in a leader's message, even if this member cannot accept the message's entries.
@@ -54,6 +62,11 @@ impl LeaderCommit {
         };
         if message.term >= cx.term() {
             self.index = self.index.max(reported);
+            let last = message
+                .entries
+                .last()
+                .filter(|last| last.index <= message.commit);
+            self.last_late = self.last_late.max(last.map_or(0, |last| last.index));
             self.silent_ticks = 0;
         }
     }

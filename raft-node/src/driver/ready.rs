@@ -32,7 +32,7 @@ impl Driver {
         self.outbox.send(cx, now, fulfilled, snapshots);
 
         self.proposer.committed(cx, &committed);
-        self.apply.submit(cx, committed);
+        self.apply.submit(cx, committed, &self.leader_commit);
 
         self.persistence.advance(cx, ready);
         self.observe();

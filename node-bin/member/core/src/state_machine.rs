@@ -336,6 +336,10 @@ impl StateMachine for KvStateMachine {
         Some(reader.size() + reader.uncommitted_bytes() as u64)
     }
 
+    fn admit_late_entries(&mut self, bytes: usize) -> bool {
+        self.store.admit_late_entries(bytes)
+    }
+
     fn persists_on_snapshot(&self) -> bool {
         true
     }

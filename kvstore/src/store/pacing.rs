@@ -1,0 +1,36 @@
+//! Keeps a member that is catching up from outrunning its compactions.
+//!
+//! The other members had the time between two compactions to delete old rows. A returning one receives hours of entries
+//! within seconds, so its file would grow by all of them, and its `NOSPACE` alarm would stop the cluster.
+//!
+//! Invariants: while a compaction is unfinished, late entries add at most a sixteenth to the database, or 4 MiB. They
+//! never wait for a compaction that is itself waiting for a client.
+
+use super::Store;
+
+/// Late entries may add `1 / AHEAD_SHARES` of the database while a compaction runs. A member that was away only briefly
+/// therefore does not wait for a long compaction.
+const AHEAD_SHARES: u64 = 16;
+const AHEAD_BYTES_MIN: u64 = 4 << 20;
+
+impl Store {
+    /// Returns whether `bytes` of entries that were committed long ago may be applied now, and counts them if so. Call
+    /// this after [`Store::publish`].
+    #[doc(hidden)]
+    pub fn admit_late_entries(&mut self, bytes: usize) -> bool {
+        let reader = self.reader();
+        if reader.finished_compaction() >= reader.compact_revision() {
+            self.ahead_of_compaction_bytes = 0;
+            return true;
+        }
+        let backlog = &self.threads.backlog;
+        let is_held_up =
+            backlog.obstacles.of_compaction.lock().is_some() || backlog.check().is_err();
+        let ahead = self.ahead_of_compaction_bytes + bytes as u64;
+        let fits = ahead <= (reader.size_in_use() / AHEAD_SHARES).max(AHEAD_BYTES_MIN);
+        if fits || is_held_up {
+            self.ahead_of_compaction_bytes = ahead;
+        }
+        fits || is_held_up
+    }
+}
