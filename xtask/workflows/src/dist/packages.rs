@@ -56,7 +56,7 @@ impl Programs<'_> {
             &dir.join(drop_in),
             0o644,
         )?;
-        for script in ["postinst", "prerm", "postrm"] {
+        for script in ["preinst", "postinst", "prerm", "postrm"] {
             let to = dir.join("DEBIAN").join(script);
             copy(&format!("{FILES}/debian/{script}"), &to, 0o755)?;
         }
