@@ -1,7 +1,10 @@
-//! The Debian package: installed over Debian's etcd 3.4, upgraded, removed and installed again, on a Debian with systemd.
+//! The Debian package: installed over Debian's etcd 3.4, upgraded, removed, installed again and replaced by Debian's, on
+//! a Debian with systemd.
 //!
 //! `systemd-nspawn` boots it from a folder, with its own network and processes. All its changes are in memory and are
 //! lost at the end, so the folder is made only once.
+
+mod way_back;
 
 use std::{
     fs,
@@ -24,7 +27,10 @@ const RELEASE: &str = "bookworm";
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Commands in the machine, and what they print. `PACKAGE` is the file, and `ANNOUNCED` is its etcd version.
-const STEPS: &[(&str, &str)] = &[
+type Steps = &'static [(&'static str, &'static str)];
+
+/// The life cycle of the package.
+const STEPS: Steps = &[
     // Debian's server, with settings of its own.
     ("systemctl stop etcd && rm -r /var/lib/etcd/default", ""),
     ("echo ETCD_NAME=n1 >/etc/default/etcd", ""),
@@ -66,6 +72,7 @@ const STEPS: &[(&str, &str)] = &[
         "systemctl show -P MainPID etcd | cmp --quiet /tmp/before || echo restarted",
         "restarted",
     ),
+    ("versions", "3.4.23 3.4.0"),
     ("etcdctl get greeting", "greeting\nhello"),
     // Without the package, the data is still there, and the next installation uses it.
     (
@@ -76,9 +83,11 @@ const STEPS: &[(&str, &str)] = &[
         "dpkg --install PACKAGE >/dev/null && etcdctl get greeting",
         "greeting\nhello",
     ),
+    ("versions", "3.4.23 3.4.0"),
     (
-        "dpkg --purge etcd-server >/dev/null; ls -d /var/lib/etcd /etc/default/etcd 2>&1 | grep -c 'No such'",
-        "2",
+        "dpkg --purge etcd-server >/dev/null; \
+         ls -d /var/lib/etcd /etc/default/etcd /etc/systemd/system/etcd.service.d 2>&1 | grep -c 'No such'",
+        "3",
     ),
     // A machine with the group but not the user, which `useradd --user-group` rejects.
     (
@@ -123,19 +132,24 @@ const STEPS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Tries a package.
+/// Tries a package. Each list of steps starts on a freshly booted machine.
 pub fn run(package: &Path) -> Result<()> {
     let root = debian()?;
-    let mut machine = Machine::boot(&root, package)?;
-    for (command, printed) in STEPS {
-        let found = machine.run(command)?;
-        let printed = printed.replace("ANNOUNCED", &ANNOUNCED.to_string());
-        if found != printed {
-            bail!("`{command}` prints {found:?}, not {printed:?}");
+    let functions = way_back::functions()?;
+    for steps in [STEPS].iter().chain(way_back::SCENARIOS) {
+        let mut machine = Machine::boot(&root, package)?;
+        machine.functions.clone_from(&functions);
+        for (command, printed) in *steps {
+            let found = machine.run(command)?;
+            let printed = printed.replace("ANNOUNCED", &ANNOUNCED.to_string());
+            if found != printed {
+                bail!("`{command}` prints {found:?}, not {printed:?}");
+            }
         }
+        machine.nspawn.signal("TERM")?;
+        machine.nspawn.wait(DEADLINE)?;
     }
-    machine.nspawn.signal("TERM")?;
-    machine.nspawn.wait(DEADLINE).map(drop)
+    Ok(())
 }
 
 /// A folder with Debian, systemd and Debian's etcd.
@@ -160,6 +174,8 @@ struct Machine {
     /// Its first process.
     init: String,
     package: String,
+    /// Shell functions that every command can call.
+    functions: String,
     nspawn: Process,
 }
 
@@ -180,6 +196,7 @@ impl Machine {
         let mut machine = Machine {
             init: String::new(),
             package: format!("/packages/{}", name.unwrap_or_default().display()),
+            functions: String::new(),
             nspawn,
         };
         eventually(DEADLINE, || {
@@ -196,7 +213,7 @@ impl Machine {
     /// Runs a line of shell in the machine and returns what it prints.
     fn run(&self, line: &str) -> Result<String> {
         let mut enter = workspace::command(&format!("nsenter --all --target {}", self.init));
-        let line = line.replace("PACKAGE", &self.package);
+        let line = format!("{}\n{line}", self.functions).replace("PACKAGE", &self.package);
         let printed = workspace::output_of(enter.args(["sh", "-c", &line]))?;
         Ok(printed.trim_end().into())
     }
