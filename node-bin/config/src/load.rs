@@ -55,8 +55,15 @@ pub fn load(
         let read = file::read(path.as_ref())?;
         notes.push(Note::FileUsed(path.into()));
         notes.extend(read.notes);
-        notes.extend(replaced_by_file(&settings, variables));
+        // The Debian package sets this variable, and cannot edit the file.
+        let is_kept = |(name, _): &(String, String)| {
+            name == "ETCD_ANNOUNCED_SERVER_VERSION"
+                && !read.settings.is_given("announced-server-version")
+        };
+        let (kept, ignored): (Vec<_>, Vec<_>) = variables.iter().cloned().partition(is_kept);
+        notes.extend(replaced_by_file(&settings, &ignored));
         (settings, warnings) = (read.settings, read.warnings);
+        notes.extend(environment::apply(&mut settings, &kept)?);
         false
     };
     let config = settings.resolve().and_then(|more| {

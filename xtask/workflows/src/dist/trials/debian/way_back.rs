@@ -69,7 +69,7 @@ const NO_DATA: Steps = &[
 
 /// The server would reject the package's variable in addition to this flag.
 const OWN_SETTING: Steps = &[
-    ("etcdctl put before 1", "OK"),
+    // No client has written to this server, so its database has no applied index.
     (
         "echo DAEMON_ARGS=--announced-server-version=3.5.35 >>/etc/default/etcd",
         "",
@@ -83,12 +83,6 @@ const CONFIGURATION_FILE: Steps = &[
         "echo 'DAEMON_ARGS=\"--config-file /etc/etcd.yml\"' >>/etc/default/etcd && systemctl restart etcd",
         "",
     ),
-    // The installation stops, and prints the line to add.
-    (
-        "dpkg --install PACKAGE 2>&1 | grep -o 'announced-server-version: .*' | tee -a /etc/etcd.yml",
-        "announced-server-version: \"3.4.23\"",
-    ),
-    ("etcd --version | grep -c node-bin || true", "0"),
     ("etcdctl put greeting hello", "OK"),
     ("install_package && versions", "3.4.23 3.4.0"),
     ("go_back && etcdctl get greeting", "greeting\nhello"),
