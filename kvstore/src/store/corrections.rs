@@ -5,6 +5,7 @@ use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
 use super::{Store, logged::LoggedState};
 use crate::{
+    backend::Batch,
     error::OpenError,
     membership::Membership,
     v2store::{self, V2StoreError},
@@ -89,9 +90,22 @@ pub(super) fn corrected(
 ) -> Result<Option<LoggedState>, OpenError> {
     let contained = index.checked_sub(snapshot.map_or(0, Snapshot::index));
     let contained = contained.and_then(|count| entries.get(..usize::try_from(count).ok()?));
-    let Some(contained) = contained.filter(|_| index > 0) else {
+    let Some(contained) = contained else {
         return Ok(None);
     };
+    if index == 0 {
+        // etcd 3.4 stores its members, but no index until a client writes. The entries that add them are applied again,
+        // and would be rejected as duplicates.
+        let mut membership = Membership::default();
+        if let Some(version) = stored.cluster_version() {
+            membership.set_cluster_version(version, &mut Batch::default());
+        }
+        let is_stale = stored.members().len() > 0 && !entries.is_empty();
+        return Ok(is_stale.then(|| LoggedState {
+            membership,
+            conf_state: ConfState::default(),
+        }));
+    }
     let logged = LoggedState::replay(snapshot, contained, stored).map_err(damaged)?;
     Ok(logged.map(|mut logged| {
         logged.membership = Membership::merge(stored.clone(), Some(logged.membership));
