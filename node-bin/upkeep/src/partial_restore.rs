@@ -32,7 +32,7 @@ pub async fn check(member: &RunningMember) -> Result<(), BootError> {
     let _ = leadership.wait_for(|now| now.leader.is_some()).await;
     // The store does not list the peers until it has applied the first entries.
     catch_up(member).await;
-    let peers = member.connected_peers();
+    let peers = member.started_peers();
     let results = join_all(peers.iter().map(|peer| has_other_data(member, peer))).await;
     let Some((peer, _)) = peers.iter().zip(results).find(|(_, differs)| *differs) else {
         return Ok(());

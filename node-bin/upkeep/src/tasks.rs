@@ -103,14 +103,14 @@ async fn complete_restore(member: Arc<RunningMember>) {
     }
 }
 
-/// Chooses the encoding for publishing this member's attributes. The connected members are only queried while the
+/// Chooses the encoding for publishing this member's attributes. The running members are only queried while the
 /// cluster version is undecided.
 async fn publish_form(member: &RunningMember) -> Form {
     let decided = member.reader.cluster_version();
     if let Some(form) = publish::form_by_cluster(decided) {
         return form;
     }
-    let known = versions::of_connected_peers(member).await;
+    let known = versions::of_running_peers(member).await;
     publish::choose_form(decided, &known, member.config.server_version)
 }
 

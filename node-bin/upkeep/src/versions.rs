@@ -30,37 +30,38 @@ use transport_core::MemberId;
 
 /// Interval between two checks of all members' versions (etcd: etcdserver/server.go, `monitorVersionInterval`).
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
+/// Heartbeat intervals within which a member that is not connected must report its version to a starting one.
+const UNCONNECTED_TICKS: u32 = 3;
 /// Polling interval while waiting for a requested snapshot.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(20);
 
-/// Returns the versions of the connected members that respond promptly.
-pub(super) async fn of_connected_peers(member: &RunningMember) -> Vec<Version> {
-    let within = member.config.peer_dial_timeout();
-    let versions = versions_of(member, member.connected_peers(), within).await;
-    versions
-        .into_iter()
-        .filter_map(|(_, version)| version)
-        .collect()
-}
-
-/// Returns the versions of all other members, with `None` for those that do not respond.
-async fn versions_of_others(member: &RunningMember) -> Vec<(MemberId, Option<Version>)> {
-    let mut others = member.reader.members();
-    others.retain(|other| other.id != member.id());
-    versions_of(member, others, member.config.request_timeout()).await
-}
-
-/// Requests run in parallel, so several unreachable members take no longer than one.
-async fn versions_of(
-    member: &RunningMember,
-    others: Vec<Member>,
-    within: Duration,
-) -> Vec<(MemberId, Option<Version>)> {
-    let requests = others.iter().map(async |other| {
-        let versions = join::versions(&member.peers, other.id, &other.peer_urls, within).await;
-        (other.id, versions.and_then(|versions| versions.server()))
+/// Returns the versions of the running members that respond promptly.
+pub(super) async fn of_running_peers(member: &RunningMember) -> Vec<Version> {
+    let requests = member.started_peers().into_iter().map(async |other| {
+        let within = if member.is_in_contact_with(other.id) {
+            member.config.request_timeout()
+        } else {
+            // It is probably down. However, a member that has just joined is not connected to anyone yet.
+            UNCONNECTED_TICKS * member.config.tick()
+        };
+        version_of(member, &other, within).await
     });
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+/// Returns the versions of all other members, with `None` for those that do not respond. Requests run in parallel, so
+/// several unreachable members take no longer than one.
+async fn versions_of_others(member: &RunningMember) -> Vec<(MemberId, Option<Version>)> {
+    let members = member.reader.members();
+    let others = members.iter().filter(|other| other.id != member.id());
+    let within = member.config.request_timeout();
+    let requests = others.map(async |other| (other.id, version_of(member, other, within).await));
     join_all(requests).await
+}
+
+async fn version_of(member: &RunningMember, other: &Member, within: Duration) -> Option<Version> {
+    let versions = join::versions(&member.peers, other.id, &other.peer_urls, within).await;
+    versions?.server()
 }
 
 /// The target of a downgrade in progress.

@@ -53,11 +53,22 @@ impl RunningMember {
         Ok(self.reader.members())
     }
 
-    /// Returns the other members to which this one is connected.
+    /// Returns whether `id` is another member that is known to be running. The leader's messages can arrive before its
+    /// streams have opened.
     #[doc(hidden)]
-    pub fn connected_peers(&self) -> Vec<Member> {
+    pub fn is_in_contact_with(&self, id: MemberId) -> bool {
+        id != self.id()
+            && (self.transport.active_since(id).is_some() || self.node.status().leader == Some(id))
+    }
+
+    /// Returns the other members, except those that have never started and are not in contact now.
+    #[doc(hidden)]
+    pub fn started_peers(&self) -> Vec<Member> {
         let mut members = self.reader.members();
-        members.retain(|other| self.transport.active_since(other.id).is_some());
+        members.retain(|other| {
+            let has_published = other.id != self.id() && !other.client_urls.is_empty();
+            has_published || self.is_in_contact_with(other.id)
+        });
         members
     }
 
