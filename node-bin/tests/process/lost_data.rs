@@ -217,6 +217,24 @@ fn a_member_that_was_left_out_of_a_compacted_restore_exits() {
 }
 
 #[test]
+fn a_wiped_member_that_its_peers_know_is_refused_in_both_cluster_states() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start();
+    for member in &members {
+        eventually("put", || member.put("key", "value").is_ok());
+    }
+    members.pop();
+    fs::remove_dir_all(cluster.path(2)).unwrap();
+    for state in ["new", "existing"] {
+        let mut command = cluster.command(2);
+        command.args(["--initial-cluster-state", state]);
+        let reason = refusal(command);
+        assert!(reason.contains("has already been bootstrapped"), "{reason}");
+        assert!(!cluster.path(2).exists(), "{state}");
+    }
+}
+
+#[test]
 fn a_late_initial_member_is_not_taken_for_a_partial_restore() {
     for is_compacted in [false, true] {
         let cluster = Cluster::new(3, &[]);

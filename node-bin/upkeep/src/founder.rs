@@ -16,7 +16,7 @@ const WATCH_STEP: Duration = Duration::from_millis(500);
 const FIRST_REVISION: u8 = 1;
 
 /// If the store has never been written, waits briefly to see whether a member of an older cluster connects. If one does,
-/// this function does not return, and [`old_member`] causes this member to exit.
+/// this function does not return, and the [watch](old_member) causes this member to exit.
 pub async fn listen(member: &RunningMember) {
     founder::listen(|| !is_written(member), || stranger(member)).await;
 }

@@ -349,9 +349,10 @@ async fn join_existing(config: &Config, peers: &PeerClient) -> Result<Joined, Bo
     let members = cluster.peers();
     let members = blocking(move || initial.join(&members, &SystemResolver::start())).await??;
     let node_id = own_id(&members, &config.name)?;
-    // A replacement has a new ID, so the rescued snapshot says nothing about it.
+    // This member has no WAL, so it has lost its data. A replacement has a new ID, even next to a rescued snapshot.
     if cluster.has_started(node_id) {
         check_not_rescued(config)?;
+        return Err(BootError::Bootstrapped(node_id));
     }
     check_versions(config, peers, &cluster, node_id).await?;
     joined(config, &cluster, node_id)
