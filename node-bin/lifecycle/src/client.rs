@@ -132,8 +132,13 @@ impl ClusterClient {
         join_all(asking).await.into_iter().flatten()
     }
 
-    /// Returns the peer URLs that did not identify themselves as an empty initial member of `cluster`.
-    pub(super) async fn not_empty(&self, urls: &[String], cluster: ClusterId) -> Vec<String> {
+    /// Returns the peer URLs that did not identify themselves as empty. With a `cluster`, they must also agree to
+    /// bootstrap it.
+    pub(super) async fn not_empty(
+        &self,
+        urls: &[String],
+        cluster: Option<ClusterId>,
+    ) -> Vec<String> {
         let ask = |url: String| async move {
             let answer = self
                 .peers
@@ -142,8 +147,15 @@ impl ClusterClient {
             let is_empty = answer.is_ok_and(|answer| {
                 // Earlier releases do not send the cluster ID.
                 let id = answer.headers().get(CLUSTER_ID);
-                answer.status() == StatusCode::NO_CONTENT
-                    && id.is_none_or(|id| *id == cluster.to_string())
+                match cluster {
+                    Some(cluster) => {
+                        answer.status() == StatusCode::NO_CONTENT
+                            && id.is_none_or(|id| *id == cluster.to_string())
+                    }
+                    None => {
+                        [StatusCode::NO_CONTENT, StatusCode::CONFLICT].contains(&answer.status())
+                    }
+                }
             });
             (!is_empty).then_some(url)
         };

@@ -104,7 +104,7 @@ impl Local {
         }
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         matches!(self.data, Data::Empty)
     }
 

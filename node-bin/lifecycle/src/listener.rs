@@ -50,6 +50,7 @@ pub(super) struct PassiveListener {
     /// When each request was last received.
     calls: Mutex<BTreeMap<StreamRequest, Instant>>,
     bootstrap_offer: Mutex<Option<ClusterId>>,
+    is_empty: Mutex<bool>,
     report: Mutex<Option<Vec<u8>>>,
     /// The last cluster whose member has asked for the report, and when.
     surveyed: Mutex<Option<(ClusterId, Instant)>>,
@@ -59,6 +60,11 @@ impl PassiveListener {
     /// Sets whether to tell the other initial members that this member is empty and ready to bootstrap `cluster`.
     pub(super) fn offer_bootstrap(&self, cluster: Option<ClusterId>) {
         *self.bootstrap_offer.lock() = cluster;
+    }
+
+    /// Sets whether to tell the other members that this one is empty, even while it does not agree to a bootstrap.
+    pub(super) fn report_empty(&self, is_empty: bool) {
+        *self.is_empty.lock() = is_empty;
     }
 
     /// Sets the JSON report that this process publishes for `--members-file`.
@@ -133,6 +139,10 @@ impl PassiveListener {
             let empty = format!(
                 "HTTP/1.1 204 No Content\r\n{CLUSTER_ID}: {id}\r\nConnection: close\r\n\r\n"
             );
+            io.write_all(empty.as_bytes()).await.ok()?;
+            io.shutdown().await.ok()?;
+        } else if is_asked && *self.is_empty.lock() {
+            let empty = "HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
             io.write_all(empty.as_bytes()).await.ok()?;
             io.shutdown().await.ok()?;
         } else if head.starts_with(format!("GET {REPORT}").as_bytes()) {

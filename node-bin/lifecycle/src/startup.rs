@@ -133,6 +133,7 @@ impl Startup<'_> {
         if cx.dir.run(DataDir::identity).await? != self.examined {
             listener.set_report(None);
             listener.offer_bootstrap(None);
+            listener.report_empty(false);
             wait_for_stable_files(cx).await?;
             local.data = Data::Unopened;
         }

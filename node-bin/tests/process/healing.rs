@@ -200,6 +200,22 @@ fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
 }
 
 #[test]
+fn a_reinstalled_first_member_bootstraps_once_the_later_ones_are_empty_too() {
+    let cluster = Cluster::new(2, &FLAGS);
+    let later = grow(&cluster).pop();
+    let reinstall = |at| {
+        fs::remove_dir_all(cluster.path(at)).unwrap();
+        MemberProcess::spawn(healing(grown(&cluster, at)), cluster.ports[at])
+    };
+    let mut first = reinstall(0);
+    waits_for(&first, "waiting for a quorum");
+    drop(later);
+    waits_for(&first, "waiting for the cluster that this member has seen");
+    let _later = reinstall(1);
+    first.until(SERVING);
+}
+
+#[test]
 fn two_of_five_take_turns() {
     let cluster = Cluster::new(5, &FLAGS);
     let mut members = cluster.start();

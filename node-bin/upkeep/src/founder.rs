@@ -43,6 +43,7 @@ pub async fn watch(
 fn is_written(member: &RunningMember) -> bool {
     member.reader.revision() > FIRST_REVISION.into()
         || member.reader.auth().revision() > FIRST_REVISION.into()
+        || member.reader.leases().read().iter().next().is_some()
 }
 
 /// Finds a peer that connected with this cluster's ID, but was never added to this member's cluster.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvstore::membership::Member;
 use node_config::{ClusterState, Config, healing::MembersFileConfig, url};
 use node_member_core::bootstrap::join::RemoteCluster;
-use raft_node::{DurableLogError, wal::Metadata};
+use raft_node::wal::Metadata;
 use transport_core::{ClusterId, MemberId};
 
 use super::{HealStep, Local, Plan, wait};
@@ -296,10 +296,14 @@ fn bootstrap_veto(config: &Config, local: &Local, seen: &Observation) -> Option<
         )
     } else if !local.is_empty() {
         never("it has the files of an earlier member")
+    } else if let Some(snapshot) = &local.rescued {
+        never(&format!(
+            "{} shows that its files were deleted or moved while it ran. Keep that file, which may be the only copy of \
+             the data. Runbook: node-bin/docs/runbooks/deleted-files.md",
+            snapshot.display()
+        ))
     } else if config.initial_cluster_state == ClusterState::Existing {
         never("--initial-cluster-state is \"existing\"")
-    } else if let Some(snapshot) = &local.rescued {
-        never(&DurableLogError::Rescued(snapshot.clone()).to_string())
     } else if let Some((url, cluster)) = &seen.earlier_cluster {
         never(&format!(
             "it has seen cluster {cluster} at {url}, and no empty member there since. List a running member of that \

@@ -26,8 +26,8 @@ pub(crate) struct Observation {
     pub configured: BTreeSet<ClusterId>,
     /// The clusters that list this member's name and peer URLs, including those that only connect to it.
     pub listing: BTreeSet<ClusterId>,
-    /// Whether this member's own cluster has been seen at a URL that has not reported an empty member since.
-    pub has_seen_cluster: bool,
+    /// The URLs at which this process has seen its own cluster, and no empty member since.
+    pub sightings: Vec<String>,
     /// Whether the process has listened long enough for an existing cluster to connect.
     pub has_listened: bool,
     /// The URLs of the initial members that have not agreed to a bootstrap.
@@ -57,7 +57,7 @@ impl Observation {
         is_new(config, local)
             && local.rescued.is_none()
             && local.owner.is_none_or(|ids| ids.cluster_id == self.derived)
-            && !self.has_seen_cluster
+            && self.sightings.is_empty()
             && self.listing.is_empty()
     }
 }
@@ -89,6 +89,13 @@ pub(super) fn decide(
         [one, other, ..] => wait(format!(
             "clusters {one} and {other} both list this member; choose one with --self-heal-cluster-id"
         )),
+        [] if is_new(config, local) && seen.listing.is_empty() && !seen.sightings.is_empty() => {
+            wait(format!(
+                "waiting for the cluster that this member has seen at {}. If it is gone for good, restart this member to \
+             bootstrap a new one",
+                seen.sightings.join(" and ")
+            ))
+        }
         [] if !seen.agrees_to_bootstrap(config, local) => {
             wait(unlisted(named, seen.listing.last().copied()))
         }

@@ -1,6 +1,9 @@
 //! Collects the facts for the startup decision from the members in the flags, and from those that connect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+};
 
 use node_config::{Config, cluster::InitialCluster};
 use node_member_core::bootstrap::boot;
@@ -25,8 +28,6 @@ pub(crate) struct Observer<'a> {
     configured: Vec<String>,
     seen: Observation,
     listening_since: Instant,
-    /// The URLs at which this process has seen its cluster, and no empty member since.
-    sightings: BTreeSet<String>,
     has_logged_damage: bool,
 }
 
@@ -52,7 +53,6 @@ impl<'a> Observer<'a> {
                 ..Observation::default()
             },
             listening_since: Instant::now(),
-            sightings: BTreeSet::new(),
             has_logged_damage: local.finding().is_some(),
         })
     }
@@ -67,9 +67,11 @@ impl<'a> Observer<'a> {
         let seen = &mut self.seen;
         *seen = Observation {
             derived: seen.derived,
+            sightings: mem::take(&mut seen.sightings),
             has_listened: self.listening_since.elapsed() >= LISTEN,
             ..Observation::default()
         };
+        listener.report_empty(local.is_empty() && !local.is_healing);
         if let Some(record) = local.record.as_ref().filter(|_| local.is_healing) {
             let cluster = ClusterId(record.cluster_id);
             let (members, _) = client.members(cluster, record.others.clone()).await;
@@ -102,14 +104,13 @@ impl<'a> Observer<'a> {
         }
         let own = seen.own_clusters(named);
         if own.is_empty() && is_new(self.config, local) {
-            let sighted: Vec<_> = self.sightings.iter().cloned().collect();
-            let not_empty = client.not_empty(&sighted, seen.derived).await;
-            self.sightings = not_empty.into_iter().collect();
+            seen.sightings = client.not_empty(&seen.sightings, None).await;
         }
         let sources = own.iter().flat_map(|cluster| &lists[cluster].1);
         let callers = from(seen.derived).flat_map(|it| &it.urls);
-        self.sightings.extend(sources.chain(callers).cloned());
-        seen.has_seen_cluster = !self.sightings.is_empty() || from(seen.derived).next().is_some();
+        seen.sightings.extend(sources.chain(callers).cloned());
+        seen.sightings.sort();
+        seen.sightings.dedup();
         let agrees = seen.agrees_to_bootstrap(self.config, local);
         listener.offer_bootstrap((agrees && seen.has_listened).then_some(seen.derived));
         if let [cluster] = own[..] {
@@ -118,7 +119,7 @@ impl<'a> Observer<'a> {
             seen.matching = client.matching(&seen.view.members).await?;
             seen.expected = from(cluster).map(|it| it.to).collect();
         } else if agrees {
-            seen.not_empty = client.not_empty(&self.configured, seen.derived).await;
+            seen.not_empty = client.not_empty(&self.configured, Some(seen.derived)).await;
         }
         if !self.has_logged_damage && seen.matching.iter().any(has_started) {
             let reason = "there is no WAL, but this member has run before";

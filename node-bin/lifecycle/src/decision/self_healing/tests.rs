@@ -141,7 +141,7 @@ fn plans_follow_the_safety_rules_in_the_manual() {
         (|c| _ = c.no_cluster(), "Bootstrap"),
         (|c| c.no_cluster().seen.not_empty = vec!["n2".into()], "waiting for n2"),
         (|c| c.no_cluster().seen.has_listened = false, "listening"),
-        (|c| c.no_cluster().seen.has_seen_cluster = true, "Wait"),
+        (|c| c.no_cluster().seen.sightings = vec!["http://n2:2380".into()], "Wait"),
         (|c| c.no_cluster().config.initial_cluster_state = ClusterState::Existing, "Wait"),
         (|c| _ = c.no_cluster().pinned(7), "Wait"),
         (|c| c.no_cluster().damaged(), "Wait"),

@@ -98,7 +98,8 @@ pub async fn fence(config: &Arc<Config>, id: MemberId, reason: String) -> LostDa
 pub async fn fence_restored(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
     let step = format!(
         "this member was restored while its old cluster was still running, so stop all members, move the contents of \
-         {} to a safe place, and restore this member again, along with all others. Runbook: node-bin/docs/runbooks/restored-member.md",
+         {} to a safe place, and restore this member again together with all others, using a new \
+         --initial-cluster-token. To keep the running cluster's data instead, replace this member. Runbook: node-bin/docs/runbooks/restored-member.md",
         directories(config)
     );
     write_in_time(config.clone(), id, format!("{reason}{STORED_STEP}{step}")).await;
