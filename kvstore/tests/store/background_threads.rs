@@ -1,4 +1,4 @@
-//! The background threads: a panic stops the store with its reason.
+//! The background threads: a panic stops the store with its reason, and late entries wait for a compaction.
 
 use std::{
     ops::Bound,
@@ -123,5 +123,26 @@ fn a_panic_under_a_background_thread_ends_the_store_with_its_reason() {
         }
         assert_eq!(log.store.close(), Err(expected));
         assert!(reports.try_recv().is_err(), "reported once");
+    }
+}
+
+#[test]
+fn late_entries_wait_only_while_a_compaction_is_unfinished() {
+    for (pause_s, finishes) in [(3600, false), (0, true)] {
+        let config = StoreConfig {
+            compaction_batch_rows: 1,
+            compaction_pause: Duration::from_secs(pause_s),
+            ..config()
+        };
+        let mut log = Log::with(config, Arc::new(MemoryBackend::default()));
+        let revision = (0..5).map(|_| log.put("k", "v")).max().unwrap();
+        assert!(log.store.admit_late_entries(1 << 30));
+        log.compact(revision).unwrap();
+        assert!(log.store.admit_late_entries(3 << 20));
+        if finishes {
+            testkit::wait::eventually("compacted", || log.store.admit_late_entries(1 << 30));
+        } else {
+            assert!(!log.store.admit_late_entries(2 << 20));
+        }
     }
 }

@@ -458,3 +458,21 @@ fn the_schema_version_follows_the_cluster_version() {
         assert_eq!(storage(&mut log).as_deref(), expected);
     }
 }
+
+#[test]
+fn members_that_etcd_3_4_stored_without_an_index_are_added_again() {
+    let backend = Arc::new(MemoryBackend::default());
+    let mut rows = Batch::default();
+    rows.put(
+        Bucket::Members,
+        "1",
+        r#"{"id":1,"peerURLs":["http://127.0.0.1:1"]}"#,
+    );
+    backend.commit(&rows).unwrap();
+    let change = add(1, ConfChangeType::AddNode);
+    let mut store = Store::open_on(quick(), backend).unwrap();
+    store
+        .correct_membership(None, &[Change(change.clone()).at(1)])
+        .unwrap();
+    store.conf_change(1, &change).expect("not a duplicate");
+}

@@ -394,3 +394,21 @@ fn the_local_address_is_the_first_advertised_ip_that_is_not_loopback() {
         assert_eq!(config.logged(false)["experimental-local-address"], expected);
     }
 }
+
+#[test]
+fn the_announced_version_variable_applies_unless_the_file_has_the_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("etcd.yaml");
+    for (text, expected) in [
+        ("name: n", "3.4.23"),
+        ("announced-server-version: 3.5.35", "3.5.35"),
+    ] {
+        std::fs::write(&path, text).unwrap();
+        let words = format!("--config-file={}", path.display());
+        let variables = [("ETCD_ANNOUNCED_SERVER_VERSION", "3.4.23")];
+        let Ok(Outcome::Run(config)) = load_words(&words, &variables, &mut Vec::new()) else {
+            panic!("{text}")
+        };
+        assert_eq!(config.server_version.to_string(), expected);
+    }
+}

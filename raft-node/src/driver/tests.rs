@@ -184,6 +184,27 @@ fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
 }
 
 #[test]
+fn entries_are_late_only_if_they_were_committed_before_they_were_sent() {
+    for (commit, expected) in [(1, false), (4, true)] {
+        let mut harness = Harness::new(3);
+        harness.receive(Message {
+            commit,
+            ..append(2, 1, 1, 3)
+        });
+        harness.receive(Message {
+            commit: 4,
+            ..append(2, 4, 2, 0)
+        });
+        harness.persist();
+        let last = harness.tasks.iter().rev().find_map(|task| match task {
+            ApplyTask::Entries { are_late, .. } => Some(*are_late),
+            _ => None,
+        });
+        assert_eq!(last, Some(expected));
+    }
+}
+
+#[test]
 fn a_backlog_drops_appends_and_keeps_heartbeats() {
     let mut harness = Harness::with(3, |config| config.apply_backlog_bytes_max = 100);
     harness.receive(Message {
