@@ -27,7 +27,7 @@ const BACKUP: [&str; 2] = ["--backup-recipient=none", "--unsafe-upkeep-speed=20"
 pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -> Vec<String> {
     if machine.is_stray && machine.is_stranger {
         return [
-            member::flags("default", number),
+            member::flags("stray", number),
             FLAGS.map(String::from).into(),
         ]
         .concat();
