@@ -85,7 +85,17 @@ pub(super) fn transport_config(
     settings.compresses_snapshots = config.snapshot_compression;
     settings.limits.connections = connections;
     settings.limits.snapshot_bytes_per_second = config.snapshot_bytes_per_second;
+    if let Some(share) = raft_share() {
+        // An etcd leader, or one with more memory, sends more than this member could hold.
+        let bytes = &mut settings.limits.receive.bulk_bytes;
+        *bytes = usize::try_from(share / 2).map_or(*bytes, |half| half.min(*bytes));
+    }
     settings
+}
+
+/// Returns the size of each Raft buffer under a memory limit.
+fn raft_share() -> Option<u64> {
+    Some((memory::limit()? / RAFT_SHARES).max(RAFT_SHARE_MIN))
 }
 
 /// The Raft node's settings.
@@ -105,10 +115,9 @@ pub(super) fn node_config(
     node.commit_gap_max = limits::URGENT_APPLY_GAP_MAX;
     node.request_timeout = config.request_timeout();
     node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
-    if let Some(limit) = memory::limit() {
+    if let Some(share) = raft_share() {
         // All entries since the last snapshot are held in memory, so scale the snapshot threshold and the buffers to
         // the memory limit.
-        let share = (limit / RAFT_SHARES).max(RAFT_SHARE_MIN);
         node.snapshot_bytes = share.min(node.snapshot_bytes);
         node.catch_up_bytes = (share / 2).min(node.catch_up_bytes);
         for bytes in [
