@@ -63,10 +63,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     catch_up::catch_up,
-    follow::{Step, follow},
+    follow::follow,
     interval_index::Interval,
+    notification::BatchedBytes,
     options::Options,
-    piece::{ReadError, RowSource},
+    piece::RowSource,
     queue::{Queue, Taken},
     registry::{Registry, Stream},
     signal::Signal,
@@ -105,16 +106,21 @@ struct Hub {
     registry: Mutex<Registry>,
     /// Fires when new revisions are published. It is muted while there are no watchers.
     published: Signal,
-    behind: Signal,
+    behind: Arc<Signal>,
 }
 
 impl WatchHub {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        let behind = Arc::<Signal>::default();
+        let registry = Registry {
+            batched_large: BatchedBytes::for_large_revisions(behind.clone()),
+            ..Registry::default()
+        };
         let hub = Hub {
             shared,
-            registry: Mutex::default(),
+            registry: Mutex::new(registry),
             published: Signal::default(),
-            behind: Signal::default(),
+            behind,
         };
         hub.published.mute(true);
         WatchHub {
@@ -133,13 +139,12 @@ impl WatchHub {
         self.inner.registry.lock().limits.total_bytes = bytes;
     }
 
-    /// Sets the number of bytes that the watched events of a large revision may occupy, together with all queued events.
-    /// If they need more, the watchers with the largest share are canceled with [`Content::Compacted`]. By default, there
-    /// is no limit.
+    /// Sets the number of bytes that the watched events of large revisions may occupy together. A watcher waits while
+    /// there is no room for its next revision. If one revision exceeds the whole limit, the watchers with the largest
+    /// share of it are canceled with [`Content::Compacted`]. By default, there is no limit.
     #[doc(hidden)]
     pub fn limit_revisions(&self, bytes: usize) {
-        let limits = &mut self.inner.registry.lock().limits;
-        (limits.step.revision_bytes, limits.round.revision_bytes) = (bytes, bytes);
+        self.inner.registry.lock().limits.limit_revisions(bytes);
     }
 
     /// Opens a stream without watchers.
@@ -182,16 +187,12 @@ impl WatchHub {
 
     fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
         let step = self.inner.with(|registry, keyspace, wakers| {
-            follow(registry, keyspace, wakers, source).or_else(|error| {
+            follow(registry, keyspace, wakers, source).inspect_err(|_| {
                 // The affected watchers become unsynced, so that `catch_up` can determine which of them need the
-                // unreadable rows or the oversized revision.
+                // unreadable rows.
                 if let Some(old) = registry.head.take() {
                     registry.restart_head(&old, keyspace);
                     registry.answer_progress(wakers);
-                }
-                match error {
-                    ReadError::Store(error) => Err(error),
-                    ReadError::Oversized(_) => Ok(Some(Step::default())),
                 }
             })
         })?;
@@ -235,6 +236,7 @@ impl Hub {
         // Load the keyspace under the lock. This ensures that once a call has seen the keyspace of an installed
         // snapshot, no later call sees an older one.
         let keyspace = self.shared.load().state.keyspace.clone();
+        registry.retry_deferred(&keyspace);
         let outcome = change(&mut registry, &keyspace, &mut wakers);
         let is_idle = registry.watchers.is_empty();
         if is_idle {

@@ -1,9 +1,9 @@
 //! Reads history for unsynced watchers until they have caught up (etcd: `syncWatchers`).
 //!
 //! Unsynced watchers are served in rounds. Each round takes the watcher that has waited longest, plus any others that
-//! need nearly the same revisions. It reads one chunk of history for all of them, and then requeues those that are
-//! still behind. No backend view outlives a round. If only a few revisions remain and they are in memory, they are read
-//! with the watcher registry locked, so that no new events are delivered in the meantime.
+//! have the same filters and need nearly the same revisions. It reads one chunk of history for all of them, and then
+//! requeues those that are still behind. No backend view outlives a round. If only a few revisions remain and they are in
+//! memory, they are read with the watcher registry locked, so that no new events are delivered in the meantime.
 
 use std::{sync::Arc, task::Waker};
 
@@ -12,8 +12,8 @@ use parking_lot::MutexGuard;
 use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
-    limits::ORDINARY_REVISION_BYTES,
     notification::Events,
+    options::Options,
     piece::{Oversized, Piece, ReadError, RowSource},
     registry::{Registry, SyncState, WatcherRef},
 };
@@ -24,6 +24,8 @@ use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
 struct Round {
     /// The first revision to read.
     first: i64,
+    /// The filters that all of the watchers have. Events that they exclude are not read, so they count against no limit.
+    filters: Options,
     index: IntervalIndex,
     groups: Vec<RoundGroup>,
 }
@@ -48,7 +50,8 @@ pub(super) fn catch_up(
     let Some(round) = registry.begin_round() else {
         return Ok(None);
     };
-    let (limits, queued_bytes) = (registry.limits_now(), registry.batched.get());
+    let held_bytes = registry.batched_large.get();
+    let limits = registry.limits_with(held_bytes);
     let read = |source| -> Result<_, ReadError> {
         let view = keyspace.unpinned_view();
         // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
@@ -56,7 +59,7 @@ pub(super) fn catch_up(
         let compacted = keyspace.compacted();
         let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
         let span = (round.first.max(compacted), last);
-        let piece = Piece::read(&view, watched, span, limits.round, source)?;
+        let piece = Piece::read(&view, watched, round.filters, span, limits.round, source)?;
         Ok(piece.map(|piece| (piece, compacted)))
     };
     let mut found = Ok(None);
@@ -72,16 +75,8 @@ pub(super) fn catch_up(
             registry.fail_round(&round, wakers);
             return Err(error);
         }
-        // A large revision was sent during the read, so the limit was too low.
-        Err(ReadError::Oversized(_))
-            if registry.batched.get() + ORDINARY_REVISION_BYTES <= queued_bytes =>
-        {
-            let members = round.groups.iter().flat_map(|group| &group.members);
-            registry.ready.extend(members);
-            return Ok(Some(0));
-        }
         Err(ReadError::Oversized(oversized)) => {
-            registry.shrink_round(&round, oversized, keyspace.compacted(), wakers);
+            registry.shrink_round(&round, oversized, held_bytes, keyspace.compacted(), wakers);
             return Ok(Some(0));
         }
     };
@@ -105,10 +100,13 @@ impl Registry {
             let watcher = &self.watchers[waiting.key as usize];
             if taken == 0 {
                 round.first = watcher.next;
+                round.filters = watcher.options;
             }
             let near = round.first..round.first.saturating_add(limits.round_revisions);
             let reads_alone = watcher.reads_alone;
-            if !near.contains(&watcher.next) || (reads_alone && taken > 0) {
+            let is_similar =
+                near.contains(&watcher.next) && watcher.options.has_filters_of(round.filters);
+            if !is_similar || (reads_alone && taken > 0) {
                 others.push(waiting);
                 continue;
             }
@@ -152,14 +150,14 @@ impl Registry {
         }
     }
 
-    /// Handles a round that read an oversized revision. Cancels the watchers with the largest share of its events, and
-    /// requeues the others. If such a watcher's stream is still sending another large revision, the watcher is blocked
-    /// instead, because there may be room afterwards. Each call removes at least one watcher from the retry, so the retries
-    /// terminate.
+    /// Handles a round that read an oversized revision while streams held `held_bytes` of the limit. The watchers with the
+    /// largest share of its events are canceled if the round had the whole limit, and deferred otherwise. The others are
+    /// requeued. Each call removes at least one watcher from the retry, so the retries terminate.
     fn shrink_round(
         &mut self,
         round: &Round,
         oversized: Oversized,
+        held_bytes: usize,
         compacted: i64,
         wakers: &mut Vec<Waker>,
     ) {
@@ -177,9 +175,10 @@ impl Registry {
                 if watcher.next < compacted {
                     self.end_compacted(member.key, compacted, wakers);
                 } else if is_cause && watcher.next <= revision {
-                    let queue = &self.streams[watcher.stream as usize].queue;
-                    if queue.await_drain(ORDINARY_REVISION_BYTES) {
-                        watcher.sync_state = SyncState::Blocked;
+                    if held_bytes > 0 {
+                        // It has no earlier events, so a compaction up to this revision need not cancel it.
+                        watcher.next = revision;
+                        self.defer(member.key, held_bytes, compacted);
                     } else {
                         self.end_compacted(member.key, revision + 1, wakers);
                         canceled += 1;
@@ -196,7 +195,6 @@ impl Registry {
                 revision,
                 watchers = canceled,
                 limit_bytes = self.limits.round.revision_bytes,
-                queued_bytes = self.batched.get(),
                 help = "the clients must list their keys again; to avoid this, delete keys in smaller ranges \
                         or raise the member's memory limit",
                 "canceled watchers because the events of one revision do not fit in memory"
@@ -242,7 +240,11 @@ impl Registry {
             wakers,
             budget: usize::MAX,
             limits,
-            batched: &self.batched,
+            batched: if limits.has_large_revision(&piece.events) {
+                &self.batched_large
+            } else {
+                &self.batched
+            },
             queued: 0,
             blocked: 0,
         };

@@ -6,12 +6,16 @@ use parking_lot::MutexGuard;
 
 use super::{
     delivery::Delivery,
-    interval_index::IntervalIndex,
+    interval_index::{Interval, IntervalIndex},
     notification::Events,
-    piece::{Hit, Piece, ReadError, RowSource},
-    registry::{Registry, SyncState},
+    options::Options,
+    piece::{Hit, Piece, ReadError, RowSource, each_change},
+    registry::{Registry, SyncState, Watcher},
 };
-use crate::mvcc::{Event, keyspace::Keyspace};
+use crate::{
+    error::ApplyError,
+    mvcc::{Event, EventKind, keyspace::Keyspace},
+};
 
 /// The result of one delivery step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +32,7 @@ pub(super) fn follow(
     keyspace: &Arc<Keyspace>,
     wakers: &mut Vec<Waker>,
     source: RowSource,
-) -> Result<Option<Step>, ReadError> {
+) -> Result<Option<Step>, ApplyError> {
     if registry.watchers.is_empty() {
         return Ok(Some(Step::default()));
     }
@@ -40,22 +44,85 @@ pub(super) fn follow(
     let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
     let (view, limits) = (keyspace.unpinned_view(), registry.limits_now());
     let watched = (&registry.index, |group| registry.wants_previous(group));
-    let (piece, notifications) =
-        match Piece::read(&view, watched, span, limits.step, RowSource::Memory)? {
-            Some(piece) => (piece, limits.step_notifications),
-            None if source == RowSource::Memory => return Ok(None),
-            None => match read_unlocked(registry, keyspace, span)? {
-                // Deliver to all watchers in one step, to avoid reading the chunk from disk again.
-                Some(piece) => (piece, usize::MAX),
-                None => {
-                    return Ok(Some(Step {
-                        more: true,
-                        queued: 0,
-                    }));
-                }
-            },
+    let unfiltered = Options::default();
+    let found = match Piece::read(
+        &view,
+        watched,
+        unfiltered,
+        span,
+        limits.step,
+        RowSource::Memory,
+    ) {
+        Ok(Some(piece)) => {
+            let step = registry.send(keyspace, piece, limits.step_notifications, wakers);
+            return Ok(Some(step));
+        }
+        Ok(None) | Err(ReadError::Oversized(_)) if source == RowSource::Memory => return Ok(None),
+        Ok(None) => read_unlocked(registry, keyspace, span),
+        Err(error) => Err(error),
+    };
+    let piece = match found {
+        Ok(piece) => piece,
+        Err(ReadError::Store(error)) => return Err(error),
+        Err(ReadError::Oversized(oversized)) => {
+            let last = oversized.revision;
+            // Free the events before `catch_up` reads them again.
+            drop(oversized);
+            skip(registry, keyspace, (span.0, last))?
+        }
+    };
+    Ok(Some(match piece {
+        // Deliver to all watchers in one step, to avoid reading the chunk from disk again.
+        Some(piece) => registry.send(keyspace, piece, usize::MAX, wakers),
+        None => Step {
+            more: true,
+            queued: 0,
+        },
+    }))
+}
+
+/// Leaves the revisions in `span` to `catch_up`, for those watchers that have events in them. Returns an empty chunk,
+/// which takes all other watchers past these revisions. They stay synced, so a compaction cannot cancel them. Returns
+/// `None` if the synced watchers no longer need the chunk.
+fn skip(
+    registry: &mut MutexGuard<'_, Registry>,
+    keyspace: &Arc<Keyspace>,
+    span: (i64, i64),
+) -> Result<Option<Piece>, ApplyError> {
+    let last_included = registry.created;
+    let intervals = registry.intervals();
+    let mut has_puts = vec![false; registry.groups.capacity()];
+    let mut has_deletes = has_puts.clone();
+    MutexGuard::unlocked(registry, || {
+        let mark = |group: u32, kind| match kind {
+            EventKind::Put => has_puts[group as usize] = true,
+            EventKind::Delete => has_deletes[group as usize] = true,
         };
-    Ok(Some(registry.send(keyspace, piece, notifications, wakers)))
+        each_change(&keyspace.unpinned_view(), &index_of(&intervals), span, mark)
+    })?;
+    if !registry.delivers_next(keyspace, span.0) {
+        return Ok(None);
+    }
+    registry.unsync(span, |watcher| {
+        let group = watcher.group as usize;
+        watcher.serial > last_included
+            || has_puts[group] && watcher.options.wants(EventKind::Put)
+            || has_deletes[group] && watcher.options.wants(EventKind::Delete)
+    });
+    Ok(Some(Piece {
+        events: Vec::new(),
+        hits: Vec::new(),
+        reached: span.1,
+    }))
+}
+
+/// Builds an index that can be used without the registry lock.
+fn index_of(intervals: &[(u32, Interval)]) -> IntervalIndex {
+    let mut index = IntervalIndex::default();
+    for (group, interval) in intervals {
+        index.get_or_insert(interval, || *group);
+    }
+    index
 }
 
 /// Reads a chunk of history from disk, releasing the registry lock during I/O. The chunk's events are matched against
@@ -67,19 +134,23 @@ fn read_unlocked(
     span: (i64, i64),
 ) -> Result<Option<Piece>, ReadError> {
     let (view, limits) = (keyspace.unpinned_view(), registry.limits_now().step);
-    let read = || Piece::read_rows(&view, None, span, limits, RowSource::Disk);
+    let unfiltered = Options::default();
+    let read = || Piece::read_rows(&view, None, unfiltered, span, limits, RowSource::Disk);
     let mut piece = MutexGuard::unlocked(registry, read)?;
     // A large revision is only read for the watchers that exist now, so that unwatched keys take no memory.
     let last_included = piece.is_none().then_some(registry.created);
     if piece.is_none() {
-        let groups = registry.groups.iter();
-        let intervals: Vec<_> = groups.map(|(_, group)| group.interval.clone()).collect();
+        let intervals = registry.intervals();
         piece = MutexGuard::unlocked(registry, || {
-            let mut index = IntervalIndex::default();
-            for (interval, id) in intervals.iter().zip(0..) {
-                index.get_or_insert(interval, || id);
-            }
-            Piece::read_rows(&view, Some(&index), span, limits, RowSource::Disk)
+            let index = index_of(&intervals);
+            Piece::read_rows(
+                &view,
+                Some(&index),
+                unfiltered,
+                span,
+                limits,
+                RowSource::Disk,
+            )
         })?;
     }
     let Some(mut piece) = piece else {
@@ -88,17 +159,14 @@ fn read_unlocked(
     // The loop terminates, because the chunk is finite and every iteration except the last looks up more of its
     // previous records.
     loop {
-        let head = registry.head.as_ref();
-        if !head.is_some_and(|head| {
-            Arc::ptr_eq(&head.keyspace, keyspace) && head.delivered + 1 == span.0
-        }) {
+        if !registry.delivers_next(keyspace, span.0) {
             return Ok(None);
         }
         piece.find_hits(&registry.index);
         let lacking = piece.lacking_previous(|group| registry.wants_previous(group));
         if lacking.is_empty() {
             if let Some(serial) = last_included {
-                registry.unsync_created_after(serial, (span.0, piece.reached));
+                registry.unsync((span.0, piece.reached), |watcher| watcher.serial > serial);
             }
             return Ok(Some(piece));
         }
@@ -113,11 +181,27 @@ impl Registry {
         self.groups[group as usize].prev_kv > 0
     }
 
-    /// Makes the watchers that are newer than `serial` catch up on revisions `first..=last` by themselves.
-    fn unsync_created_after(&mut self, serial: u64, (first, last): (i64, i64)) {
+    /// Returns the key and interval of each group.
+    fn intervals(&self) -> Vec<(u32, Interval)> {
+        let groups = self.groups.iter();
+        groups
+            .map(|(key, group)| (key as u32, group.interval.clone()))
+            .collect()
+    }
+
+    /// Returns whether the synced watchers still need this revision of this keyspace next.
+    fn delivers_next(&self, keyspace: &Arc<Keyspace>, revision: i64) -> bool {
+        let head = self.head.as_ref();
+        head.is_some_and(|head| {
+            Arc::ptr_eq(&head.keyspace, keyspace) && head.delivered + 1 == revision
+        })
+    }
+
+    /// Makes the selected watchers catch up on revisions `first..=last` by themselves.
+    fn unsync(&mut self, (first, last): (i64, i64), is_selected: impl Fn(&Watcher) -> bool) {
         for (key, watcher) in &mut self.watchers {
             let is_synced = watcher.sync_state == SyncState::Synced;
-            if is_synced && watcher.serial > serial && watcher.next <= last {
+            if is_synced && watcher.next <= last && is_selected(watcher) {
                 watcher.next = watcher.next.max(first);
                 watcher.sync_state = SyncState::Unsynced;
                 self.unsynced += 1;
@@ -143,7 +227,11 @@ impl Registry {
             wakers,
             budget: notifications,
             limits,
-            batched: &self.batched,
+            batched: if limits.has_large_revision(&piece.events) {
+                &self.batched_large
+            } else {
+                &self.batched
+            },
             queued: 0,
             blocked: 0,
         };

@@ -1,6 +1,7 @@
 //! Limits on the watch hub's work per step and on its memory usage.
 
 use super::piece::PieceLimits;
+use crate::mvcc::Event;
 
 /// The limits of a hub.
 #[derive(Clone, Copy, Debug)]
@@ -8,8 +9,11 @@ pub(super) struct Limits {
     /// Maximum size in bytes of the events in one stream's queue. Once it is reached, the stream's watchers fall behind
     /// and later catch up from the store.
     pub queue_bytes: usize,
-    /// If the events in all queues together exceed this many bytes, the [tight](Limits::tight) limits apply.
+    /// If the ordinary events in all queues together exceed this many bytes, the [tight](Limits::tight) limits apply.
     pub total_bytes: usize,
+    /// A revision whose watched events take at most this many bytes is ordinary, and never waits for memory. Larger ones
+    /// count against [`PieceLimits::revision_bytes`] instead of `total_bytes` until they have been sent.
+    pub ordinary_bytes: usize,
     /// Maximum amount of history to read per delivery of published events. It is small, because delivery runs on a
     /// thread that also serves sockets.
     pub step: PieceLimits,
@@ -31,21 +35,31 @@ pub(super) struct Limits {
 /// Per-stream limit in bytes while the queues exceed their total limit.
 const TIGHT_BYTES: usize = 16 << 10;
 
-/// Queued events never lower the limit for one revision below this, so that slow clients cannot get the watchers of
-/// ordinary writes canceled. It fits the largest default request together with its previous value.
-pub(super) const ORDINARY_REVISION_BYTES: usize = 4 << 20;
+/// This fits the largest default request together with its previous value.
+const ORDINARY_REVISION_BYTES: usize = 4 << 20;
 
 impl Limits {
-    /// Deducts the events that are already queued from the limit for one revision. Watchers that catch up at different
-    /// times each hold their own copy of a revision.
-    pub(super) fn less_queued(mut self, queued_bytes: usize) -> Limits {
+    /// Sets the limit that large revisions share.
+    pub(super) fn limit_revisions(&mut self, bytes: usize) {
+        self.step.revision_bytes = bytes;
+        self.round.revision_bytes = bytes;
+        self.ordinary_bytes = ORDINARY_REVISION_BYTES.min(bytes);
+    }
+
+    /// Returns whether any revision among these events is too large to be ordinary.
+    pub(super) fn has_large_revision(&self, events: &[Event]) -> bool {
+        let mut revisions = events.chunk_by(|a, b| a.revision().main == b.revision().main);
+        revisions
+            .any(|events| events.iter().map(Event::weight).sum::<usize>() > self.ordinary_bytes)
+    }
+
+    /// Deducts the large revisions that streams still hold from the limit for the next one.
+    pub(super) fn less_held(mut self, held_bytes: usize) -> Limits {
         for bytes in [
             &mut self.step.revision_bytes,
             &mut self.round.revision_bytes,
         ] {
-            *bytes = bytes
-                .saturating_sub(queued_bytes)
-                .max(ORDINARY_REVISION_BYTES.min(*bytes));
+            *bytes = bytes.saturating_sub(held_bytes).max(self.ordinary_bytes);
         }
         self
     }
@@ -69,6 +83,7 @@ impl Default for Limits {
         Limits {
             queue_bytes: 1 << 20,
             total_bytes: 64 << 20,
+            ordinary_bytes: usize::MAX,
             step: PieceLimits {
                 rows: 256,
                 bytes: 1 << 20,

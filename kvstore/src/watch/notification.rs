@@ -8,19 +8,34 @@ use std::{
     },
 };
 
-use super::piece::LARGE_REVISION_ROWS;
+use super::{piece::LARGE_REVISION_ROWS, signal::Signal};
 use crate::mvcc::Event;
 
 /// The watch ID used in responses that do not refer to a specific watcher.
 pub const NO_WATCHER: i64 = -1;
 
-/// The total size in bytes of a hub's event batches. Each batch is counted once, no matter how many streams hold it.
+/// The total size in bytes of a set of event batches. Each batch is counted once, no matter how many streams hold it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BatchedBytes(Arc<AtomicUsize>);
+pub(super) struct BatchedBytes(Arc<Total>);
+
+#[derive(Debug, Default)]
+struct Total {
+    bytes: AtomicUsize,
+    /// Fires whenever a batch is dropped. Only the total for large revisions has a signal.
+    released: Option<Arc<Signal>>,
+}
 
 impl BatchedBytes {
+    /// Creates the total for large revisions, whose memory other watchers may be waiting for.
+    pub(super) fn for_large_revisions(released: Arc<Signal>) -> BatchedBytes {
+        BatchedBytes(Arc::new(Total {
+            bytes: AtomicUsize::new(0),
+            released: Some(released),
+        }))
+    }
+
     pub(super) fn get(&self) -> usize {
-        self.0.load(Relaxed)
+        self.0.bytes.load(Relaxed)
     }
 }
 
@@ -77,7 +92,11 @@ pub struct EventBatch {
 
 impl Drop for EventBatch {
     fn drop(&mut self) {
-        self.batched.0.fetch_sub(self.weight, Relaxed);
+        let total = &self.batched.0;
+        total.bytes.fetch_sub(self.weight, Relaxed);
+        if let Some(released) = &total.released {
+            released.notify();
+        }
     }
 }
 
@@ -85,7 +104,7 @@ impl EventBatch {
     /// Creates a batch of at least one event.
     pub(super) fn new(events: Events, batched: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
-        batched.0.fetch_add(weight, Relaxed);
+        batched.0.bytes.fetch_add(weight, Relaxed);
         let batched = batched.clone();
         EventBatch {
             events,
@@ -161,6 +180,11 @@ impl Notification {
             revision,
             content,
         }
+    }
+
+    /// Returns whether the notification counts against the limit for large revisions.
+    pub(super) fn is_of_large_revision(&self) -> bool {
+        matches!(&self.content, Content::Events { batch, .. } if batch.batched.0.released.is_some())
     }
 
     /// Returns the number of events sent, summed over all of the notification's watchers.

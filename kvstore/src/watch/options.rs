@@ -16,6 +16,11 @@ pub(super) struct Options {
 }
 
 impl Options {
+    /// Returns whether both filter out the same kinds of events.
+    pub(super) fn has_filters_of(self, other: Options) -> bool {
+        self.no_put == other.no_put && self.no_delete == other.no_delete
+    }
+
     pub(super) fn new(request: &WatchCreateRequest) -> Self {
         let filters = |filter: FilterType| request.filters.contains(&(filter as i32));
         Options {

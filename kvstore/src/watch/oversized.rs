@@ -1,22 +1,85 @@
-//! Chooses the watchers to cancel if a revision's events do not fit in memory.
+//! The memory limit for large revisions: which watchers wait for memory, and which are canceled.
 //!
 //! The watch API delivers a revision as a whole, so a large delete could exhaust the member's memory, and then that of
 //! each member on which the client resumes. Instead, the watcher is canceled as if the revision had been compacted, which
 //! tells the client to list its keys again.
 //!
+//! Large revisions share the limit until they have been sent. A watcher whose revision does not fit into the remainder is
+//! deferred. It holds neither events nor history, so a compaction can overtake it like any other unsynced watcher. The
+//! hub has no clock: the owner of a stream must end it if it [blocks others](WatchStream::blocks_others) and has stalled.
+//!
 //! Invariants:
 //!
-//! 1. Reading a revision stops as soon as its events exceed the limit, less the events that are already queued. None
-//!    of its events is delivered from that read.
-//! 2. A watcher is canceled only if its interval is among those with the largest share of the events that had been read by
-//!    then. Filters do not count, because they are applied after the read.
-//! 3. A canceled watcher has been sent all of its events before that revision.
-//! 4. A watcher is not canceled while its own stream holds a large revision.
+//! 1. Reading a large revision stops as soon as its events exceed the limit, less the large revisions that streams hold.
+//!    None of its events is delivered from that read.
+//! 2. A revision that has no events for a watcher, after its filters, neither unsyncs, defers nor cancels it.
+//! 3. A watcher is canceled only by a read that had the whole limit, and only if its interval is among those with the
+//!    largest share of that read. It has been sent all of its events before that revision.
+//! 4. While a watcher is deferred, either a stream holds a large revision or `catch_up` has been signaled.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::piece::Oversized;
-use crate::mvcc::Event;
+use super::{
+    WatchStream,
+    piece::Oversized,
+    registry::{Registry, SyncState},
+};
+use crate::mvcc::{Event, keyspace::Keyspace};
+
+/// The conditions for retrying the deferred watchers. Either one is sufficient.
+#[derive(Clone, Copy)]
+pub(super) struct Retry {
+    /// Streams hold at most this many bytes of large revisions.
+    held_bytes_max: usize,
+    /// The compaction revision is no longer this one, so the watchers may be waiting in vain.
+    compacted: i64,
+}
+
+impl Registry {
+    /// Makes a watcher wait, because its next revision did not fit while streams held `held_bytes`.
+    pub(super) fn defer(&mut self, key: u32, held_bytes: usize, compacted: i64) {
+        self.watchers[key as usize].sync_state = SyncState::Deferred;
+        // A retry reads the revision again, which is not worthwhile for every small batch that is released.
+        let held_bytes_max = held_bytes.saturating_sub(self.limits.ordinary_bytes);
+        let retry = self.retry.get_or_insert(Retry {
+            held_bytes_max,
+            compacted,
+        });
+        retry.held_bytes_max = retry.held_bytes_max.max(held_bytes_max);
+    }
+
+    /// Requeues the deferred watchers if another attempt may have a different outcome.
+    pub(super) fn retry_deferred(&mut self, keyspace: &Keyspace) {
+        let is_due = |retry: &mut Retry| {
+            self.batched_large.get() <= retry.held_bytes_max
+                || keyspace.compacted() != retry.compacted
+        };
+        if self.retry.take_if(is_due).is_none() {
+            return;
+        }
+        for (key, watcher) in &mut self.watchers {
+            if watcher.sync_state == SyncState::Deferred {
+                watcher.sync_state = SyncState::Unsynced;
+                self.ready.push_back(watcher.reference(key));
+            }
+        }
+    }
+}
+
+impl WatchStream {
+    /// Returns whether this stream holds a large revision while a watcher on another stream waits for that memory.
+    #[doc(hidden)]
+    pub fn blocks_others(&self) -> bool {
+        if !self.queue.holds_large_revision() {
+            return false;
+        }
+        let registry = self.hub.registry.lock();
+        registry.retry.is_some()
+            && registry.watchers.iter().any(|(_, watcher)| {
+                watcher.sync_state == SyncState::Deferred && watcher.stream != self.key
+            })
+    }
+}
 
 impl Oversized {
     /// Returns the fewest intervals that hold half of the bytes read so far, in ascending order. Removing only the largest

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::interval_index::IntervalIndex;
+use super::{interval_index::IntervalIndex, options::Options};
 use crate::{
     error::ApplyError,
     mvcc::{Event, EventKind, Revision, row::RowHead, view::ReadView},
@@ -91,15 +91,18 @@ pub(super) struct Piece {
 
 impl Piece {
     /// Reads from revision `first` up to at most `last`. Looks up an event's previous record if `wants_previous` is
-    /// true for any of its intervals. Returns `None` if the rows cannot be read from `source`.
+    /// true for any of its intervals. Skips the kinds of events that `filters` excludes. Returns `None` if the rows cannot
+    /// be read from `source`.
     pub(super) fn read(
         view: &ReadView<'_>,
         (index, wants_previous): (&IntervalIndex, impl Fn(u32) -> bool),
+        filters: Options,
         span: (i64, i64),
         limits: PieceLimits,
         source: RowSource,
     ) -> Result<Option<Piece>, ReadError> {
-        let Some(mut piece) = Piece::read_rows(view, Some(index), span, limits, source)? else {
+        let Some(mut piece) = Piece::read_rows(view, Some(index), filters, span, limits, source)?
+        else {
             return Ok(None);
         };
         let lacking = piece.lacking_previous(wants_previous);
@@ -112,6 +115,7 @@ impl Piece {
     pub(super) fn read_rows(
         view: &ReadView<'_>,
         index: Option<&IntervalIndex>,
+        filters: Options,
         (first, last): (i64, i64),
         limits: PieceLimits,
         source: RowSource,
@@ -145,7 +149,10 @@ impl Piece {
             let malformed = || view.read_state().damaged(at.revision);
             let head = RowHead::parse(row.as_slice()).ok_or_else(malformed)?;
             let (event, known) = (events.len() as u32, hits.len());
-            if let Some(index) = index {
+            let kind = event_kind(at.tombstone);
+            if let Some(index) = index
+                && filters.wants(kind)
+            {
                 index.each_with(head.key, |interval| hits.push(Hit { interval, event }));
             }
             if hits.len() > known || index.is_none() {
@@ -158,15 +165,11 @@ impl Piece {
                         return Ok(ControlFlow::Break(()));
                     }
                     // Growing the list step by step would take up to three times its final size.
-                    let remaining = count_events(view, index, at.revision)?
+                    let remaining = count_events(view, index, filters, at.revision)?
                         .min(limits.revision_bytes / size_of::<Event>());
                     events.reserve_exact(remaining);
                     hits.reserve_exact(remaining);
                 }
-                let kind = match at.tombstone {
-                    true => EventKind::Delete,
-                    false => EventKind::Put,
-                };
                 let event = Event::new(kind, at.revision, row.to_bytes());
                 left.bytes = left.bytes.saturating_sub(event.weight());
                 revision_bytes += event.weight();
@@ -321,16 +324,45 @@ impl Piece {
     }
 }
 
+fn event_kind(is_tombstone: bool) -> EventKind {
+    if is_tombstone {
+        EventKind::Delete
+    } else {
+        EventKind::Put
+    }
+}
+
+/// Calls `found` with the interval and kind of each change to a watched key in revisions `first..=last`. Unlike reading
+/// a chunk, this keeps nothing in memory.
+pub(super) fn each_change(
+    view: &ReadView<'_>,
+    index: &IntervalIndex,
+    (first, last): (i64, i64),
+    mut found: impl FnMut(u32, EventKind),
+) -> Result<(), ApplyError> {
+    let state = view.read_state();
+    state.each_row(first, last, &mut |at, row| {
+        let head = RowHead::parse(row.as_slice()).ok_or_else(|| state.damaged(at.revision))?;
+        index.each_with(head.key, |interval| {
+            found(interval, event_kind(at.tombstone))
+        });
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(())
+}
+
 /// Counts the changes to watched keys from `first` to the end of its transaction.
 fn count_events(
     view: &ReadView<'_>,
     index: &IntervalIndex,
+    filters: Options,
     first: Revision,
 ) -> Result<usize, ApplyError> {
     let (state, mut count) = (view.read_state(), 0);
     state.each_row(first.main, first.main, &mut |at, row| {
         let mut is_watched = false;
         if at.revision >= first
+            && filters.wants(event_kind(at.tombstone))
             && let Some(head) = RowHead::parse(row.as_slice())
         {
             index.each_with(head.key, |_| is_watched = true);

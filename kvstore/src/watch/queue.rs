@@ -21,6 +21,12 @@ struct Entry {
     weight: usize,
 }
 
+impl Entry {
+    fn is_large(&self) -> bool {
+        self.notification.is_of_large_revision()
+    }
+}
+
 /// The queue's state. Events are added through its lock guard.
 pub(super) struct State {
     bytes_max: usize,
@@ -29,6 +35,8 @@ pub(super) struct State {
     /// Size in bytes of the most recently dequeued notification. The sender task keeps that notification in memory
     /// until it asks for the next one.
     in_hand: usize,
+    /// Whether that notification belongs to a large revision.
+    is_large_in_hand: bool,
     /// The byte limit that was in force when events were last rejected. Cleared once the queue has space again.
     refused_at: Option<usize>,
     waker: Option<Waker>,
@@ -54,6 +62,7 @@ impl Queue {
             entries: VecDeque::new(),
             bytes: 0,
             in_hand: 0,
+            is_large_in_hand: false,
             refused_at: None,
             waker: None,
             is_broken: false,
@@ -99,15 +108,10 @@ impl Queue {
         self.0.lock().entries.is_empty()
     }
 
-    /// Returns whether the stream holds at least `bytes`, including the notification that is being sent. If so,
-    /// [`Taken::refill`] is set once the stream has sent nearly all of that.
-    pub(super) fn await_drain(&self, bytes: usize) -> bool {
-        let mut state = self.0.lock();
-        let is_held = state.bytes + state.in_hand >= bytes;
-        if is_held {
-            state.refused_at = Some(state.bytes_max / 2);
-        }
-        is_held
+    /// Returns whether the stream holds events of a large revision, including the notification that is being sent.
+    pub(super) fn holds_large_revision(&self) -> bool {
+        let state = self.0.lock();
+        state.is_large_in_hand || state.entries.iter().any(Entry::is_large)
     }
 
     /// Returns whether the queue is full.
@@ -185,7 +189,7 @@ impl State {
     }
 
     /// Returns the number of bytes that count against `limit`. If `limit` is below the queue's normal limit, the
-    /// notification that is being sent counts too. A slow client then gets only one large revision at a time.
+    /// notification that is being sent counts too. A slow client then gets only one revision at a time.
     fn held(&self, limit: usize) -> usize {
         self.bytes
             + if limit < self.bytes_max {
@@ -199,6 +203,7 @@ impl State {
     fn take(&mut self) -> Taken {
         let entry = self.entries.pop_front();
         self.in_hand = entry.as_ref().map_or(0, |entry| entry.weight);
+        self.is_large_in_hand = entry.as_ref().is_some_and(Entry::is_large);
         self.bytes -= self.in_hand;
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY {
             self.entries = VecDeque::new();

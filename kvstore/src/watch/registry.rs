@@ -17,6 +17,7 @@ use super::{
     limits::Limits,
     notification::{BatchedBytes, Content, Notification},
     options::Options,
+    oversized::Retry,
     queue::Queue,
 };
 use crate::mvcc::{
@@ -37,6 +38,8 @@ pub(super) enum SyncState {
     Unsynced,
     /// The watcher is unsynced, and its stream's queue is full.
     Blocked,
+    /// The watcher is unsynced, and its next revision does not fit in memory alongside those that streams still hold.
+    Deferred,
 }
 
 /// One watcher.
@@ -132,7 +135,12 @@ pub(super) struct WatcherRef {
 #[derive(Default)]
 pub(super) struct Registry {
     pub limits: Limits,
+    /// The batches of ordinary revisions.
     pub batched: BatchedBytes,
+    /// The batches of [large](Limits::ordinary_bytes) revisions.
+    pub batched_large: BatchedBytes,
+    /// When to retry the deferred watchers, if there may be any.
+    pub retry: Option<Retry>,
     /// The delivery position of the synced watchers, or `None` while there are no watchers.
     pub head: Option<Head>,
     pub index: IntervalIndex,
@@ -152,9 +160,13 @@ pub(super) struct Registry {
 impl Registry {
     /// Returns the limits that currently apply. They are tighter while the queues exceed their total memory limit.
     pub(super) fn limits_now(&self) -> Limits {
-        let queued_bytes = self.batched.get();
-        let limits = self.limits.less_queued(queued_bytes);
-        if queued_bytes < limits.total_bytes {
+        self.limits_with(self.batched_large.get())
+    }
+
+    /// Like [`Self::limits_now`], given the size of the large revisions that streams hold.
+    pub(super) fn limits_with(&self, held_bytes: usize) -> Limits {
+        let limits = self.limits.less_held(held_bytes);
+        if self.batched.get() < limits.total_bytes {
             limits
         } else {
             limits.tight()

@@ -10,12 +10,12 @@ use std::{
 use parking_lot::Mutex;
 
 /// A signal for one waiting task.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Signal {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     muted: bool,
     notified: bool,

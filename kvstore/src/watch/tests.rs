@@ -1,6 +1,7 @@
 //! The watch engine on a real store. The tests drive it step by step.
 
 mod contract;
+mod deferred;
 mod oversized;
 mod reach;
 mod rules;

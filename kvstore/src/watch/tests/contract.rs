@@ -18,6 +18,7 @@ const KEYS: u8 = 6;
 const TIGHT: Limits = Limits {
     queue_bytes: 900,
     total_bytes: usize::MAX,
+    ordinary_bytes: usize::MAX,
     step: PieceLimits {
         rows: 3,
         bytes: 600,
@@ -135,6 +136,8 @@ impl Run {
         watched.limit(TIGHT);
         if limits_revisions {
             watched.hub.limit_revisions(REVISION_BYTES);
+            // Revisions with two events are large, so watchers also have to wait for each other.
+            watched.hub.inner.registry.lock().limits.ordinary_bytes = REVISION_BYTES / 3;
         }
         Run {
             streams: (0..3).map(|_| watched.hub.open()).collect(),

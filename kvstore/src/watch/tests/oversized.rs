@@ -84,7 +84,7 @@ fn a_watcher_receives_the_revisions_before_the_one_that_is_too_large() {
 }
 
 #[test]
-fn the_copies_that_slow_watchers_hold_share_the_limit() {
+fn a_watcher_waits_for_the_copy_that_a_slow_watcher_holds() {
     let mut watched = filled(60, &"v".repeat(100_000));
     watched.hub.limit_revisions(7_000_000);
     watched.delete("big/", "big0");
@@ -97,7 +97,10 @@ fn the_copies_that_slow_watchers_hold_share_the_limit() {
         stream
     };
     let slow = resume(&watched);
-    assert_eq!(received(&watched, &resume(&watched)), ["0@0 compacted 4"]);
+    assert!(!slow.blocks_others());
+    let waiting = resume(&watched);
+    assert!(received(&watched, &waiting).is_empty());
+    assert!(slow.blocks_others() && !waiting.blocks_others());
 
     let ordinary = watched.watch(watch("other", "", 0));
     watched.put("other", &"v".repeat(1_500_000));
@@ -105,8 +108,8 @@ fn the_copies_that_slow_watchers_hold_share_the_limit() {
     assert_eq!(event_count(&ordinary), 1);
 
     assert_eq!(event_count(&slow), 60);
-    let afterwards = resume(&watched);
-    assert_eq!(event_count(&afterwards), 60);
+    watched.settle();
+    assert_eq!(event_count(&waiting), 60);
 }
 
 #[test]
@@ -128,6 +131,7 @@ fn a_watcher_that_is_still_receiving_one_large_delete_waits_for_the_next() {
 
     watched.delete("big/b/", "big/b0");
     watched.settle();
+    assert!(!stream.blocks_others());
     drop(being_sent);
     assert!(taken(&stream).is_empty());
     watched.settle();
@@ -183,6 +187,5 @@ fn a_progress_request_does_not_wait_for_a_revision_that_is_too_large() {
     watched.delete("big/", "big0");
     unrelated.request_progress();
     watched.settle();
-    unrelated.request_progress();
     assert_eq!(received(&watched, &unrelated), ["-1@3 progress"]);
 }
