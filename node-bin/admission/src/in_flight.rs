@@ -21,7 +21,7 @@ mod window;
 use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -35,6 +35,7 @@ use transport_core::metrics::{Counter, SharedRecorder};
 use self::{
     metrics::OnceAMinute,
     semaphore::{Limits, Semaphore},
+    stall::BlocksOthers,
     window::Window,
 };
 pub use self::{
@@ -243,6 +244,7 @@ impl InFlight {
             held: Default::default(),
             start_tags: Default::default(),
             transfer: Transfer::default(),
+            holders: Mutex::default(),
         }))
     }
 
@@ -279,6 +281,8 @@ struct AccountState {
     /// and one for large requests.
     start_tags: [[AtomicU64; 2]; KINDS.len()],
     transfer: Transfer,
+    /// See [`Account::add_holder`].
+    holders: Mutex<Vec<Weak<BlocksOthers>>>,
 }
 
 impl Account {

@@ -5,7 +5,7 @@
 //!
 //! Invariant: requests are read only while the stream's queue has room for their responses.
 
-use std::{iter, pin::pin};
+use std::{iter, pin::pin, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use kvstore::{
@@ -40,7 +40,12 @@ impl<B: ServerBackend> Call<'_, B> {
         mut requests: Requests<WatchRequest>,
         responses: Responses<WatchResponse>,
     ) -> Result<()> {
-        let stream = self.backend.watch_hub().open();
+        let stream = Arc::new(self.backend.watch_hub().open());
+        let blocks_others = Arc::new({
+            let stream = Arc::clone(&stream);
+            move || stream.blocks_others()
+        });
+        self.caller.account().add_holder(&blocks_others);
         let mut progress = self.progress_ticks();
         let mut listening = true;
         // Polling a token takes its lock, so each stream uses its own child token.

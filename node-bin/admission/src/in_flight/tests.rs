@@ -1,6 +1,6 @@
 //! Tests of the budget through its accounts.
 
-use std::{future::poll_fn, pin::pin};
+use std::{future::poll_fn, pin::pin, sync::atomic::AtomicBool};
 
 use futures_util::FutureExt;
 use node_member_error::MemberError;
@@ -128,6 +128,34 @@ async fn a_client_stalls_only_if_it_takes_nothing_while_others_wait() {
     assert!(!stalls_within(10 * time, &|| None).await);
     assert!(!stalls_within(time - time / 10, &|| Some(1)).await);
     assert!(stalls_within(time / 5, &|| Some(1)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_stalls_only_if_it_takes_nothing_while_it_blocks_others() {
+    let second = Duration::from_secs(1);
+    let [holder, bystander] = accounts();
+    let is_blocking = Arc::new(AtomicBool::new(false));
+    let blocks_others = Arc::new({
+        let is_blocking = is_blocking.clone();
+        move || is_blocking.load(Relaxed)
+    });
+    holder.add_holder(&blocks_others);
+    let stalls_within = async |account, time, progress: &dyn Fn() -> u64| {
+        let mut stall = Stall::default();
+        let stalled = poll_fn(|cx| stall.poll(account, Some(progress()), cx));
+        timeout(time, stalled).await.is_ok()
+    };
+    assert!(!stalls_within(&holder, 60 * second, &|| 1).await);
+
+    is_blocking.store(true, Relaxed);
+    let begun = Instant::now();
+    assert!(!stalls_within(&holder, 60 * second, &|| begun.elapsed().as_secs() / 9).await);
+    assert!(!stalls_within(&bystander, 60 * second, &|| 1).await);
+    assert!(!stalls_within(&holder, 9 * second, &|| 1).await);
+    assert!(stalls_within(&holder, 11 * second, &|| 1).await);
+
+    drop(blocks_others);
+    assert!(!stalls_within(&holder, 60 * second, &|| 1).await);
 }
 
 #[test]

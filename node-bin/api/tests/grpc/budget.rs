@@ -7,9 +7,12 @@ use h2::{
     Reason, RecvStream, SendStream,
     client::{ResponseFuture, SendRequest},
 };
-use kvstore::pb::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest, StatusResponse};
+use kvstore::pb::etcdserverpb::{
+    LeaseKeepAliveRequest, StatusRequest, StatusResponse, WatchCreateRequest,
+};
 use node_admission::in_flight::{InFlightOptions, Kind, Share};
 use node_api::grpc::frames;
+use node_member_core::backend::ServerBackend;
 use testkit::request;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -125,7 +128,11 @@ impl Raw {
 
     /// Watches `k`, and reads the confirmation.
     async fn watch(&mut self) -> (RecvStream, SendStream<Bytes>) {
-        let request = request::create(request::watch("k", "", 0));
+        self.watch_with(request::watch("k", "", 0)).await
+    }
+
+    async fn watch_with(&mut self, request: WatchCreateRequest) -> (RecvStream, SendStream<Bytes>) {
+        let request = request::create(request);
         let (response, stream) = self.open(WATCH, frames::encode(&request));
         let mut events = response.await.unwrap().into_body();
         read(&mut events, 1).await.unwrap();
@@ -306,6 +313,34 @@ async fn a_watcher_that_reads_nothing_loses_its_call_only_when_others_wait() {
     drop((waiting, events, requests));
     // The connection stays.
     drop((raw.watch().await, raw));
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_frozen_watcher_is_reset_when_another_waits_for_the_memory_of_its_large_revision() {
+    let server = Server::small(NEVER, SHORT).await;
+    server.member.watch_hub().limit_revisions(6_000_000);
+    let client = server.client().await;
+    let mut watches = Vec::new();
+    for (key, end) in [("a", "b"), ("b", "c")] {
+        for number in 0..50 {
+            client
+                .put(&format!("{key}{number}"), &value())
+                .await
+                .unwrap();
+        }
+        let request = WatchCreateRequest {
+            prev_kv: true,
+            ..request::watch(key, end, 0)
+        };
+        watches.push(Raw::connect(&server).await.watch_with(request).await);
+        client.call(request::delete(key, end)).await.unwrap();
+    }
+    read(&mut watches[1].0, 50 * value().len()).await.unwrap();
+    let frozen = &mut watches[0].1;
+    let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| frozen.poll_reset(cx)));
+    assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
+    drop(watches);
     server.stop_empty().await;
 }
 
