@@ -7,11 +7,10 @@ mod newest_snapshot;
 
 use std::{fmt, io, path::PathBuf, sync::Arc};
 
-use bytes::Bytes;
 use transport_core::{
     MemberId,
     metrics::SharedRecorder,
-    raftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata},
+    raftpb::{ConfState, Entry, EntryType, HardState, Snapshot},
 };
 
 use crate::{

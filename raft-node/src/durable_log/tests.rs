@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use bytes::Bytes;
 use testkit::raftpb::{conf_change, entry, voters};
 use transport_core::{ClusterId, raftpb::ConfChangeType::AddNode};
 
