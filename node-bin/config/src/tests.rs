@@ -400,7 +400,7 @@ fn the_announced_version_variable_applies_unless_the_file_has_the_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("etcd.yaml");
     for (text, expected) in [
-        ("name: n", "3.4.23"),
+        ("name: filed", "3.4.23"),
         ("announced-server-version: 3.5.35", "3.5.35"),
     ] {
         std::fs::write(&path, text).unwrap();
