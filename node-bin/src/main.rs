@@ -40,6 +40,7 @@ fn run_program() -> ExitCode {
         return code;
     }
     allocator::refuse_huge_pages();
+    allocator::fit_into(node_host::memory::limit());
     let text = |word: OsString| word.to_string_lossy().into_owned();
     let args: Vec<String> = args.into_iter().map(text).collect();
     let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));

@@ -151,7 +151,7 @@ impl Driver {
 
     /// Returns why incoming entries are currently dropped, if they are.
     pub(super) fn backlog(&self) -> Option<DropReason> {
-        if self.is_backlogged() || self.snapshots.lag_behind_log(&self.cx) {
+        if self.is_backlogged() {
             Some(DropReason::ApplyBacklog)
         } else if self.persistence.pending_bytes() > self.cx.config.wal_backlog_bytes_max {
             Some(DropReason::WalBacklog)

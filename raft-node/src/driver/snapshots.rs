@@ -130,16 +130,6 @@ impl Snapshots {
         self.failed_at.is_some() && cx.raw.store().bytes() as u64 > bytes_max
     }
 
-    /// Whether the log has outgrown its limits while a snapshot that will shorten it is being saved.
-    pub(super) fn lag_behind_log(&self, cx: &Context) -> bool {
-        // Such a snapshot waits for the state machine, which may in turn wait for more entries.
-        let may_wait = self.early.is_some() && !self.persists_on_snapshot;
-        let config = &cx.config;
-        let bytes_max = (config.snapshot_bytes.saturating_add(config.catch_up_bytes))
-            .saturating_add(config.apply_backlog_bytes_max as u64);
-        self.unsaved > 0 && !may_wait && cx.raw.store().bytes() as u64 > bytes_max
-    }
-
     pub(super) fn give_back_space(&mut self, cx: &mut Context) {
         cx.effects.wal.push(WalTask::GiveBackSpace);
         if self.bytes > SHORTAGE_BYTES {
