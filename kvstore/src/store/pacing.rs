@@ -3,8 +3,10 @@
 //! The other members had the time between two compactions to delete old rows. A returning one receives hours of entries
 //! within seconds, so its file would grow by all of them, and its `NOSPACE` alarm would stop the cluster.
 //!
-//! Invariants: while a compaction is unfinished, late entries add at most a sixteenth to the database, or 4 MiB. They
-//! never wait for a compaction that is itself waiting for a client.
+//! Waiting delays the member's readiness, and the cluster's writes if the quorum needs it. It is only better than that alarm.
+//!
+//! Invariants: late entries wait only while a compaction is unfinished and the database is near its quota. They then add
+//! at most a sixteenth to it, or 4 MiB. They never wait for a compaction that is itself waiting for a client.
 
 use super::Store;
 
@@ -12,6 +14,8 @@ use super::Store;
 /// therefore does not wait for a long compaction.
 const AHEAD_SHARES: u64 = 16;
 const AHEAD_BYTES_MIN: u64 = 4 << 20;
+/// The database is near its quota if less than `1 / RESERVE_SHARES` of it would remain.
+const RESERVE_SHARES: u64 = 4;
 
 impl Store {
     /// Returns whether `bytes` of entries that were committed long ago may be applied now, and counts them if so. Call
@@ -19,7 +23,11 @@ impl Store {
     #[doc(hidden)]
     pub fn admit_late_entries(&mut self, bytes: usize) -> bool {
         let reader = self.reader();
-        if reader.finished_compaction() >= reader.compact_revision() {
+        // Rows can take twice their size in the file.
+        let used = reader.size_in_use() + 2 * (reader.uncommitted_bytes() + bytes) as u64;
+        let quota = self.machine.quota.limit();
+        let has_room = quota.is_none_or(|quota| used <= quota - quota / RESERVE_SHARES);
+        if has_room || reader.finished_compaction() >= reader.compact_revision() {
             self.ahead_of_compaction_bytes = 0;
             return true;
         }

@@ -127,9 +127,14 @@ fn a_panic_under_a_background_thread_ends_the_store_with_its_reason() {
 }
 
 #[test]
-fn late_entries_wait_only_while_a_compaction_is_unfinished() {
-    for (pause_s, finishes) in [(3600, false), (0, true)] {
+fn late_entries_wait_only_for_an_unfinished_compaction_near_the_quota() {
+    for (pause_s, quota_bytes, waits) in [
+        (3600, 4 << 20, true),
+        (0, 4 << 20, false),
+        (3600, 8 << 30, false),
+    ] {
         let config = StoreConfig {
+            quota_bytes,
             compaction_batch_rows: 1,
             compaction_pause: Duration::from_secs(pause_s),
             ..config()
@@ -139,10 +144,10 @@ fn late_entries_wait_only_while_a_compaction_is_unfinished() {
         assert!(log.store.admit_late_entries(1 << 30));
         log.compact(revision).unwrap();
         assert!(log.store.admit_late_entries(3 << 20));
-        if finishes {
-            testkit::wait::eventually("compacted", || log.store.admit_late_entries(1 << 30));
-        } else {
+        if waits {
             assert!(!log.store.admit_late_entries(2 << 20));
+        } else {
+            testkit::wait::eventually("admitted", || log.store.admit_late_entries(1 << 30));
         }
     }
 }
