@@ -94,7 +94,7 @@ impl Stored {
     }
 
     /// Returns whether `entries` contains a client request that has not been applied to the database. Other kinds of
-    /// entries do not count, because members write them at every startup and etcd 3.4 does not advance its consistent
+    /// entries do not count, because members write them at startup and etcd 3.4 does not advance its consistent
     /// index for them.
     pub fn lacks_requests(&self, entries: &[Entry]) -> bool {
         let is_request = |entry: &Entry| {

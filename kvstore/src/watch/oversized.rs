@@ -22,18 +22,9 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use super::{
     WatchStream,
     piece::Oversized,
-    registry::{Registry, SyncState},
+    registry::{Registry, Retry, SyncState},
 };
 use crate::mvcc::{Event, keyspace::Keyspace};
-
-/// The conditions for retrying the deferred watchers. Either one is sufficient.
-#[derive(Clone, Copy)]
-pub(super) struct Retry {
-    /// Streams hold at most this many bytes of large revisions.
-    held_bytes_max: usize,
-    /// The compaction revision is no longer this one, so the watchers may be waiting in vain.
-    compacted: i64,
-}
 
 impl Registry {
     /// Makes a watcher wait, because its next revision did not fit while streams held `held_bytes`.

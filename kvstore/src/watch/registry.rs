@@ -17,7 +17,6 @@ use super::{
     limits::Limits,
     notification::{BatchedBytes, Content, Notification},
     options::Options,
-    oversized::Retry,
     queue::Queue,
 };
 use crate::mvcc::{
@@ -129,6 +128,15 @@ impl Head {
 pub(super) struct WatcherRef {
     pub key: u32,
     pub serial: u64,
+}
+
+/// The conditions for retrying the deferred watchers. Either one is sufficient.
+#[derive(Clone, Copy)]
+pub(super) struct Retry {
+    /// Streams hold at most this many bytes of large revisions.
+    pub held_bytes_max: usize,
+    /// The compaction revision is no longer this one, so the watchers may be waiting in vain.
+    pub compacted: i64,
 }
 
 /// All streams and watchers of a hub.
