@@ -4,6 +4,7 @@
 
 use std::{
     future::poll_fn,
+    panic::RefUnwindSafe,
     task::{Context, Poll, Waker},
 };
 
@@ -14,6 +15,9 @@ use parking_lot::Mutex;
 pub(super) struct Signal {
     state: Mutex<State>,
 }
+
+// Released types hold a signal. Its fields are independent of each other, so a panic cannot leave them inconsistent.
+impl RefUnwindSafe for Signal {}
 
 #[derive(Debug, Default)]
 struct State {
