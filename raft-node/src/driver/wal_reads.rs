@@ -11,7 +11,10 @@ use transport_core::MemberId;
 use super::context::Context;
 use crate::{
     exchange::{FileTask, WalRead},
-    wal::reader::{Chunk, LogEnd, Query, Reader, Start, Unavailable},
+    wal::{
+        WAY_OUT,
+        reader::{Chunk, LogEnd, Query, Reader, Start, Unavailable},
+    },
 };
 
 /// Timeout for one read, whose size is bounded. An unused reader is dropped after the same time.
@@ -100,8 +103,10 @@ impl WalReads {
             Some(Err(reason)) => {
                 self.by_id.remove(&to);
                 if let Unavailable::Unreadable(error) = reason {
+                    // The usual advice for a corrupt WAL would be destructive. Recovery may not need this segment.
+                    let error = error.to_string().replace(&format!("; {WAY_OUT}"), "");
                     tracing::warn!(
-                        local_member_id = %cx.id(), remote_peer_id = %to, %error,
+                        local_member_id = %cx.id(), remote_peer_id = %to, error,
                         "failed to read the WAL for a lagging follower; sending a snapshot instead"
                     );
                 } else {
