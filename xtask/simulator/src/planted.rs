@@ -48,7 +48,6 @@
 //! | `recovery-trusts-bootstrap` | it takes a bootstrap entry for proof that the one before it is committed | crash points |
 //! | `forwarding-ignores-fence` | a former leader passes on a proposal that its origin has already failed | raft |
 //! | `wiped-member-serves` | a member goes on although its cluster shows that it has lost data | real time, KV |
-//! | `sole-voter-elects-forgotten` | the only voter votes for a forgotten machine | liveness |
 //! | `quiet-leader-stays` | a leader whose disk hangs hands over only after further writes | service: client |
 //! | `behind-keeps-watchers` | a member that cannot follow keeps its streams open | service: watch |
 //! | `snap-failure-ignored` | a member goes on when it has no space for a `.snap` file | service: full disk |
@@ -165,7 +164,6 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
         }
         "removal-not-synced" => &["one_or_two"],
         "snap-failure-ignored" => &["full_data_disk"],
-        "sole-voter-elects-forgotten" => &["forgotten"],
         "vote-forgotten" => &["elections"],
         "wal-sends-overwritten" => &["overwritten_wals"],
         "watch-queue-unbounded" => &["large"],
