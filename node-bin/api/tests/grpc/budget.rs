@@ -24,6 +24,7 @@ use tokio::{
     time::timeout,
 };
 
+use self::gateway::gateway_put;
 use super::{LARGE_BYTES, Server, refusal, server_options, service_options, until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Puts a value that is valid base64 through the gateway, and returns the whole response.
-async fn gateway_put(server: &Server, value: &str) -> String {
+pub(super) async fn gateway_put(server: &Server, value: &str) -> String {
     let body = format!(r#"{{"key":"aw==","value":"{value}"}}"#);
     gateway_call(server, "kv/put", &body).await
 }
