@@ -47,8 +47,8 @@ pub enum Benchmark {
     /// Three members behind a real Kubernetes API server; does not support --case.
     #[command(after_help = cost(KUBERNETES, "10 minutes"))]
     Kubernetes,
-    /// Lease renewals from 130 000 and from a million Kubernetes nodes.
-    #[command(after_help = cost("Linux, Go, and 10 GB of disk", "15 minutes"))]
+    /// Lease renewals from 130 000 and from a million Kubernetes nodes, and updates of 16 kB pods.
+    #[command(after_help = cost("Linux, Go, and 10 GB of disk", "25 minutes"))]
     Nodes,
     /// CPU time, disk writes and memory of a mostly idle cluster.
     #[command(after_help = cost("Linux and Go; for the writes, root and mkfs.ext4", "5 minutes"))]

@@ -19,6 +19,7 @@ mod lease;
 mod links;
 mod nodes;
 mod page;
+mod pods;
 mod quiet;
 mod ranges;
 mod reading;
@@ -96,7 +97,7 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         None => measure(calls::CASES, false, &mut report),
         Some(Benchmark::Tls) => measure(calls::CASES, true, &mut report),
         Some(Benchmark::Generator) => measure(generator::CASES, false, &mut report),
-        Some(Benchmark::Nodes) => measure(nodes::CASES, false, &mut report),
+        Some(Benchmark::Nodes) => nodes::bench(part, &programs, &mut report),
         Some(Benchmark::Quiet) => quiet::bench(part, &programs, &mut report),
         Some(Benchmark::Ranges) => measure(ranges::CASES, false, &mut report),
         Some(Benchmark::Restarts { only_ours }) => {

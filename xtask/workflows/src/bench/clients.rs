@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::{
     background::Background,
+    go_etcd,
     workspace::{self, parsed},
 };
 
@@ -31,6 +32,11 @@ impl Clients {
     /// Builds the program.
     pub fn build() -> Result<Clients> {
         workspace::build_bench("kvstore", "clients").map(Clients)
+    }
+
+    /// Builds a Go program in `xtask/peers` that reads its load and prints its results in the same way.
+    pub fn build_go(name: &str) -> Result<Clients> {
+        go_etcd::build_peer(name).map(Clients)
     }
 
     /// Runs a load. `cpu_seconds` returns the CPU time of the servers so far.

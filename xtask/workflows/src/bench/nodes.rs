@@ -2,7 +2,7 @@
 //!
 //! A round has a fixed number of updates, so both servers store the same data. Its CPU time includes one compaction.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::{
@@ -10,7 +10,9 @@ use super::{
         Figure,
         Kind::{Cost, NoisyCost, Rate},
     },
-    rounds::{Case, Server, once, rounds},
+    pods,
+    report::Report,
+    rounds::{Case, Programs, Server, measure, once, rounds},
 };
 
 /// Callers that share the connection to one member.
@@ -18,12 +20,24 @@ const CALLERS: usize = 100;
 /// Size of a lease as the API server stores it.
 const VALUE_BYTES: usize = 450;
 
-pub const CASES: &[Case] = &[
+const CASES: &[Case] = &[
     rounds("130 000 nodes", |server| renew(server, 130_000, 130_000)),
     once("a million nodes", |server| {
         renew(server, 1_000_000, 400_000)
     }),
 ];
+
+/// Measures the lease cases and then the [`pods`] cases whose names contain `part`. Each group gets new clusters, so
+/// that the data of one does not affect the other.
+pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
+    let mut groups = vec![CASES, pods::CASES];
+    groups.retain(|cases| cases.iter().any(|case| case.name.contains(part)));
+    ensure!(!groups.is_empty(), "no case contains `{part}`");
+    for cases in groups {
+        measure(cases, part, false, programs, report)?;
+    }
+    Ok(())
+}
 
 fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
     let load = json!({

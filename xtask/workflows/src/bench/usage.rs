@@ -1,6 +1,11 @@
-//! The CPU time and the memory of a member's process, as Linux reports them.
+//! A member's CPU time, memory and disk I/O, as Linux reports them.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result};
 use xtask::{cluster::Member, process::Process};
@@ -9,6 +14,8 @@ use crate::workspace;
 
 /// Linux reports CPU times in ticks of this length.
 const TICKS_PER_SECOND: f64 = 100.0;
+/// Linux counts writes in sectors of 512 bytes, on every device.
+const SECTOR_BYTES: f64 = 512.0;
 
 /// CPU time so far, user and system.
 pub fn cpu_seconds(member: &Member) -> Result<f64> {
@@ -40,6 +47,22 @@ pub fn bytes_read(member: &Member) -> Result<f64> {
     Ok(bytes
         .context("the kernel does not count disk reads")?
         .parse()?)
+}
+
+/// Syncs the file system that contains `path`, and returns the bytes that its device has written so far.
+///
+/// `/proc/PID/io` would mislead: it counts whole folios of the page cache, which are up to 2 MiB, and no journal.
+pub fn device_bytes_written(path: &Path) -> Result<f64> {
+    workspace::output_of(workspace::command("sync --file-system").arg(path))?;
+    // The type is narrower on macOS.
+    let device = fs::metadata(path)?.dev() as rustix::fs::Dev;
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
+    let stat = workspace::read(format!("/sys/dev/block/{major}:{minor}/stat").as_ref())
+        .with_context(|| format!("{} is not on a block device", path.display()))?;
+    let sectors = stat.split_whitespace().nth(6);
+    let sectors: Option<f64> = sectors.and_then(|sectors| sectors.parse().ok());
+    Ok(sectors.context("the device has no statistics")? * SECTOR_BYTES)
 }
 
 /// Memory in use, in bytes.

@@ -1,22 +1,17 @@
 //! A file system on a loop device, whose writes the kernel counts.
-//!
-//! `/proc/PID/io` would mislead: it counts whole folios of the page cache, which are up to 2 MiB, and no journal.
 
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-use crate::workspace;
+use crate::{bench::usage::device_bytes_written, workspace};
 
 /// Enough for two segments of the WAL and the reserve of free space. The image is sparse.
 const BYTES: u64 = 1 << 30;
-/// Linux counts writes in sectors of 512 bytes, on every device.
-const SECTOR_BYTES: f64 = 512.0;
 
 /// A mounted ext4. Dropping it unmounts it, and deletes its image.
 pub struct Volume {
@@ -48,14 +43,7 @@ impl Volume {
 
     /// Syncs the file system, and returns the bytes that the device has written.
     pub fn written(&self) -> Result<f64> {
-        workspace::output_of(workspace::command("sync --file-system").arg(&self.mounted))?;
-        // The type is narrower on macOS.
-        let device = fs::metadata(&self.mounted)?.dev() as rustix::fs::Dev;
-        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-        let stat = workspace::read(format!("/sys/dev/block/{major}:{minor}/stat").as_ref())?;
-        let sectors = stat.split_whitespace().nth(6);
-        let sectors: Option<f64> = sectors.and_then(|sectors| sectors.parse().ok());
-        Ok(sectors.context("the device has no statistics")? * SECTOR_BYTES)
+        device_bytes_written(&self.mounted)
     }
 }
 
