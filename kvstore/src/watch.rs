@@ -238,6 +238,8 @@ impl Hub {
         let keyspace = self.shared.load().state.keyspace.clone();
         registry.retry_deferred(&keyspace);
         let outcome = change(&mut registry, &keyspace, &mut wakers);
+        // The change may have removed the watcher that others were queued behind.
+        registry.retry_deferred(&keyspace);
         let is_idle = registry.watchers.is_empty();
         if is_idle {
             registry.release();

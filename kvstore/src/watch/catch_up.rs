@@ -50,8 +50,8 @@ pub(super) fn catch_up(
     let Some(round) = registry.begin_round() else {
         return Ok(None);
     };
-    let held_bytes = registry.batched_large.get();
-    let limits = registry.limits_with(held_bytes);
+    let unavailable_bytes = registry.unavailable_bytes();
+    let limits = registry.limits_with(unavailable_bytes);
     let read = |source| -> Result<_, ReadError> {
         let view = keyspace.unpinned_view();
         // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
@@ -76,7 +76,13 @@ pub(super) fn catch_up(
             return Err(error);
         }
         Err(ReadError::Oversized(oversized)) => {
-            registry.shrink_round(&round, oversized, held_bytes, keyspace.compacted(), wakers);
+            registry.shrink_round(
+                &round,
+                oversized,
+                unavailable_bytes,
+                keyspace.compacted(),
+                wakers,
+            );
             return Ok(Some(0));
         }
     };
@@ -150,14 +156,14 @@ impl Registry {
         }
     }
 
-    /// Handles a round that read an oversized revision while streams held `held_bytes` of the limit. The watchers with the
-    /// largest share of its events are canceled if the round had the whole limit, and deferred otherwise. The others are
+    /// Handles a round that read an oversized revision while `unavailable_bytes` of the limit were taken. The watchers
+    /// with the largest share of its events are canceled if the round had the whole limit, and deferred otherwise. The others are
     /// requeued. Each call removes at least one watcher from the retry, so the retries terminate.
     fn shrink_round(
         &mut self,
         round: &Round,
         oversized: Oversized,
-        held_bytes: usize,
+        unavailable_bytes: usize,
         compacted: i64,
         wakers: &mut Vec<Waker>,
     ) {
@@ -175,10 +181,10 @@ impl Registry {
                 if watcher.next < compacted {
                     self.end_compacted(member.key, compacted, wakers);
                 } else if is_cause && watcher.next <= revision {
-                    if held_bytes > 0 {
+                    if unavailable_bytes > 0 {
                         // It has no earlier events, so a compaction up to this revision need not cancel it.
                         watcher.next = revision;
-                        self.defer(member.key, held_bytes, compacted);
+                        self.defer(member.key, unavailable_bytes, compacted);
                     } else {
                         self.end_compacted(member.key, revision + 1, wakers);
                         canceled += 1;
@@ -240,11 +246,8 @@ impl Registry {
             wakers,
             budget: usize::MAX,
             limits,
-            batched: if limits.has_large_revision(&piece.events) {
-                &self.batched_large
-            } else {
-                &self.batched
-            },
+            batched: &self.batched,
+            batched_large: &self.batched_large,
             queued: 0,
             blocked: 0,
         };

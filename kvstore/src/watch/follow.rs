@@ -227,11 +227,8 @@ impl Registry {
             wakers,
             budget: notifications,
             limits,
-            batched: if limits.has_large_revision(&piece.events) {
-                &self.batched_large
-            } else {
-                &self.batched
-            },
+            batched: &self.batched,
+            batched_large: &self.batched_large,
             queued: 0,
             blocked: 0,
         };

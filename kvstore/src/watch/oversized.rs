@@ -5,7 +5,8 @@
 //! tells the client to list its keys again.
 //!
 //! Large revisions share the limit until they have been sent. A watcher whose revision does not fit into the remainder is
-//! deferred. It holds neither events nor history, so a compaction can overtake it like any other unsynced watcher. The
+//! deferred, and so is every later large revision, which could otherwise keep it waiting for ever. A deferred watcher
+//! holds neither events nor history, so a compaction can overtake it like any other unsynced watcher. The
 //! hub has no clock: the owner of a stream must end it if it [blocks others](WatchStream::blocks_others) and has stalled.
 //!
 //! Invariants:
@@ -16,6 +17,7 @@
 //! 3. A watcher is canceled only by a read that had the whole limit, and only if its interval is among those with the
 //!    largest share of that read. It has been sent all of its events before that revision.
 //! 4. While a watcher is deferred, either a stream holds a large revision or `catch_up` has been signaled.
+//! 5. While a watcher is deferred, no read of another large revision starts. The oldest revision is retried first.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -27,11 +29,23 @@ use super::{
 use crate::mvcc::{Event, keyspace::Keyspace};
 
 impl Registry {
-    /// Makes a watcher wait, because its next revision did not fit while streams held `held_bytes`.
-    pub(super) fn defer(&mut self, key: u32, held_bytes: usize, compacted: i64) {
+    /// Returns how much of the limit a read of a large revision must leave to others.
+    pub(super) fn unavailable_bytes(&self) -> usize {
+        match self.retry {
+            Some(_) => usize::MAX,
+            None => self.batched_large.get(),
+        }
+    }
+
+    /// Makes a watcher wait, because its next revision did not fit while `unavailable_bytes` of the limit were taken.
+    pub(super) fn defer(&mut self, key: u32, unavailable_bytes: usize, compacted: i64) {
         self.watchers[key as usize].sync_state = SyncState::Deferred;
-        // A retry reads the revision again, which is not worthwhile for every small batch that is released.
-        let held_bytes_max = held_bytes.saturating_sub(self.limits.ordinary_bytes);
+        // A watcher that only queues behind others is retried with them, or at once if they no longer wait.
+        let held_bytes_max = match (unavailable_bytes, self.retry) {
+            (usize::MAX, Some(_)) => 0,
+            // A retry reads the revision again, which is not worthwhile for every small batch that is released.
+            _ => unavailable_bytes.saturating_sub(self.limits.ordinary_bytes),
+        };
         let retry = self.retry.get_or_insert(Retry {
             held_bytes_max,
             compacted,
@@ -48,11 +62,16 @@ impl Registry {
         if self.retry.take_if(is_due).is_none() {
             return;
         }
+        let mut deferred = Vec::new();
         for (key, watcher) in &mut self.watchers {
             if watcher.sync_state == SyncState::Deferred {
                 watcher.sync_state = SyncState::Unsynced;
-                self.ready.push_back(watcher.reference(key));
+                deferred.push((watcher.next, watcher.reference(key)));
             }
+        }
+        deferred.sort_by_key(|(next, _)| Reverse(*next));
+        for (_, watcher) in deferred {
+            self.ready.push_front(watcher);
         }
     }
 }

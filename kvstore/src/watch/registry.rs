@@ -37,7 +37,7 @@ pub(super) enum SyncState {
     Unsynced,
     /// The watcher is unsynced, and its stream's queue is full.
     Blocked,
-    /// The watcher is unsynced, and its next revision does not fit in memory alongside those that streams still hold.
+    /// The watcher is unsynced, and its next revision is waiting for memory that streams still hold.
     Deferred,
 }
 
@@ -168,12 +168,12 @@ pub(super) struct Registry {
 impl Registry {
     /// Returns the limits that currently apply. They are tighter while the queues exceed their total memory limit.
     pub(super) fn limits_now(&self) -> Limits {
-        self.limits_with(self.batched_large.get())
+        self.limits_with(self.unavailable_bytes())
     }
 
-    /// Like [`Self::limits_now`], given the size of the large revisions that streams hold.
-    pub(super) fn limits_with(&self, held_bytes: usize) -> Limits {
-        let limits = self.limits.less_held(held_bytes);
+    /// Like [`Self::limits_now`], given the result of [`Self::unavailable_bytes`].
+    pub(super) fn limits_with(&self, unavailable_bytes: usize) -> Limits {
+        let limits = self.limits.less_held(unavailable_bytes);
         if self.batched.get() < limits.total_bytes {
             limits
         } else {
@@ -271,6 +271,10 @@ impl Registry {
     pub(super) fn remove(&mut self, key: u32) {
         let watcher = self.watchers.remove(key as usize);
         self.unsynced -= usize::from(watcher.sync_state != SyncState::Synced);
+        if let (SyncState::Deferred, Some(retry)) = (watcher.sync_state, &mut self.retry) {
+            // Others may only be waiting for this watcher to go first.
+            retry.held_bytes_max = usize::MAX;
+        }
         let stream = &mut self.streams[watcher.stream as usize];
         stream.watchers.remove(&watcher.id);
         let group = &mut self.groups[watcher.group as usize];

@@ -112,7 +112,7 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Watches keys for changes after `revision`. This does not check permissions, so the client must already have been
     /// allowed to read the keys at that revision.
     pub fn changes(&self, key: Bytes, range_end: Bytes, revision: i64) -> Changes {
-        let stream = self.backend.watch_hub().open();
+        let stream = Arc::new(self.backend.watch_hub().open());
         let request = WatchCreateRequest {
             key,
             range_end,
@@ -120,18 +120,24 @@ impl<B: ServerBackend> Call<'_, B> {
             ..Default::default()
         };
         stream.create(request, |_, _| Ok(()));
-        Changes(stream)
+        Changes {
+            _holder: self.add_holder(&stream),
+            stream,
+        }
     }
 }
 
 /// The events of a watched key or range.
-pub struct Changes(WatchStream);
+pub struct Changes {
+    stream: Arc<WatchStream>,
+    _holder: Arc<dyn Send + Sync>,
+}
 
 impl Changes {
     /// Returns the next events, or `None` if they have been compacted or cannot be read.
     pub async fn next(&mut self) -> Option<Arc<EventBatch>> {
         loop {
-            match self.0.next_or_broken().await?.content {
+            match self.stream.next_or_broken().await?.content {
                 Content::Events { batch, .. } => return Some(batch),
                 Content::Created | Content::Progress => {}
                 Content::Compacted(_) | Content::Canceled | Content::Refused(_) => return None,

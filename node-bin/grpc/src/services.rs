@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use kvstore::{Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota};
+use kvstore::{
+    Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota,
+    watch::WatchStream,
+};
 use node_admission::in_flight::{Account, InFlight};
 use node_config::version::Version;
 use node_member_core::{
@@ -175,6 +178,15 @@ impl<'a, B: ServerBackend> Call<'a, B> {
             backend,
             caller,
         }
+    }
+
+    /// Lets the client port reset this call if it stalls while its watch stream keeps other watchers waiting. This lasts
+    /// until the returned guard is dropped.
+    pub(super) fn add_holder(&self, stream: &Arc<WatchStream>) -> Arc<dyn Send + Sync> {
+        let stream = Arc::clone(stream);
+        let blocks_others = Arc::new(move || stream.blocks_others());
+        self.caller.account().add_holder(&blocks_others);
+        blocks_others
     }
 
     /// Proposes the client's request and waits until this member has applied it.

@@ -41,11 +41,7 @@ impl<B: ServerBackend> Call<'_, B> {
         responses: Responses<WatchResponse>,
     ) -> Result<()> {
         let stream = Arc::new(self.backend.watch_hub().open());
-        let blocks_others = Arc::new({
-            let stream = Arc::clone(&stream);
-            move || stream.blocks_others()
-        });
-        self.caller.account().add_holder(&blocks_others);
+        let _holder = self.add_holder(&stream);
         let mut progress = self.progress_ticks();
         let mut listening = true;
         // Polling a token takes its lock, so each stream uses its own child token.

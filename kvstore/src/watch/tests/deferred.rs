@@ -139,6 +139,52 @@ fn a_healthy_watcher_gets_its_events_once_the_frozen_stream_is_ended() {
 }
 
 #[test]
+fn a_client_that_keeps_receiving_large_revisions_does_not_starve_a_waiting_watcher() {
+    let mut watched = filled(&[("a/1", 3), ("a/2", 3), ("a/3", 3), ("b", 9)]);
+    let [busy, waiting] = ["a", "b"].map(|prefix| open(&watched, with_values(prefix)));
+    delete_prefix(&mut watched, "a/1");
+    watched.settle();
+    let being_sent = busy.try_next();
+    delete_prefix(&mut watched, "b");
+    watched.settle();
+    delete_prefix(&mut watched, "a/2");
+    delete_prefix(&mut watched, "a/3");
+    watched.settle();
+
+    drop(being_sent);
+    assert_eq!(event_count(&watched, &waiting), 9);
+    assert_eq!(event_count(&watched, &busy), 6);
+}
+
+#[test]
+fn a_watcher_stops_waiting_when_the_one_before_it_is_closed() {
+    let mut watched = filled(&[("a", 3), ("b", 9), ("c", 3)]);
+    let [_slow, first, second] = ["a", "b", "c"].map(|prefix| open(&watched, with_values(prefix)));
+    for prefix in ["a", "b", "c"] {
+        delete_prefix(&mut watched, prefix);
+        watched.settle();
+    }
+    assert_eq!(event_count(&watched, &second), 0);
+
+    is_signaled(&watched);
+    drop(first);
+    assert!(is_signaled(&watched));
+    assert_eq!(event_count(&watched, &second), 3);
+}
+
+#[test]
+fn a_small_share_of_a_large_revision_keeps_nobody_waiting() {
+    let mut watched = filled(&[("a/large", 8), ("a/small", 1), ("b", 10)]);
+    let [reader, frozen, healthy] =
+        ["a/large", "a/small", "b"].map(|prefix| open(&watched, with_values(prefix)));
+    delete_prefix(&mut watched, "a");
+    assert_eq!(event_count(&watched, &reader), 8);
+    delete_prefix(&mut watched, "b");
+    assert_eq!(event_count(&watched, &healthy), 10);
+    assert_eq!(event_count(&watched, &frozen), 1);
+}
+
+#[test]
 fn a_compaction_ends_the_wait() {
     let mut watched = filled(&[("a", 8), ("b", 3)]);
     let [slow, waiting] = ["a", "b"].map(|prefix| open(&watched, with_values(prefix)));
