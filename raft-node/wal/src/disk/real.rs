@@ -143,7 +143,8 @@ impl DiskFile for RealFile {
         if current >= size {
             return Ok(());
         }
-        let reserve = || fallocate(&self.0, FallocateFlags::empty(), 0, size);
+        // XFS needs free space for the whole range, even for a part that is already allocated.
+        let reserve = || fallocate(&self.0, FallocateFlags::empty(), current, size - current);
         match retry_on_intr(reserve) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.0.set_len(size),
             reserved => Ok(reserved?),
