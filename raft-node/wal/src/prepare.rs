@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
         mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
     },
     thread::{self, JoinHandle},
@@ -102,7 +102,7 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
 }
 
 enum Job {
-    /// Zero-fill more of the next segment.
+    /// Create the next segment, or zero-fill more of it.
     Fill,
     Tidy(Vec<Tidy>),
 }
@@ -141,7 +141,9 @@ struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
-    /// Number of bytes of the next segment to zero-fill, or 0 if the segment should not exist yet.
+    /// Whether the next segment should exist yet.
+    is_wanted: AtomicBool,
+    /// Number of bytes of the next segment to zero-fill.
     wanted: AtomicU64,
     /// The next segment. The lock is held for the duration of each zero-fill step.
     next: Mutex<Next>,
@@ -169,6 +171,7 @@ impl Preparer {
             disk,
             dir: dir.to_path_buf(),
             segment_bytes,
+            is_wanted: AtomicBool::new(false),
             wanted: AtomicU64::new(0),
             next: Mutex::new(Next {
                 seq,
@@ -192,7 +195,8 @@ impl Preparer {
     /// Requests that the next segment be prepared with at least `bytes` of zeros. Never blocks.
     pub(crate) fn prepare(&self, bytes: u64) {
         if let Some((jobs, _)) = &self.thread
-            && bytes > self.shared.wanted.load(Relaxed)
+            && (!self.shared.is_wanted.swap(true, Relaxed)
+                || bytes > self.shared.wanted.load(Relaxed))
         {
             let wanted = bytes.next_multiple_of(ZERO_STEP_BYTES as u64);
             self.shared.wanted.store(wanted, Relaxed);
@@ -205,7 +209,7 @@ impl Preparer {
     /// `size` bytes. Waits for at most one background step. It is safe to retry after an error.
     pub(crate) fn take(&self, size: u64) -> Result<Spare, DiskError> {
         let Shared { disk, dir, .. } = &*self.shared;
-        self.shared.wanted.store(0, Relaxed);
+        self.shared.cancel();
         let mut next = self.shared.next.lock();
         let spare = match next.spare.take() {
             Some(spare) => spare,
@@ -218,7 +222,7 @@ impl Preparer {
 
     /// Removes the preallocated segment, if there is one. Waits for at most one background step.
     pub(crate) fn discard(&self) {
-        self.shared.wanted.store(0, Relaxed);
+        self.shared.cancel();
         self.shared.remove_spare(&mut self.shared.next.lock());
     }
 
@@ -246,6 +250,12 @@ impl Drop for Preparer {
 }
 
 impl Shared {
+    /// Withdraws the request for the next segment.
+    fn cancel(&self) {
+        self.is_wanted.store(false, Relaxed);
+        self.wanted.store(0, Relaxed);
+    }
+
     /// Runs jobs until the sender is dropped and the queue is empty.
     fn run(&self, queue: &Receiver<Job>) {
         let mut step = ZeroStep::up_to(ZERO_STEP_BYTES as u64);
@@ -276,7 +286,7 @@ impl Shared {
         let wanted = self.wanted.load(Relaxed);
         let done = match &mut next.spare {
             Some(spare) if spare.filled < wanted.min(spare.size) => spare.fill(step),
-            None if wanted > 0 && !next.has_failed => {
+            None if self.is_wanted.load(Relaxed) && !next.has_failed => {
                 Spare::create(&*self.disk, &self.dir, next.seq, self.segment_bytes)
                     .map(|spare| next.spare = Some(spare))
             }

@@ -28,7 +28,7 @@ use super::{
     repair::Unrepaired,
     replay,
     segment::{Segment, SegmentName},
-    zeros::ZeroStep,
+    zeros::{SyncSizes, ZeroStep},
 };
 use crate::disk::{Disk, DiskFile, During, is_gone};
 
@@ -79,9 +79,10 @@ pub struct Wal {
     /// End of the zeros that were written ahead of the records.
     filled: u64,
     step: ZeroStep,
+    sync_sizes: SyncSizes,
     /// Whether zeros have been written ahead of the records since the last sync.
     has_new_zeros: bool,
-    /// Bytes that this process has written to the second half of the last segment.
+    /// Bytes that this process has written to the second half of the last segment while syncs were small.
     late_bytes: u64,
     /// The disk is treated as nearly full until this time.
     short_until: Option<Instant>,
@@ -155,6 +156,7 @@ impl Wal {
             capacity,
             filled: 0,
             step: ZeroStep::up_to(space::FILL_BYTES_MAX),
+            sync_sizes: SyncSizes::default(),
             has_new_zeros: false,
             late_bytes: 0,
             short_until: None,
@@ -290,6 +292,7 @@ impl Wal {
         let (file, path) = (tail.file.clone(), tail.path.clone());
         let took = self.sync_file(&*file, &path)?;
         (self.unsynced, self.is_mark_due) = (false, true);
+        self.sync_sizes.synced();
         // Inline mode must be deterministic, so it does not adapt to timing.
         if mem::take(&mut self.has_new_zeros) && self.options.prepare == Prepare::Background {
             self.step.synced(took);

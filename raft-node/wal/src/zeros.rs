@@ -1,9 +1,10 @@
-//! Adaptive zero-filling: decides how many zeros to write ahead of the records in each step.
+//! Adaptive zero-filling: decides whether and how many zeros to write ahead of the records in each step.
 //!
-//! An fdatasync into zero-filled space is cheap, because the file system does not have to allocate blocks. However, a
-//! WAL sync has to wait for any zeros that are being written, so slow disks get smaller steps.
+//! An fdatasync into zero-filled space is cheap, because the file system does not have to allocate blocks. However, every
+//! block is then written twice, which pays off only for small syncs. A WAL sync also has to wait for any zeros that are
+//! being written, so slow disks get smaller steps.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 const FIRST_BYTES: u64 = 64 << 10;
 const BYTES_MIN: u64 = 16 << 10;
@@ -12,6 +13,37 @@ const BYTES_MIN: u64 = 16 << 10;
 const FAST: Duration = Duration::from_millis(4);
 /// The step size halves if a sync is slower than this.
 const SLOW: Duration = Duration::from_millis(16);
+
+/// Zero-filling stops when the mean sync is this large. Its zeros would then exceed the few blocks of file system
+/// metadata that they save.
+const SMALL_SYNC_BYTES: u64 = 8 << 10;
+/// The moving average gives the latest sync a weight of `1 / AVERAGED_SYNCS`.
+const AVERAGED_SYNCS: u64 = 16;
+
+/// An exponential moving average of the bytes written per sync.
+///
+/// Single writes would mislead: a log of large entries still has small writes that only update the commit index.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SyncSizes {
+    mean_bytes: u64,
+    unsynced_bytes: u64,
+}
+
+impl SyncSizes {
+    pub(crate) fn written(&mut self, bytes: u64) {
+        self.unsynced_bytes += bytes;
+    }
+
+    pub(crate) fn synced(&mut self) {
+        let latest = mem::take(&mut self.unsynced_bytes);
+        self.mean_bytes = (self.mean_bytes * (AVERAGED_SYNCS - 1) + latest) / AVERAGED_SYNCS;
+    }
+
+    /// Returns whether zero-filling pays off.
+    pub(crate) fn are_small(self) -> bool {
+        self.mean_bytes < SMALL_SYNC_BYTES
+    }
+}
 
 /// The number of zero bytes to write per sync, which adapts to the speed of the disk.
 #[derive(Clone, Copy, Debug)]

@@ -21,8 +21,6 @@ use crate::{
 
 /// Maximum number of zero bytes flushed by a single WAL sync.
 pub(super) const FILL_BYTES_MAX: u64 = 256 << 10;
-/// Writes of this size or more skip zero-filling, because it would cost more than it saves.
-const SMALL_WRITE_BYTES: u64 = 64 << 10;
 /// Number of bytes to zero-fill in the next segment for each byte written to the second half of the current segment.
 /// This ratio ensures that the next segment is ready before it is needed.
 const SPARE_PER_BYTE: u64 = 3;
@@ -65,11 +63,12 @@ impl Wal {
         self.short_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Writes zeros ahead of the records after a write of `bytes`. If the records have reached the end of the current
-    /// segment's zero-filled part, that part is extended. Also requests more zero-filling of the next segment.
+    /// Prepares space after a write of `bytes`. While syncs are small, it extends the current segment's zero-filled part
+    /// if the records have reached its end, and requests more zero-filling of the next segment.
     pub(crate) fn fill_ahead(&mut self, bytes: u64) -> Result<(), WalError> {
-        let is_small = bytes < SMALL_WRITE_BYTES.min(self.step.bytes());
-        if self.offset >= self.filled && is_small {
+        self.sync_sizes.written(bytes);
+        let pays_off = self.sync_sizes.are_small();
+        if self.offset >= self.filled && pays_off && bytes < self.step.bytes() {
             let to = self.capacity.min(self.offset + self.step.bytes());
             let tail = self.tail()?;
             match zero_fill(&*tail.file, self.offset, to) {
@@ -82,7 +81,9 @@ impl Wal {
         }
         // The next segment takes as much disk space as this one, so delay preparing it until this one is half full.
         if self.offset > self.capacity / 2 && !self.is_short() {
-            self.late_bytes += bytes;
+            if pays_off {
+                self.late_bytes += bytes;
+            }
             self.preparer.prepare(self.late_bytes * SPARE_PER_BYTE);
         }
         Ok(())

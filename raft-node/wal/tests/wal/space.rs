@@ -121,8 +121,8 @@ fn a_start_writes_little_and_zeros_follow_the_use() {
     let before = written();
     let mut wal = Wal::create(disk.clone(), dir, METADATA, WalOptions::default()).expect("create");
     assert!(written() - before < 100_000);
-    for index in 1..=200 {
-        wal.append(None, &entries(1, index..=index, 10_000))
+    for index in 1..=500 {
+        wal.append(None, &entries(1, index..=index, 4000))
             .expect("append");
         wal.sync().expect("sync");
     }
@@ -133,4 +133,33 @@ fn a_start_writes_little_and_zeros_follow_the_use() {
     let before = written();
     Wal::open(disk, dir, None, WalOptions::default()).expect("open");
     assert!(written() - before < 100_000);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn large_syncs_are_not_zero_filled_but_later_small_ones_are() {
+    let home = tempfile::tempdir().expect("tempdir");
+    let disk = std::sync::Arc::new(raft_node_wal::disk::RealDisk);
+    let mut wal = Wal::create(disk, home.path(), METADATA, WalOptions::default()).expect("create");
+    let mut append = |indexes: std::ops::RangeInclusive<u64>, entry_bytes| {
+        let before = written();
+        for index in indexes {
+            wal.append(None, &entries(1, index..=index, entry_bytes))
+                .expect("append");
+            wal.sync().expect("sync");
+            // A new commit index is a small write, whatever the size of the entries.
+            let state = transport_core::raftpb::HardState {
+                term: 1,
+                commit: index,
+                vote: 0,
+            };
+            wal.append(Some(&state), &[]).expect("append");
+        }
+        written() - before
+    };
+    append(1..=50, 16_000);
+    let large = append(51..=150, 16_000);
+    assert!(large < 1_650_000, "{large}");
+    let small = append(151..=650, 1000);
+    assert!(small > 800_000, "{small}");
 }
