@@ -30,8 +30,9 @@ use super::{
     space::Space,
 };
 
-/// Adjacent pages are coalesced into writes of about this size.
-const WRITE_BYTES: usize = 1 << 20;
+/// Adjacent pages are coalesced into writes of about this size. A larger buffer would leave the CPU cache, and every
+/// commit would have to fault in more memory for it.
+const WRITE_BYTES: usize = 256 << 10;
 /// When the file grows, an extra eighth of its size is preallocated, within the bounds below. The upper bound matches
 /// bbolt (db.go, `AllocSize`).
 const RESERVE_SHARE: u64 = 8;
