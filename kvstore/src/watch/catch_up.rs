@@ -246,8 +246,11 @@ impl Registry {
             wakers,
             budget: usize::MAX,
             limits,
-            batched: &self.batched,
-            batched_large: &self.batched_large,
+            batched: if limits.has_large_revision(&piece.events) {
+                &self.batched_large
+            } else {
+                &self.batched
+            },
             queued: 0,
             blocked: 0,
         };
@@ -273,6 +276,7 @@ impl Registry {
             return;
         }
         watcher.next = watcher.next.max(next);
+        watcher.overtaken_until = None;
         if watcher.next > delivered {
             (watcher.sync_state, watcher.reads_alone) = (SyncState::Synced, false);
             self.unsynced -= 1;

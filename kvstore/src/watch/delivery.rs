@@ -25,7 +25,6 @@ pub(super) struct Delivery<'a> {
     pub budget: usize,
     pub limits: Limits,
     pub batched: &'a BatchedBytes,
-    pub batched_large: &'a BatchedBytes,
     /// Number of events queued so far.
     pub queued: usize,
     /// Number of watchers that were blocked because their stream's queue was full.
@@ -46,9 +45,8 @@ impl Delivery<'_> {
         let mut batches = Batches {
             events,
             hits,
-            limits: &self.limits,
+            bytes: self.limits.batch_bytes,
             batched: self.batched,
-            batched_large: self.batched_large,
             made: Default::default(),
         };
         let mut locked: Option<(u32, MutexGuard<'_, State>)> = None;
@@ -92,9 +90,8 @@ impl Delivery<'_> {
 struct Batches<'a> {
     events: &'a Events,
     hits: &'a [Hit],
-    limits: &'a Limits,
+    bytes: usize,
     batched: &'a BatchedBytes,
-    batched_large: &'a BatchedBytes,
     /// One list of batches for each combination of the NOPUT and NODELETE filters, together with the index in `hits` at
     /// which the list starts.
     made: [Option<(usize, Vec<Arc<EventBatch>>)>; 4],
@@ -111,17 +108,7 @@ impl Batches<'_> {
         if made.as_ref().is_none_or(|(from, _)| *from != start) {
             let wanted = hits[start..].iter().map(|hit| hit.event as usize);
             let wanted = wanted.filter(|at| options.wants(events[*at].kind()));
-            // Each batch is judged by itself, so that a small share of a large revision keeps nobody waiting.
-            let account = |events: Events| {
-                let total = if self.limits.has_large_revision(&events) {
-                    self.batched_large
-                } else {
-                    self.batched
-                };
-                Arc::new(EventBatch::new(events, total))
-            };
-            let batches = batches(events, wanted, self.limits.batch_bytes, account);
-            *made = Some((start, batches));
+            *made = Some((start, batches(events, wanted, self.bytes, self.batched)));
         }
         made.as_ref().map_or(&[], |(_, batches)| batches)
     }
@@ -132,7 +119,7 @@ fn batches(
     events: &Events,
     mut wanted: impl Iterator<Item = usize> + Clone,
     bytes: usize,
-    account: impl Fn(Events) -> Arc<EventBatch>,
+    batched: &BatchedBytes,
 ) -> Vec<Arc<EventBatch>> {
     let mut batches = Vec::new();
     while let Some(first) = wanted.next() {
@@ -155,7 +142,7 @@ fn batches(
             copied.extend(others.map(|at| events[at].clone()));
             Events::Owned(copied)
         };
-        batches.push(account(batch));
+        batches.push(Arc::new(EventBatch::new(batch, batched)));
     }
     batches
 }

@@ -227,8 +227,11 @@ impl Registry {
             wakers,
             budget: notifications,
             limits,
-            batched: &self.batched,
-            batched_large: &self.batched_large,
+            batched: if limits.has_large_revision(&piece.events) {
+                &self.batched_large
+            } else {
+                &self.batched
+            },
             queued: 0,
             blocked: 0,
         };

@@ -4,7 +4,7 @@ use std::{
     ops::{Deref, Range},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
 
@@ -21,6 +21,8 @@ pub(super) struct BatchedBytes(Arc<Total>);
 #[derive(Debug, Default)]
 struct Total {
     bytes: AtomicUsize,
+    /// The size of all batches that were ever created.
+    created_bytes: AtomicU64,
     /// Fires whenever a batch is dropped. Only the total for large revisions has a signal.
     released: Option<Arc<Signal>>,
 }
@@ -29,13 +31,18 @@ impl BatchedBytes {
     /// Creates the total for large revisions, whose memory other watchers may be waiting for.
     pub(super) fn for_large_revisions(released: Arc<Signal>) -> BatchedBytes {
         BatchedBytes(Arc::new(Total {
-            bytes: AtomicUsize::new(0),
             released: Some(released),
+            ..Total::default()
         }))
     }
 
     pub(super) fn get(&self) -> usize {
         self.0.bytes.load(Relaxed)
+    }
+
+    /// Returns the size of all batches so far, including those that have been dropped.
+    pub(super) fn created(&self) -> u64 {
+        self.0.created_bytes.load(Relaxed)
     }
 }
 
@@ -105,6 +112,7 @@ impl EventBatch {
     pub(super) fn new(events: Events, batched: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
         batched.0.bytes.fetch_add(weight, Relaxed);
+        batched.0.created_bytes.fetch_add(weight as u64, Relaxed);
         let batched = batched.clone();
         EventBatch {
             events,

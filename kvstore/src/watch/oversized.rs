@@ -5,9 +5,10 @@
 //! tells the client to list its keys again.
 //!
 //! Large revisions share the limit until they have been sent. A watcher whose revision does not fit into the remainder is
-//! deferred, and so is every later large revision, which could otherwise keep it waiting for ever. A deferred watcher
-//! holds neither events nor history, so a compaction can overtake it like any other unsynced watcher. The
-//! hub has no clock: the owner of a stream must end it if it [blocks others](WatchStream::blocks_others) and has stalled.
+//! deferred. Later revisions that fit may overtake it, but only up to the size of the limit in total, so that they cannot
+//! keep it waiting for ever. A deferred watcher holds neither events nor history, so a compaction can overtake it like any
+//! other unsynced watcher. The hub has no clock: the owner of a stream must end it if it
+//! [blocks others](WatchStream::blocks_others) and has stalled.
 //!
 //! Invariants:
 //!
@@ -17,7 +18,8 @@
 //! 3. A watcher is canceled only by a read that had the whole limit, and only if its interval is among those with the
 //!    largest share of that read. It has been sent all of its events before that revision.
 //! 4. While a watcher is deferred, either a stream holds a large revision or `catch_up` has been signaled.
-//! 5. While a watcher is deferred, no read of another large revision starts. The oldest revision is retried first.
+//! 5. Once a watcher has been overtaken by as many bytes as the limit, no read of another large revision starts while it is
+//!    deferred. The oldest revision is retried first.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -32,14 +34,19 @@ impl Registry {
     /// Returns how much of the limit a read of a large revision must leave to others.
     pub(super) fn unavailable_bytes(&self) -> usize {
         match self.retry {
-            Some(_) => usize::MAX,
-            None => self.batched_large.get(),
+            Some(retry) if self.batched_large.created() >= retry.overtaken_until => usize::MAX,
+            _ => self.batched_large.get(),
         }
     }
 
     /// Makes a watcher wait, because its next revision did not fit while `unavailable_bytes` of the limit were taken.
     pub(super) fn defer(&mut self, key: u32, unavailable_bytes: usize, compacted: i64) {
-        self.watchers[key as usize].sync_state = SyncState::Deferred;
+        let allowance = self.limits.round.revision_bytes as u64;
+        let watcher = &mut self.watchers[key as usize];
+        watcher.sync_state = SyncState::Deferred;
+        let overtaken_until = *watcher
+            .overtaken_until
+            .get_or_insert(self.batched_large.created().saturating_add(allowance));
         // A watcher that only queues behind others is retried with them, or at once if they no longer wait.
         let held_bytes_max = match (unavailable_bytes, self.retry) {
             (usize::MAX, Some(_)) => 0,
@@ -49,7 +56,9 @@ impl Registry {
         let retry = self.retry.get_or_insert(Retry {
             held_bytes_max,
             compacted,
+            overtaken_until,
         });
+        retry.overtaken_until = retry.overtaken_until.min(overtaken_until);
         retry.held_bytes_max = retry.held_bytes_max.max(held_bytes_max);
     }
 

@@ -64,6 +64,9 @@ pub(super) struct Watcher {
     /// Whether a shared read has failed for this watcher. It then catches up alone, to determine which watcher needs
     /// the unreadable rows, or to avoid an oversized revision that precedes its own.
     pub reads_alone: bool,
+    /// Set from the first time that the watcher is deferred until it makes progress. Other large revisions may overtake
+    /// it until their [running total](BatchedBytes::created) reaches this value.
+    pub overtaken_until: Option<u64>,
 }
 
 /// The watchers of one interval.
@@ -130,13 +133,15 @@ pub(super) struct WatcherRef {
     pub serial: u64,
 }
 
-/// The conditions for retrying the deferred watchers. Either one is sufficient.
+/// A summary of the deferred watchers. They are retried if either of the first two conditions holds.
 #[derive(Clone, Copy)]
 pub(super) struct Retry {
     /// Streams hold at most this many bytes of large revisions.
     pub held_bytes_max: usize,
     /// The compaction revision is no longer this one, so the watchers may be waiting in vain.
     pub compacted: i64,
+    /// The lowest [`Watcher::overtaken_until`].
+    pub overtaken_until: u64,
 }
 
 /// All streams and watchers of a hub.
@@ -257,6 +262,7 @@ impl Registry {
             options,
             quiet: true,
             reads_alone: false,
+            overtaken_until: None,
         };
         let key = self.watchers.insert(watcher) as u32;
         group_entry.members.push(key);

@@ -138,50 +138,60 @@ fn a_healthy_watcher_gets_its_events_once_the_frozen_stream_is_ended() {
     assert_eq!(event_count(&watched, &healthy), 3);
 }
 
-#[test]
-fn a_client_that_keeps_receiving_large_revisions_does_not_starve_a_waiting_watcher() {
-    let mut watched = filled(&[("a/1", 3), ("a/2", 3), ("a/3", 3), ("b", 9)]);
-    let [busy, waiting] = ["a", "b"].map(|prefix| open(&watched, with_values(prefix)));
-    delete_prefix(&mut watched, "a/1");
-    watched.settle();
-    let being_sent = busy.try_next();
-    delete_prefix(&mut watched, "b");
-    watched.settle();
-    delete_prefix(&mut watched, "a/2");
-    delete_prefix(&mut watched, "a/3");
-    watched.settle();
+/// Makes a watcher wait for a slow client, and lets another client receive three keys this many times.
+fn overtaken(times: usize) -> (Watched, [WatchStream; 3]) {
+    let mut prefixes = vec![("slow".to_owned(), 3), ("waiting".to_owned(), 9)];
+    prefixes.extend((0..=times).map(|number| (format!("busy/{number}"), 3)));
+    let mut watched = filled(&prefixes);
+    let streams = ["slow", "waiting", "busy"].map(|prefix| open(&watched, with_values(prefix)));
+    for prefix in ["slow", "waiting"] {
+        delete_prefix(&mut watched, prefix);
+        watched.settle();
+    }
+    for number in 0..times {
+        delete_prefix(&mut watched, &format!("busy/{number}"));
+        assert_eq!(event_count(&watched, &streams[2]), 3);
+    }
+    (watched, streams)
+}
 
-    drop(being_sent);
+#[test]
+fn revisions_that_fit_overtake_a_waiting_watcher_up_to_the_size_of_the_limit() {
+    let (mut watched, [slow, waiting, busy]) = overtaken(4);
+    delete_prefix(&mut watched, "busy/4");
+    assert_eq!(event_count(&watched, &busy), 0);
+
+    assert_eq!(event_count(&watched, &slow), 3);
     assert_eq!(event_count(&watched, &waiting), 9);
-    assert_eq!(event_count(&watched, &busy), 6);
+    assert_eq!(event_count(&watched, &busy), 3);
 }
 
 #[test]
 fn a_watcher_stops_waiting_when_the_one_before_it_is_closed() {
-    let mut watched = filled(&[("a", 3), ("b", 9), ("c", 3)]);
-    let [_slow, first, second] = ["a", "b", "c"].map(|prefix| open(&watched, with_values(prefix)));
-    for prefix in ["a", "b", "c"] {
-        delete_prefix(&mut watched, prefix);
-        watched.settle();
-    }
-    assert_eq!(event_count(&watched, &second), 0);
+    let (mut watched, [_slow, waiting, busy]) = overtaken(4);
+    delete_prefix(&mut watched, "busy/4");
+    assert_eq!(event_count(&watched, &busy), 0);
 
     is_signaled(&watched);
-    drop(first);
+    drop(waiting);
     assert!(is_signaled(&watched));
-    assert_eq!(event_count(&watched, &second), 3);
+    assert_eq!(event_count(&watched, &busy), 3);
 }
 
 #[test]
-fn a_small_share_of_a_large_revision_keeps_nobody_waiting() {
-    let mut watched = filled(&[("a/large", 8), ("a/small", 1), ("b", 10)]);
-    let [reader, frozen, healthy] =
-        ["a/large", "a/small", "b"].map(|prefix| open(&watched, with_values(prefix)));
+fn small_shares_of_a_large_revision_count_against_the_limit() {
+    let shares: Vec<_> = (0..8).map(|number| (format!("a/{number}"), 1)).collect();
+    let mut watched = filled(&[&shares[..], &[("b".to_owned(), 3)]].concat());
+    let frozen: Vec<_> = shares
+        .iter()
+        .map(|(prefix, _)| open(&watched, with_values(prefix)))
+        .collect();
+    let waiting = open(&watched, with_values("b"));
     delete_prefix(&mut watched, "a");
-    assert_eq!(event_count(&watched, &reader), 8);
+    watched.settle();
     delete_prefix(&mut watched, "b");
-    assert_eq!(event_count(&watched, &healthy), 10);
-    assert_eq!(event_count(&watched, &frozen), 1);
+    assert_eq!(event_count(&watched, &waiting), 0);
+    assert!(frozen.iter().all(WatchStream::blocks_others));
 }
 
 #[test]
