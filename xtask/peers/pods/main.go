@@ -119,12 +119,18 @@ func update(ctx context.Context, client *clientv3.Client, load workload, number 
 	var latencies []time.Duration
 	for turn := range load.Updates / load.Clients {
 		must(rand.Read(value))
+		sent := time.Since(start)
 		if load.UpdatesPerSecond > 0 {
 			due := time.Duration(turn*load.Clients+number) * time.Second / time.Duration(load.UpdatesPerSecond)
-			time.Sleep(due - time.Since(start))
+			if due < sent {
+				// The previous response was late. Count that delay too, or a stall would yield only one slow sample.
+				sent = due
+			} else {
+				time.Sleep(due - sent)
+				sent = time.Since(start)
+			}
 		}
 		target := &objects[turn%len(objects)]
-		sent := time.Since(start)
 		binary.BigEndian.PutUint64(value, uint64(sent))
 		response := must(client.Txn(ctx).
 			If(clientv3.Compare(clientv3.ModRevision(target.key), "=", target.revision)).

@@ -9,7 +9,7 @@ use super::{
     clients::Clients,
     figure::{
         Figure,
-        Kind::{Cost, NoisyCost, Rate},
+        Kind::{Cost, NoisyCost, Plain, Rate},
     },
     rounds::{Case, Server, rounds},
     usage::device_bytes_written,
@@ -44,17 +44,18 @@ fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<
         "updates_per_second": per_second.unwrap_or_default(),
     });
     let data_dir = &server.members[0].data_dir;
-    // All members share one device, to which the other cluster writes nothing while it is idle.
+    let clients = Clients::build_go("pods")?;
+    // All members share one device, to which the other cluster writes nothing while it is idle. The first round also
+    // counts the creation of the keys, which the median ignores.
     let written_before = workspace::or_skip(device_bytes_written(data_dir))?;
-    let measured = Clients::build_go("pods")?.run(&load, || server.cpu_seconds_of_all())?;
+    let measured = clients.run(&load, || server.cpu_seconds_of_all())?;
     let updates = updates as f64;
     let cpu_us = measured.cpu_seconds * 1e6 / updates;
     let milliseconds = |path| anyhow::Ok(measured.figure(path)? / 1e3);
-    let mut figures = Vec::new();
-    if per_second.is_none() {
-        figures.push(Rate.of("updates per second", updates / measured.figure("/seconds")?));
-    }
-    figures.extend([
+    // At a fixed rate, the throughput shows whether the server has kept up.
+    let throughput = if per_second.is_none() { Rate } else { Plain };
+    let mut figures = vec![
+        throughput.of("updates per second", updates / measured.figure("/seconds")?),
         Cost.of("server CPU per update (µs)", cpu_us),
         Cost.of("median latency (ms)", milliseconds("/latency_us/p50")?),
         NoisyCost.of("p99 latency (ms)", milliseconds("/latency_us/p99")?),
@@ -62,7 +63,7 @@ fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<
             "p99 watch event latency (ms)",
             milliseconds("/event_us/p99")?,
         ),
-    ]);
+    ];
     if let Some(before) = written_before {
         let per_member = (device_bytes_written(data_dir)? - before) / server.members.len() as f64;
         figures.push(Cost.of(
