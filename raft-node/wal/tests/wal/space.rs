@@ -1,6 +1,7 @@
 //! The log on a disk that gets full or is slow.
 
-use raft_node_wal::{Wal, WalError, WalOptions};
+use raft_node_wal::{Prepare, Wal, WalError, WalOptions};
+use testkit::wait::eventually;
 
 use crate::support::{METADATA, create, dir, entries, memory, names, open, options, snapshot};
 
@@ -162,4 +163,29 @@ fn large_syncs_are_not_zero_filled_but_later_small_ones_are() {
     assert!(large < 1_650_000, "{large}");
     let small = append(151..=650, 1000);
     assert!(small > 800_000, "{small}");
+}
+
+#[test]
+fn large_syncs_get_a_preallocated_next_segment_without_zeros() {
+    let (memory, disk) = memory();
+    let options = WalOptions {
+        prepare: Prepare::Background,
+        ..options(4 * MIB)
+    };
+    let mut wal = Wal::create(disk.clone(), dir(), METADATA, options).expect("create");
+    let mut append = |index| {
+        wal.append(None, &entries(1, index..=index, 100_000))
+            .expect("append");
+        wal.sync().expect("sync");
+    };
+    (1..=10).for_each(&mut append);
+    let before = memory.operations();
+    (11..=30).for_each(&mut append);
+    eventually("prepared a segment", || {
+        names(&disk).iter().any(|name| name.ends_with(".tmp"))
+    });
+    (31..=40).for_each(&mut append);
+    // A write and a sync per entry. Zeros would take 256 writes per MiB.
+    let operations = memory.operations() - before;
+    assert!(operations < 100, "{operations}");
 }
