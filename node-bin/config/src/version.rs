@@ -15,9 +15,19 @@ pub(crate) const NEWEST: Version = Version::new(3, 7, 5);
 
 /// Returns the version that the tools report. It honors the environment variable for `--announced-server-version`.
 pub fn announced() -> Version {
+    from_environment().unwrap_or(ANNOUNCED)
+}
+
+/// Returns the newest version whose data the tools accept. It is the highest version that a member with the same
+/// environment would report.
+#[doc(hidden)]
+pub fn highest() -> Version {
+    from_environment().unwrap_or(NEWEST)
+}
+
+fn from_environment() -> Option<Version> {
     let given = std::env::var("ETCD_ANNOUNCED_SERVER_VERSION");
-    let given = given.ok().and_then(|version| version.parse().ok());
-    given.unwrap_or(ANNOUNCED)
+    given.ok()?.parse().ok()
 }
 
 /// Major and minor version, as in metrics and some log lines.

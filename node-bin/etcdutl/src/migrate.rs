@@ -11,7 +11,7 @@ use kvstore::{
     pb::etcdserverpb::InternalRaftRequest,
     version::{STORAGE_VERSION_SINCE, Version},
 };
-use node_config::version::{announced, short};
+use node_config::version::{highest, short};
 use prost::Message;
 use raft_node::{DurableLog, DurableLogError, DurableLogOptions, disk::RealDisk};
 use transport_core::raftpb::{Entry, EntryType};
@@ -68,7 +68,7 @@ impl Migrate {
             let disk = Arc::new(RealDisk);
             let log = DurableLogOptions::new(disk, member.join("wal"), member.join("snap"));
             let entries = DurableLog::read_entries(&log)?;
-            match check(present, target, announced(), &entries) {
+            match check(present, target, highest(), &entries) {
                 Err(error) if self.force => {
                     tracing::info!(%error, "normal migrate failed, trying with force");
                     is_forced = true;
@@ -131,7 +131,10 @@ fn check(
             true => Version::new(newest.major, newest.minor.max(present.minor) + 1, 0),
             false => present,
         };
-        let text = format!("version \"{unknown}\" is not supported");
+        let text = format!(
+            "version \"{unknown}\" is not supported; the limit is {}, and ETCD_ANNOUNCED_SERVER_VERSION overrides it",
+            short(newest)
+        );
         return Err(MigrateError::Plan(text));
     }
     match entries.iter().filter_map(needed).max() {
@@ -206,8 +209,10 @@ mod tests {
             assert_eq!(refused(present, target, &put), None);
         }
         for (present, target, unknown) in [(7, 8, 8), (5, 9, 8), (8, 9, 9), (8, 7, 8)] {
-            let expected =
-                format!("cannot create migration plan: version \"3.{unknown}.0\" is not supported");
+            let expected = format!(
+                "cannot create migration plan: version \"3.{unknown}.0\" is not supported; the limit is 3.7, and \
+                 ETCD_ANNOUNCED_SERVER_VERSION overrides it"
+            );
             assert_eq!(refused(present, target, &put), Some(expected));
         }
         for (target, ver, needed) in [

@@ -199,6 +199,11 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
     assert_eq!(version(), "");
     assert!(migrate("3.6", &[]).contains("updated storage version"));
     assert_eq!(version(), "3.6.0");
+    // A member runs on a 3.7 directory without any flag, so the tool must know that version too.
+    assert!(migrate("3.7", &[]).contains("updated storage version"));
+    assert_eq!(version(), "3.7.0");
+    assert!(migrate("3.8", &[]).contains("is not supported; the limit is 3.7"));
+    assert!(migrate("3.6", &[]).contains("updated storage version"));
 
     let wal = dir.path().join("member/wal");
     let opened = Wal::open(Arc::new(RealDisk), &wal, None, WalOptions::default());

@@ -20,10 +20,10 @@ use crate::{cluster::Cluster, go_etcd::GoEtcd, steps::put_many, workspace};
 const KEYS: usize = 100;
 const DATABASE: &str = "member/snap/db";
 const MIGRATE: &str = "migrate --data-dir=. --target-version";
-/// Targets of the migrations, one after the other.
+/// Targets of the migrations, one after the other. Neither tool knows 3.8, whereas only node-bin's knows 3.7.
 #[rustfmt::skip]
 const VERSIONS: [&str; 10] =
-    ["3.6", "3.5", "3.5", "3.7", "3.6", "3.7 --force", "3.6", "3.6 --force", "3.4", "3.6.0"];
+    ["3.6", "3.5", "3.5", "3.8", "3.6", "3.8 --force", "3.6", "3.6 --force", "3.4", "3.6.0"];
 
 /// Compares our `etcdutl` with Go's.
 pub fn files(server: &Path, ours: &Path, go: &GoEtcd) -> Result<()> {
