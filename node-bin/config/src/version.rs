@@ -13,6 +13,28 @@ pub const ANNOUNCED: Version = Version::new(3, 6, 18);
 /// version.
 pub(crate) const NEWEST: Version = Version::new(3, 7, 5);
 
+/// The values to recommend for `--announced-server-version`, one per minor version that a member is known to work with.
+/// 3.8 has the same protocol and files as 3.7, but a member does not choose it by itself before its final release.
+const RECOMMENDED: [Version; 4] = [
+    Version::new(3, 5, 35),
+    ANNOUNCED,
+    NEWEST,
+    Version::new(3, 8, 0),
+];
+
+/// Tells the operator how to run a member in a cluster whose version is higher than the member's.
+#[doc(hidden)]
+pub fn advice_for_newer_cluster(cluster: Version) -> String {
+    let minor = short(cluster);
+    let mut recommended = RECOMMENDED.into_iter();
+    match recommended.find(|version| version.to_minor() == cluster.to_minor()) {
+        Some(version) => {
+            format!("set --announced-server-version={version} to run in a {minor} cluster")
+        }
+        None => format!("upgrade node-bin to a release that supports etcd {minor}"),
+    }
+}
+
 /// Returns the version that the tools report. It honors the environment variable for `--announced-server-version`.
 pub fn announced() -> Version {
     from_environment().unwrap_or(ANNOUNCED)
@@ -82,5 +104,16 @@ mod tests {
     #[test]
     fn short_versions_end_with_the_minor() {
         assert_eq!(short(ANNOUNCED), "3.6");
+    }
+
+    #[test]
+    fn the_flag_is_advised_only_for_versions_that_are_known_to_work() {
+        let advice = |minor| advice_for_newer_cluster(Version::new(3, minor, 0));
+        assert!(advice(7).contains(&format!("--announced-server-version={NEWEST} ")));
+        assert!(advice(8).contains("--announced-server-version=3.8.0 "));
+        assert_eq!(
+            advice(9),
+            "upgrade node-bin to a release that supports etcd 3.9"
+        );
     }
 }

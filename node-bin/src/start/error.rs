@@ -6,7 +6,7 @@ use kvstore::version::Downgraded;
 use metrics_exporter_prometheus::BuildError;
 use node_auth::TokenError;
 use node_backup::BackupError;
-use node_config::LoadError;
+use node_config::{LoadError, version::advice_for_newer_cluster};
 use node_host::{listen::ListenError, open_files::TooFewFiles};
 use node_lifecycle::{Data, HealError};
 use node_member_core::bootstrap::boot::BootError;
@@ -40,7 +40,7 @@ pub enum StartError {
     #[error("cannot convert store.redb: {0}")]
     Conversion(io::Error),
     /// The cluster version is above this member's version.
-    #[error(transparent)]
+    #[error("{}, or {}", .0, advice_for_newer_cluster(.0.cluster))]
     Version(#[from] Downgraded),
     /// This member's data differs from the other members'.
     #[error(transparent)]

@@ -124,7 +124,7 @@ fn a_member_cannot_go_back_before_its_cluster() {
     older.arg(OLDER);
     let reason = refusal(older);
     let advice = "wait until `etcdctl downgrade enable` has lowered the cluster version";
-    assert!(reason.ends_with(advice), "{reason}");
+    assert!(reason.contains(advice), "{reason}");
 
     assert_eq!(
         downgrade(&members[1], DowngradeAction::Cancel).unwrap(),

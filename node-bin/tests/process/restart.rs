@@ -126,3 +126,22 @@ fn a_member_announces_3_7_if_it_restarts_in_or_joins_a_cluster_of_that_version()
     first.etcdctl(&format!("member add n1 --learner --peer-urls={peer}"));
     announcing(1);
 }
+
+#[test]
+fn a_member_that_is_refused_by_a_3_8_cluster_names_the_flag_that_it_needs() {
+    const FLAG: &str = "--announced-server-version=3.8.0";
+    let cluster = Cluster::new(2, &[]);
+    let ports = &cluster.ports;
+    let assert_names_flag = |at: usize| {
+        let reason = crate::member::refusal(grown(&cluster, at));
+        assert!(reason.contains(FLAG), "{reason}");
+    };
+    stop(start(grown(&cluster, 0), ports[0], &[FLAG], VERSION_SET));
+    assert_names_flag(0);
+    let first = start(grown(&cluster, 0), ports[0], &[FLAG], SERVING);
+
+    let peer = url(ports[1].peer);
+    first.etcdctl(&format!("member add n1 --learner --peer-urls={peer}"));
+    assert_names_flag(1);
+    start(grown(&cluster, 1), ports[1], &[FLAG], SERVING);
+}

@@ -18,6 +18,7 @@ use kvstore::{
     version::{Version, detect_downgrade},
 };
 use node_auth::Tokens;
+use node_config::version::advice_for_newer_cluster;
 use raft_node::{ConfChangeVerdict, Damage, SnapshotError, StateMachine};
 use tokio::sync::mpsc;
 use transport_core::{
@@ -227,6 +228,12 @@ fn stop_applying(error: impl Display) -> ! {
     resume_unwind(Box::new(error.to_string()))
 }
 
+/// Fails if the cluster version has risen above this member's.
+fn check_version(own: Version, cluster: Option<Version>) -> Result<(), String> {
+    detect_downgrade(own, cluster)
+        .map_err(|error| format!("{error}, or {}", advice_for_newer_cluster(error.cluster)))
+}
+
 impl StateMachine for KvStateMachine {
     type Response = ProposalResult;
     type Image = Image;
@@ -262,7 +269,7 @@ impl StateMachine for KvStateMachine {
             }
             Some(duty) => {
                 if let Duty::ClusterVersion { current, .. } = duty
-                    && let Err(error) = detect_downgrade(self.options.version, Some(current))
+                    && let Err(error) = check_version(self.options.version, Some(current))
                 {
                     stop_applying(error);
                 }
@@ -379,7 +386,7 @@ impl StateMachine for KvStateMachine {
         }
         self.databases.release(metadata.index);
         self.tokens.forget_all();
-        detect_downgrade(self.options.version, self.store.reader().cluster_version())
+        check_version(self.options.version, self.store.reader().cluster_version())
             .map_err(|error| failed(&error))?;
         self.connect_members();
         if self.store.reader().is_removed(self.options.local) {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kvstore::{
     Request, auth::Identity, pb::membershippb::ClusterVersionSetRequest, version::Version,
 };
+use node_config::version::advice_for_newer_cluster;
 
 use super::publish::{Form, v2_put};
 use crate::peers::versions::Versions;
@@ -23,7 +24,10 @@ pub enum Incompatible {
         min: Version,
     },
     /// The cluster version is above this member's version.
-    #[error("the cluster's version {found} is higher than {max}, the highest this member supports")]
+    #[error(
+        "the cluster's version {found} is higher than {max}, the highest this member supports; {}",
+        advice_for_newer_cluster(*.found)
+    )]
     TooHigh {
         /// The cluster version.
         found: Version,
