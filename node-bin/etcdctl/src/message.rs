@@ -5,7 +5,8 @@ use kvstore::{
     methods::Method as _,
     pb::etcdserverpb::{
         AuthEnableResponse, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest,
-        LeaseTimeToLiveRequest, MemberListRequest, WatchRequest,
+        LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+        MemberRemoveRequest, MemberUpdateRequest, WatchRequest,
     },
 };
 use node_cli::quotes::quoted;
@@ -15,7 +16,8 @@ use prost::{
     encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
 };
 
-/// The fields of a response, each with its JSON name.
+/// The fields of a response, each with its JSON name. A name that starts with `0x` marks an ID that is printed as a
+/// hexadecimal string, and one that ends in `?` marks a field that is omitted if it is empty.
 type Names = &'static [(&'static str, &'static str)];
 
 /// Responses whose JSON is derived from the Go client's types instead of the protobuf messages. Exactly these fields
@@ -33,12 +35,20 @@ const CLIENT_TYPES: &[(&str, Names)] = &[
         ("created", "Created"),
     ]),
 ];
-/// The JSON fields of the member list when `--hex` is set. That option does not affect the JSON of any other response.
-/// A name starting with `0x` marks an ID that is printed as a hexadecimal string.
+/// The JSON fields of the member list when `--hex` is set. etcdctl 3.7 added `isLearner`. It also omits empty fields,
+/// but scripts written for 3.6 rely on them.
 #[rustfmt::skip]
 const HEX_MEMBERS: Names = &[
     ("header", "header"), ("cluster_id", "0xcluster_id"), ("member_id", "0xmember_id"), ("raft_term", "raft_term"),
     ("members", "members"), ("ID", "0xID"), ("name", "name"), ("peerURLs", "peerURLs"), ("clientURLs", "clientURLs"),
+    ("isLearner", "isLearner?"),
+];
+/// The JSON fields of a membership change when `--hex` is set, as in etcdctl 3.7.
+#[rustfmt::skip]
+const HEX_CHANGE: Names = &[
+    ("header", "header"), ("cluster_id", "0xcluster_id"), ("member_id", "0xmember_id"), ("revision", "revision?"),
+    ("raft_term", "raft_term?"), ("member", "member"), ("members", "members"), ("ID", "0xID"), ("name", "name?"),
+    ("peerURLs", "peerURLs?"), ("clientURLs", "clientURLs?"), ("isLearner", "isLearner?"),
 ];
 
 fn names(path: &str) -> Names {
@@ -110,9 +120,17 @@ fn decoded<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded
 /// Formats an RPC response as a JSON object. Returns `None` if the method is unknown or the bytes cannot be decoded.
 pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
     let (message, decoded) = decoded(path, bytes)?;
-    let names = match is_hex && path == MemberListRequest::PATH {
-        true => HEX_MEMBERS,
-        false => names(path),
+    let names = match path {
+        MemberListRequest::PATH if is_hex => HEX_MEMBERS,
+        MemberAddRequest::PATH
+        | MemberPromoteRequest::PATH
+        | MemberRemoveRequest::PATH
+        | MemberUpdateRequest::PATH
+            if is_hex =>
+        {
+            HEX_CHANGE
+        }
+        _ => names(path),
     };
     let mut json = String::from("{");
     object(message, &decoded, names, &mut json);
@@ -145,7 +163,7 @@ fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &m
     };
     for (field, name) in fields {
         let mut values = decoded.values(field).peekable();
-        if values.peek().is_none() && name.is_none() {
+        if values.peek().is_none() && name.is_none_or(|name| name.ends_with('?')) {
             continue;
         }
         if json.len() > begin {
@@ -157,7 +175,7 @@ fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &m
             }
             continue;
         }
-        let name = name.unwrap_or(field.name);
+        let name = name.unwrap_or(field.name).trim_end_matches('?');
         if let Some(name) = name.strip_prefix("0x") {
             *json += &format!("\"{name}\":\"{:x}\"", number_of(values.next()));
             continue;
@@ -336,118 +354,4 @@ fn capitalized(word: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use kvstore::pb::{
-        etcdserverpb::{
-            DeleteRangeResponse, LeaseTimeToLiveResponse, Member, MemberListResponse,
-            RangeResponse, ResponseHeader, ResponseOp, TxnResponse, WatchResponse,
-            response_op::Response,
-        },
-        mvccpb::{Event, KeyValue},
-    };
-
-    use super::*;
-
-    const HEADER: ResponseHeader = ResponseHeader {
-        cluster_id: 0x8efb_8ae1_56cd_2d46,
-        member_id: 0xa6e7_dad8_4786_63ed,
-        revision: 4,
-        raft_term: 2,
-    };
-
-    // Output of etcdctl 3.6.16.
-    #[test]
-    fn a_range_has_the_fields_of_etcdctl() {
-        let found = RangeResponse {
-            header: Some(HEADER),
-            kvs: vec![KeyValue {
-                key: "foo".into(),
-                create_revision: 2,
-                mod_revision: 3,
-                version: 2,
-                value: "bar2".into(),
-                lease: 0,
-            }],
-            more: false,
-            count: 1,
-        };
-        let expected = "\"ClusterID\" : 8efb8ae156cd2d46\n\"MemberID\" : a6e7dad8478663ed\n\"Revision\" : 4\n\
-             \"RaftTerm\" : 2\n\"Key\" : \"foo\"\n\"CreateRevision\" : 2\n\"ModRevision\" : 3\n\"Version\" : 2\n\
-             \"Value\" : \"bar2\"\n\"Lease\" : 0000000000000000\n\"More\" : false\n\"Count\" : 1\n";
-        let lines = fields("/etcdserverpb.KV/Range", &found.encode_to_vec(), true);
-        assert_eq!(lines.as_deref(), Some(expected));
-    }
-
-    #[test]
-    fn answers_have_the_json_of_gos_types() {
-        let header = Some(ResponseHeader {
-            revision: 6,
-            ..ResponseHeader::default()
-        });
-        let deleted = DeleteRangeResponse {
-            header,
-            ..DeleteRangeResponse::default()
-        };
-        let txn = TxnResponse {
-            responses: vec![ResponseOp {
-                response: Some(Response::ResponseDeleteRange(deleted)),
-            }],
-            ..TxnResponse::default()
-        };
-        let lease = LeaseTimeToLiveResponse {
-            header,
-            id: 7,
-            ttl: -1,
-            ..LeaseTimeToLiveResponse::default()
-        };
-        let event = Event {
-            r#type: 1,
-            kv: Some(KeyValue {
-                key: "k".into(),
-                ..KeyValue::default()
-            }),
-            prev_kv: None,
-        };
-        let watch = WatchResponse {
-            header,
-            events: vec![event],
-            ..WatchResponse::default()
-        };
-        for (path, bytes, expected) in [
-            (
-                "/etcdserverpb.KV/Txn",
-                txn.encode_to_vec(),
-                r#"{"responses":[{"Response":{"response_delete_range":{"header":{"revision":6}}}}]}"#,
-            ),
-            (
-                "/etcdserverpb.Lease/LeaseTimeToLive",
-                lease.encode_to_vec(),
-                r#"{"revision":6,"id":7,"ttl":-1,"granted-ttl":0,"keys":null}"#,
-            ),
-            (
-                "/etcdserverpb.Watch/Watch",
-                watch.encode_to_vec(),
-                r#"{"Header":{"revision":6},"Events":[{"type":1,"kv":{"key":"aw=="}}],"CompactRevision":0,"Canceled":false,"Created":false}"#,
-            ),
-        ] {
-            assert_eq!(json(path, &bytes, false).as_deref(), Some(expected));
-        }
-    }
-
-    #[test]
-    fn members_can_have_ids_in_hexadecimal() {
-        let listed = MemberListResponse {
-            header: Some(HEADER),
-            members: vec![Member {
-                id: 0x1f,
-                name: r#"a"b"#.into(),
-                peer_urls: vec!["http://a?b&c".into()],
-                is_learner: true,
-                ..Member::default()
-            }],
-        };
-        let expected = r#"{"header":{"cluster_id":"8efb8ae156cd2d46","member_id":"a6e7dad8478663ed","raft_term":2},"members":[{"ID":"1f","name":"a\"b","peerURLs":["http://a?b\u0026c"],"clientURLs":null}]}"#;
-        let json = json(MemberListRequest::PATH, &listed.encode_to_vec(), true);
-        assert_eq!(json.as_deref(), Some(expected));
-    }
-}
+mod tests;

@@ -37,6 +37,8 @@ const ALL: &str = "simple fields json protobuf table";
 const NO_FIELDS: &str = "simple json protobuf";
 const NO_PROTOBUF: &str = "simple fields json table";
 const SIMPLE: &str = "simple";
+/// For a member list with a learner, which etcdctl 3.6 does not mark in its hexadecimal JSON.
+const JSON_WITHOUT_HEX: &str = "json";
 /// The id of the lease in the command lines, which etcdctl cannot choose.
 const LEASE: &str = "1234abcd";
 
@@ -197,7 +199,9 @@ const LINES: &[(Compared, &str, &[Line])] = &[
         ("get a --nonsense", ""), ("nonsense", ""), ("get a --limit=x", ""), ("get -h", ""), ("snapshot", ""),
         ("help --endpoints=:::", ""), ("completion x", ""),
     ]),
-    (Words, "simple json", &[("member add n1 --learner --peer-urls=http://127.0.0.1:1", ""), ("member list", "")]),
+    (Words, "simple json", &[("member add n1 --learner --peer-urls=http://127.0.0.1:1", "")]),
+    (Words, SIMPLE, &[("member list", "")]),
+    (Words, JSON_WITHOUT_HEX, &[("member list", "")]),
 ];
 
 /// What a command line printed.
@@ -268,7 +272,7 @@ fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<Printed>> {
         {
             // Errors and plain lines are the same with it.
             let hex: &[&str] = match *formats {
-                SIMPLE => &[""],
+                SIMPLE | JSON_WITHOUT_HEX => &[""],
                 _ => &["", "--hex "],
             };
             for hex in hex {
