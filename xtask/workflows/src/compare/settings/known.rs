@@ -20,6 +20,8 @@ const fn known(case: &'static str, what: &'static str, reason: &'static str) -> 
 /// Why etcd's form of a list or a time is not the only one in a file.
 const AS_FLAGS: &str =
     "A file may write times and lists as the flags do. Go's takes nanoseconds and YAML lists only.";
+/// Why a string that looks like a number needs no quotes.
+const NUMBER: &str = "Configuration tools write such values without quotes. etcd rejects them.";
 /// Why some URLs are refused.
 const URL: &str = "Such a URL is a mistake: no client can use it.";
 /// Why an empty value is accepted.
@@ -65,6 +67,14 @@ pub const ALL: &[Known] = &[
     known("file peer-transport-security:", "verdict", EMPTY),
     known("file corrupt-check-time: 1m", "verdict", AS_FLAGS),
     known("file log-outputs: stderr", "verdict", AS_FLAGS),
+    known("file name: 5", "verdict", NUMBER),
+    known("file initial-cluster-token: 5", "verdict", NUMBER),
+    known("file auto-compaction-retention: 1", "verdict", NUMBER),
+    known(
+        "file auto-compaction-mode: periodic\nauto-compaction-retention: 0",
+        "verdict",
+        NUMBER,
+    ),
     known(
         "file cipher-suites: TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         "verdict",
