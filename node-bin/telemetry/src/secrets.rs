@@ -28,9 +28,17 @@ pub(crate) fn value<'a>(name: &str, value: &'a str) -> &'a str {
     }
 }
 
+/// Redacts the value in `NAME=VALUE` if it is a secret. The name stays, so that the operator can find the variable.
+pub(crate) fn variable(assignment: &str) -> String {
+    match assignment.split_once('=') {
+        Some((name, text)) => format!("{name}={}", value(name, text)),
+        None => word(assignment).into(),
+    }
+}
+
 /// Redacts `NAME=PASSWORD`, as well as secrets that users pass to the backup flags by mistake: a private key, or
 /// credentials in the URL.
-pub(crate) fn word(word: &str) -> &str {
+fn word(word: &str) -> &str {
     // An abstract Unix socket address also contains `@`, but has no user name before it.
     let user = word
         .split_once("://")
@@ -86,5 +94,17 @@ mod tests {
             "etcd --discovery-password (secret) (secret) --name password --name=password c"
         );
         assert_eq!(value("ETCD_DISCOVERY_PASSWORD", "a"), HIDDEN);
+    }
+
+    #[test]
+    fn a_variable_keeps_its_name() {
+        for (given, shown) in [
+            ("ETCD_ROOT_PASSWORD=a=b", "ETCD_ROOT_PASSWORD=(secret)"),
+            ("ETCD_URL=s3://id:secret@bucket", "ETCD_URL=(secret)"),
+            ("ETCD_KEY=AGE-SECRET-KEY-1ABC", "ETCD_KEY=(secret)"),
+            ("ETCD_FOO=1", "ETCD_FOO=1"),
+        ] {
+            assert_eq!(variable(given), shown);
+        }
     }
 }

@@ -111,6 +111,7 @@ fn the_log_has_no_password() {
         text.contains("--discovery-password") && !text.contains("sesame"),
         "{text}"
     );
+    assert!(text.contains("ETCD_ROOT_PASSWORD=(secret)"), "{text}");
 }
 
 #[test]

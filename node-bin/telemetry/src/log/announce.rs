@@ -57,7 +57,7 @@ pub fn note(note: &Note) {
         ),
         Note::VariableUnknown(variable) => {
             tracing::warn!(
-                environment_variable = secrets::word(variable),
+                environment_variable = secrets::variable(variable),
                 "unrecognized environment variable"
             );
         }
