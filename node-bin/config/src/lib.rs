@@ -31,6 +31,8 @@ pub mod human;
 pub mod internal;
 mod load;
 mod log_settings;
+#[doc(hidden)]
+pub mod overlooked_data;
 mod resolve;
 mod settings;
 pub mod space;

@@ -180,3 +180,26 @@ fn data_that_an_earlier_release_left_elsewhere_stops_the_member_until_the_operat
     let after_name = ["/usr/local/bin/etcd", "--data-dir=lib/etcd"];
     assert_eq!(revision_after_put(start(&after_name)), 3);
 }
+
+#[test]
+fn a_first_start_in_the_default_directory_warns_of_other_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let overlooked = || {
+        let mut member = start_in(dir.path(), &[]);
+        let log = member.until(crate::member::SERVING);
+        assert!(member.terminate().success());
+        let warnings = log.iter().filter(|line| line["level"] == "warn");
+        let found = warnings.filter_map(|line| line["found"].as_str());
+        found.map(String::from).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        revision_after_put(start_in(dir.path(), &["--data-dir=old.etcd"])),
+        2
+    );
+    let found = overlooked();
+    assert!(
+        matches!(&found[..], [only] if only.ends_with("/old.etcd/member")),
+        "{found:?}"
+    );
+    assert!(overlooked().is_empty(), "a restart overlooks nothing");
+}

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvstore::Reader;
 use node_config::{
-    Config,
+    Config, overlooked_data,
     version::{Version, short},
 };
 use node_go::{duration, url};
@@ -40,6 +40,9 @@ pub fn starting(config: &Config, is_initialized: bool) {
             "unable to set a member local address due to lack of suitable local addresses"
         );
     }
+    if !is_initialized {
+        warn_of_overlooked_data(config);
+    }
     let mut settings = config.logged(is_initialized);
     if let Some(Value::String(user)) = settings.get_mut("discovery-user") {
         *user = secrets::value("discovery-user", user).into();
@@ -51,6 +54,17 @@ pub fn starting(config: &Config, is_initialized: bool) {
             max_request_bytes = config.max_request_bytes,
             recommended_request_bytes = RECOMMENDED_REQUEST_BYTES,
             "exceeded recommended request limit"
+        );
+    }
+}
+
+fn warn_of_overlooked_data(config: &Config) {
+    for dir in overlooked_data::find(config) {
+        tracing::warn!(
+            data_dir = %config.data_dir.display(),
+            found = %dir.join("member").display(),
+            help = format!("to use the existing data, restart with --data-dir={}", dir.display()),
+            "starting empty in the default data directory, although the working directory has other data"
         );
     }
 }

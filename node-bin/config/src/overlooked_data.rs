@@ -1,0 +1,74 @@
+//! Finds data that a member is about to overlook by starting empty in the default data directory.
+//!
+//! The default is `NAME.etcd` in the working directory, which in a container is the volume. Setting a name for the first
+//! time, or dropping `--data-dir`, therefore selects a new directory next to the existing data.
+//!
+//! Invariant: the search never modifies any files, and never fails.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
+
+use super::Config;
+
+/// Maximum number of directory entries to examine, so that a large working directory does not delay the start.
+const ENTRIES_MAX: usize = 1000;
+
+/// Returns the other data directories in the working directory, as absolute paths. Returns none if the operator has
+/// chosen the data directory.
+pub fn find(config: &Config) -> Vec<PathBuf> {
+    let working_dir = env::current_dir();
+    working_dir.map_or_else(|_| Vec::new(), |dir| find_in(&dir, config))
+}
+
+fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
+    let default_of = |name: &str| working_dir.join(format!("{name}.etcd"));
+    let own = working_dir.join(&config.data_dir);
+    if !config.given.text("data-dir").is_empty() || own != default_of(&config.name) {
+        return Vec::new();
+    }
+    // The members of a local test cluster often share one working directory.
+    let members = config.initial_cluster.split(',');
+    let of_peers: Vec<PathBuf> = members
+        .filter_map(|member| Some(default_of(member.split_once('=')?.0.trim())))
+        .collect();
+    let entries = fs::read_dir(working_dir).into_iter().flatten().flatten();
+    let mut found: Vec<PathBuf> = entries
+        .take(ENTRIES_MAX)
+        .filter(|entry| may_hold_data(&entry.file_name().to_string_lossy()))
+        .map(|entry| entry.path())
+        .chain([working_dir.to_owned()])
+        .filter(|dir| *dir != own && !of_peers.contains(dir))
+        .filter(|dir| dir.join("member/snap/db").is_file() || dir.join("member/wal").is_dir())
+        .collect();
+    found.sort();
+    found
+}
+
+/// Unrelated directories are not entered, because one of them could be a network mount that hangs.
+fn may_hold_data(name: &str) -> bool {
+    name.contains("etcd") || name.contains("data")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_data_is_found_unless_it_is_a_peers_or_the_directory_was_chosen() {
+        let root = tempfile::tempdir().unwrap();
+        for dir in [".", "data", "default.etcd", "n1.etcd", "n2.etcd"] {
+            fs::create_dir_all(root.path().join(dir).join("member/wal")).unwrap();
+        }
+        fs::create_dir(root.path().join("empty.etcd")).unwrap();
+        let found = |flag: &str| {
+            let cluster = "--initial-cluster=n1=http://localhost:2380,n2=http://localhost:22380";
+            let config = Config::from_flags(&["--name=n1", cluster, flag]).unwrap();
+            find_in(root.path(), &config)
+        };
+        let expected = ["", "data", "default.etcd"].map(|dir| root.path().join(dir));
+        assert_eq!(found("--data-dir="), expected);
+        assert!(found("--data-dir=n1.etcd").is_empty());
+    }
+}
