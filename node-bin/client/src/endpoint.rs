@@ -10,7 +10,7 @@ pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
     let given = given.map(|given| {
         let given = given.trim().trim_end_matches(']');
         let is_address = |rest: &str| {
-            let inner = rest.split_once(']');
+            let inner = rest.split_once([']', '%']);
             inner.is_some_and(|(inner, _)| inner.parse::<Ipv6Addr>().is_ok())
         };
         let rest = given.strip_prefix('[').filter(|rest| !is_address(rest));
@@ -21,7 +21,8 @@ pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
 }
 
 /// Parses an endpoint, which may be a Unix socket, into a URL. The scheme defaults to https if `is_secure` is set and
-/// to http otherwise. The host defaults to localhost.
+/// to http otherwise. The host defaults to localhost. An IPv6 address may have a zone, as in `[fe80::1%eth0]:2379` or
+/// `http://[fe80::1%25eth0]:2379`.
 ///
 /// # Errors
 /// Fails if the endpoint is malformed or has no port.
@@ -40,6 +41,10 @@ pub fn parse(given: &str, is_secure: bool) -> Result<PeerUrl, UrlError> {
         true => "localhost",
         false => "",
     };
+    // Only a URL escapes the percent sign before a zone. Without a scheme, `%251` means interface 251.
+    let is_escaped = given.contains("://") && address.contains("%25");
+    let percent = if is_escaped { "%" } else { "%25" };
+    let address = address.replacen('%', percent, 1);
     PeerUrl::parse(&format!("{scheme}://{host}{address}"))
 }
 
@@ -73,5 +78,18 @@ mod tests {
             assert_eq!(parse(given, is_secure).unwrap().as_str(), url);
         }
         assert!(parse("::1", false).is_err() && parse("a", false).is_err());
+    }
+
+    #[test]
+    fn an_ipv6_address_may_have_a_zone() {
+        for (given, url) in [
+            ("[fe80::1%eth0]:1", "http://[fe80::1%25eth0]:1"),
+            ("[fe80::1%251]:1", "http://[fe80::1%25251]:1"),
+            ("http://[fe80::1%eth0]:1", "http://[fe80::1%25eth0]:1"),
+            ("http://[fe80::1%25eth0]:1", "http://[fe80::1%25eth0]:1"),
+        ] {
+            assert_eq!(split(&[given]), [given]);
+            assert_eq!(parse(given, false).unwrap().as_str(), url);
+        }
     }
 }

@@ -101,7 +101,7 @@ fn places(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<Stri
         return Ok((url.to_string(), BTreeSet::from([url.to_string()])));
     }
     loop {
-        let reason = match resolver.resolve(url.address()) {
+        let reason = match resolver.resolve(&node_go::url::unescape_zone(url.address())) {
             Ok(addresses) if !addresses.is_empty() => {
                 let place = |address| format!("{}://{address}", url.scheme());
                 return Ok((url.to_string(), addresses.iter().map(place).collect()));

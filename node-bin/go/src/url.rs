@@ -146,6 +146,13 @@ pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
     (!port.contains(':') && !text.contains(['[', ']'])).then_some((host, port))
 }
 
+/// Converts the `host:port` of a URL to the form that a resolver expects. In a URL, the percent sign before an IPv6 zone
+/// is escaped, as in `[fe80::1%25eth0]:2379` (RFC 6874).
+#[doc(hidden)]
+pub fn unescape_zone(address: &str) -> String {
+    address.replacen("%25", "%", 1)
+}
+
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)

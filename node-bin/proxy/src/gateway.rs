@@ -16,16 +16,15 @@ use std::{
 
 use clap::Args;
 use node_api::client_port::tune;
-use node_go::{duration, list};
+use node_go::{duration, list, url::unescape_zone};
 use node_host::listen::listen_on;
 use parking_lot::Mutex;
 use tokio::{
     io::copy_bidirectional_with_sizes,
     net::TcpStream,
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
-use transport_http_net::internal::lookup;
+use transport_http_net::TcpConnector;
 
 use crate::{ProxyError, flags::ignore, ready};
 
@@ -69,7 +68,7 @@ impl Gateway {
                 return Err(ProxyError::Flag(message));
             }
             members.push(Member {
-                address: address.into(),
+                address,
                 failed: Mutex::default(),
             });
         }
@@ -78,6 +77,7 @@ impl Gateway {
         ready();
         let members = Arc::new(Members {
             members,
+            connector: TcpConnector::default(),
             retry_delay: self.retry_delay,
             next: AtomicUsize::new(0),
         });
@@ -101,12 +101,12 @@ impl Gateway {
 }
 
 /// Extracts `host:port` from an endpoint, which may be a URL.
-fn address(endpoint: &str) -> Option<&str> {
+fn address(endpoint: &str) -> Option<String> {
     let endpoint = endpoint.trim().trim_end_matches('/');
     let address = ["http://", "https://"]
         .iter()
         .find_map(|scheme| endpoint.strip_prefix(scheme));
-    let address = address.unwrap_or(endpoint);
+    let address = address.map_or_else(|| endpoint.into(), unescape_zone);
     let (_, port) = address.rsplit_once(':')?;
     port.parse::<u16>().is_ok().then_some(address)
 }
@@ -119,6 +119,7 @@ struct Member {
 
 struct Members {
     members: Vec<Member>,
+    connector: TcpConnector,
     retry_delay: Duration,
     /// Connection counter for round-robin balancing.
     next: AtomicUsize,
@@ -147,7 +148,8 @@ impl Members {
             });
         for member in alive.into_iter().chain(failed) {
             let address = &member.address;
-            let connected = timeout(DIAL_DEADLINE, dial(address.clone())).await;
+            let connected =
+                timeout(DIAL_DEADLINE, self.connector.connect_to_address(address)).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     if member.failed.lock().take().is_some() {
@@ -165,14 +167,6 @@ impl Members {
     }
 }
 
-async fn dial(address: String) -> io::Result<TcpStream> {
-    if let Ok(address) = address.parse::<std::net::SocketAddr>() {
-        return TcpStream::connect(address).await;
-    }
-    let addresses = spawn_blocking(move || lookup(&address)).await??;
-    TcpStream::connect(&*addresses).await
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -183,10 +177,12 @@ mod tests {
             ("10.0.0.1:2379", Some("10.0.0.1:2379")),
             ("https://m1.example:2379/", Some("m1.example:2379")),
             ("http://[::1]:2379", Some("[::1]:2379")),
+            ("http://[fe80::1%25eth0]:2379", Some("[fe80::1%eth0]:2379")),
+            ("[fe80::1%251]:2379", Some("[fe80::1%251]:2379")),
             ("10.0.0.1", None),
             ("http://[::1]", None),
         ] {
-            assert_eq!(address(endpoint), expected, "{endpoint}");
+            assert_eq!(address(endpoint).as_deref(), expected, "{endpoint}");
         }
     }
 }

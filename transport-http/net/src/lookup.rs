@@ -33,6 +33,12 @@ pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
+    let (host, port) = split_address(address)?;
+    lookup_host(host, port)
+}
+
+/// Splits a `host:port` string, and removes the brackets around an IPv6 address.
+pub(crate) fn split_address(address: &str) -> io::Result<(&str, u16)> {
     let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let (host, port) = address
         .rsplit_once(':')
@@ -41,7 +47,7 @@ pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     let bracketed = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
-    lookup_host(bracketed.unwrap_or(host), port)
+    Ok((bracketed.unwrap_or(host), port))
 }
 
 /// Returns the names of an address, if it has any. Without the `dns` feature, only `/etc/hosts` is consulted.

@@ -5,7 +5,7 @@
 
 use std::{
     cell::RefCell,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Weak},
 };
 
@@ -55,7 +55,7 @@ pub(crate) struct PinnedAddresses(Arc<Mutex<Vec<Weak<Route>>>>);
 impl PinnedAddresses {
     /// Returns the address that was pinned last for `url`. If the peer has moved, an older pin may belong to a dead
     /// stream that has not timed out yet.
-    pub(crate) fn get(&self, url: &PeerUrl) -> Option<IpAddr> {
+    pub(crate) fn get(&self, url: &PeerUrl) -> Option<SocketAddr> {
         let routes = self.0.lock();
         let mut live = routes.iter().filter_map(Weak::upgrade);
         let route = live.rfind(|route| route.is_for(url))?;
@@ -63,7 +63,7 @@ impl PinnedAddresses {
     }
 
     /// Offers `address` for pinning. Does nothing outside [`ReachedAddresses::record`].
-    pub(crate) fn reached(&self, url: &PeerUrl, address: IpAddr) {
+    pub(crate) fn reached(&self, url: &PeerUrl, address: SocketAddr) {
         if url.host().parse::<IpAddr>().is_ok() {
             return;
         }
@@ -83,7 +83,7 @@ impl PinnedAddresses {
 struct Route {
     host: String,
     port: u16,
-    address: IpAddr,
+    address: SocketAddr,
 }
 
 impl Route {
@@ -101,14 +101,14 @@ mod tests {
         PeerUrl::parse(text).unwrap()
     }
 
-    fn ip(last: u8) -> IpAddr {
-        [10, 0, 0, last].into()
+    fn ip(last: u8) -> SocketAddr {
+        ([10, 0, 0, last], 1).into()
     }
 
     /// Records a dial that reached each of `connected`, and pins `winner`.
     async fn pin(
         pinned: &PinnedAddresses,
-        connected: &[(&str, IpAddr)],
+        connected: &[(&str, SocketAddr)],
         winner: &str,
     ) -> Option<AddressPin> {
         let dial = async {

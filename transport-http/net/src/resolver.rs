@@ -26,14 +26,15 @@ const CACHED: Duration = Duration::from_secs(1);
 /// only a handful of hosts, so the limit can only be reached through URLs that senders supply in request headers.
 const HOSTS_MAX: usize = 256;
 
-/// Asks the system for the addresses of a host. Blocks.
-type Ask = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+/// Asks the system for the addresses of a host. Blocks. The result has socket addresses with port 0, because an
+/// [`IpAddr`] cannot hold the zone of a link-local IPv6 address.
+type Ask = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// A pending or completed lookup. Clones resolve to the same result.
 type Lookup = Shared<BoxFuture<'static, Resolved>>;
 
 /// A lookup's completion time and result.
-type Resolved = (Instant, Result<Arc<[IpAddr]>, Arc<io::Error>>);
+type Resolved = (Instant, Result<Arc<[SocketAddr]>, Arc<io::Error>>);
 
 /// Resolves hosts with the system resolver, which blocks a thread and cannot be cancelled. If a dial gives up, its
 /// lookup keeps running, and the next dial to that host reuses it.
@@ -44,13 +45,21 @@ pub struct Resolver {
 
 impl Default for Resolver {
     fn default() -> Self {
-        Resolver::new(|host| Ok(lookup_host(host, 0)?.iter().map(SocketAddr::ip).collect()))
+        Resolver::with_zones(|host| lookup_host(host, 0))
     }
 }
 
 impl Resolver {
     /// A resolver that looks hosts up with `ask`, which may block.
     pub fn new(ask: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static) -> Self {
+        Resolver::with_zones(move |host| {
+            Ok(ask(host)?.into_iter().map(|ip| (ip, 0).into()).collect())
+        })
+    }
+
+    fn with_zones(
+        ask: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+    ) -> Self {
         Resolver {
             hosts: Mutex::default(),
             ask: Arc::new(ask),
@@ -60,11 +69,27 @@ impl Resolver {
     /// The addresses of a host, in the order to try them: the system's order, with IPv4 and IPv6 alternating. An IP
     /// address needs no lookup. Cancel-safe.
     pub async fn resolve(&self, host: &str) -> io::Result<Arc<[IpAddr]>> {
+        let addresses = self.socket_addresses(host, 0).await?;
+        Ok(addresses.iter().map(SocketAddr::ip).collect())
+    }
+
+    /// Like [`resolve`](Self::resolve), but adds a port and keeps IPv6 zones.
+    pub(crate) async fn socket_addresses(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = host.parse::<IpAddr>() {
-            return Ok(Arc::new([address]));
+            return Ok(vec![(address, port).into()]);
         }
         let (_, resolved) = self.lookup(host)?.await;
-        resolved.map_err(|error| io::Error::new(error.kind(), error))
+        let mut addresses = resolved
+            .map_err(|error| io::Error::new(error.kind(), error))?
+            .to_vec();
+        for address in &mut addresses {
+            address.set_port(port);
+        }
+        Ok(addresses)
     }
 
     /// Returns the pending or cached lookup for `host`. Starts a new lookup if there is none or its result has expired.
@@ -101,8 +126,8 @@ impl Resolver {
 
 /// Interleaves IPv4 and IPv6 addresses, so that a broken address family delays the dial once rather than once per
 /// address.
-fn alternate_families(addresses: Vec<IpAddr>) -> Arc<[IpAddr]> {
-    let first_is_v6 = addresses.first().is_some_and(IpAddr::is_ipv6);
+fn alternate_families(addresses: Vec<SocketAddr>) -> Arc<[SocketAddr]> {
+    let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses
         .into_iter()
         .partition(|address| address.is_ipv6() == first_is_v6);
@@ -182,10 +207,20 @@ mod tests {
 
     #[test]
     fn address_families_alternate() {
+        let ip = |text| SocketAddr::new(ip(text), 0);
         let sorted = ["::1", "::2", "::3", "1.1.1.1", "2.2.2.2"].map(ip);
         let expected = ["::1", "1.1.1.1", "::2", "2.2.2.2", "::3"].map(ip);
         assert_eq!(*alternate_families(sorted.to_vec()), expected);
         let four = ["1.1.1.1", "::1"].map(ip);
         assert_eq!(*alternate_families(four.to_vec()), four);
+    }
+
+    #[tokio::test]
+    async fn the_zone_of_an_address_is_kept() {
+        let listed = Resolver::with_zones(|_| Ok(vec!["[fe80::1%7]:0".parse().unwrap()]));
+        for (resolver, host) in [(listed, "name"), (Resolver::default(), "fe80::1%7")] {
+            let found = resolver.socket_addresses(host, 2380).await.unwrap();
+            assert_eq!(found, ["[fe80::1%7]:2380".parse().unwrap()]);
+        }
     }
 }

@@ -18,6 +18,7 @@ use tokio::{
 
 use super::{
     connector::{Accepted, Acceptor, BoxFuture, BoxIo, Connector},
+    lookup::split_address,
     pin::PinnedAddresses,
     race::race,
     resolver::Resolver,
@@ -51,30 +52,40 @@ impl TcpConnector {
         }
     }
 
+    /// Connects to `host:port` in the same way as to a URL, but leaves the socket options to the caller. The caller sets
+    /// the deadline.
+    #[doc(hidden)]
+    pub async fn connect_to_address(&self, address: &str) -> io::Result<TcpStream> {
+        let (host, port) = split_address(address)?;
+        let addresses = self.resolver.socket_addresses(host, port).await?;
+        Ok(self.open_any(&addresses).await?.0)
+    }
+
     /// Connects to the pinned address of `url`, or else to the addresses of its host.
     ///
     /// A pinned address can stop accepting connections while its stream stays open, as a draining proxy does. The
     /// lookup therefore remains as a second attempt, which cannot delay the first.
-    async fn reach(&self, url: &PeerUrl) -> io::Result<(TcpStream, IpAddr)> {
-        let attempt = async |pinned: Option<IpAddr>| {
+    async fn reach(&self, url: &PeerUrl) -> io::Result<(TcpStream, SocketAddr)> {
+        let attempt = async |pinned: Option<SocketAddr>| {
+            let host = url.host_with_zone();
             let addresses = match pinned {
-                Some(address) => Arc::from([address]),
-                None => self.resolver.resolve(url.host()).await?,
+                Some(address) => vec![address],
+                None => self.resolver.socket_addresses(&host, url.port()).await?,
             };
-            self.open_any(&addresses, url.port()).await
+            self.open_any(&addresses).await
         };
-        let Some(pinned) = self.pinned.get(url).filter(|ip| self.can_reach(*ip)) else {
+        let Some(pinned) = self.pinned.get(url).filter(|to| self.can_reach(to.ip())) else {
             return attempt(None).await;
         };
         let attempts = vec![attempt(Some(pinned)), attempt(None)];
         race(attempts).await.unwrap_or_else(no_address)
     }
 
-    async fn open_any(&self, addresses: &[IpAddr], port: u16) -> io::Result<(TcpStream, IpAddr)> {
+    async fn open_any(&self, addresses: &[SocketAddr]) -> io::Result<(TcpStream, SocketAddr)> {
         let attempts = addresses
             .iter()
-            .filter(|address| self.can_reach(**address))
-            .map(|&address| async move { Ok((self.open(address, port).await?, address)) });
+            .filter(|address| self.can_reach(address.ip()))
+            .map(|&address| async move { Ok((self.open(address).await?, address)) });
         race(attempts.collect()).await.unwrap_or_else(no_address)
     }
 
@@ -84,9 +95,9 @@ impl TcpConnector {
             .is_none_or(|local| local.is_ipv4() == remote.to_canonical().is_ipv4())
     }
 
-    async fn open(&self, remote: IpAddr, port: u16) -> io::Result<TcpStream> {
+    async fn open(&self, mut remote: SocketAddr) -> io::Result<TcpStream> {
         let Some(local) = self.local else {
-            return TcpStream::connect((remote, port)).await;
+            return TcpStream::connect(remote).await;
         };
         let socket = match local {
             IpAddr::V4(_) => TcpSocket::new_v4()?,
@@ -96,7 +107,8 @@ impl TcpConnector {
             let text = format!("cannot bind to the local address {local}: {error}");
             io::Error::new(error.kind(), text)
         })?;
-        socket.connect((remote.to_canonical(), port).into()).await
+        remote.set_ip(remote.ip().to_canonical());
+        socket.connect(remote).await
     }
 }
 
@@ -228,5 +240,28 @@ mod tests {
         assert_eq!(source.ip().to_string(), "127.0.0.7");
         let error = connect_from("::1").await.err().unwrap();
         assert!(error.to_string().starts_with("no suitable address found"));
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")] // Other systems have only one loopback address.
+    async fn an_address_that_drops_packets_does_not_block_the_next_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let working = listener.local_addr().unwrap();
+        // A listener with a full backlog ignores further connection attempts.
+        let silent = SocketAddr::from(([127, 0, 0, 2], working.port()));
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(silent).unwrap();
+        let _full = socket.listen(0).unwrap();
+        let _queued = TcpStream::connect(silent).await.unwrap();
+
+        let resolver = Resolver::new(move |_| Ok(vec![silent.ip(), working.ip()]));
+        let connector = TcpConnector::with_resolver(resolver);
+        let address = format!("host:{}", working.port());
+        let connected = timeout(
+            Duration::from_secs(60),
+            connector.connect_to_address(&address),
+        );
+        let stream = connected.await.unwrap().unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), working);
     }
 }

@@ -1,7 +1,9 @@
 //! A peer's base URL.
 
 use std::{
+    borrow::Cow,
     fmt, io,
+    net::Ipv6Addr,
     path::{Path, PathBuf},
 };
 
@@ -10,7 +12,8 @@ use crate::error::UrlError;
 /// A peer's base URL: scheme, host and port, nothing else.
 ///
 /// A URL of the form `unix://name:port` (or `unixs://name:port` with TLS) refers to a Unix socket file called
-/// `name:port` in the working directory.
+/// `name:port` in the working directory. An IPv6 address may have a zone, as in `http://[fe80::1%25eth0]:2380`, where
+/// `%25` is an escaped percent sign (RFC 6874).
 ///
 /// etcd: client/pkg/types/urls.go, `NewURLs`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,6 +21,7 @@ pub struct PeerUrl {
     text: String,
     https: bool,
     host: String,
+    zone: Option<Box<str>>,
     port: u16,
     socket: Option<PathBuf>,
 }
@@ -37,14 +41,13 @@ impl PeerUrl {
         }
         let broken = || UrlError::HostPort(text.to_owned());
         let (host, port) = authority.rsplit_once(':').ok_or_else(broken)?;
-        let inner = match host
+        let (inner, zone) = match host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
         {
-            Some(inner) if inner.parse::<std::net::Ipv6Addr>().is_ok() => inner,
-            Some(_) => return Err(broken()),
+            Some(literal) => split_ipv6(literal).ok_or_else(broken)?,
             None if host.contains(':') => return Err(broken()),
-            None => host,
+            None => (host, None),
         };
         let plain = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
         if inner.is_empty()
@@ -58,6 +61,7 @@ impl PeerUrl {
             text: text.to_owned(),
             https,
             host: inner.to_owned(),
+            zone: zone.map(Into::into),
             port,
             socket: is_socket.then(|| authority.into()),
         })
@@ -73,6 +77,7 @@ impl PeerUrl {
             text: format!("{scheme}://{}", path.display()),
             https: is_secure,
             host: file.split(':').next().unwrap_or_default().to_owned(),
+            zone: None,
             port: 0,
             socket: Some(path.to_owned()),
         }
@@ -121,9 +126,17 @@ impl PeerUrl {
         }
     }
 
-    /// Returns the host name or IP address. IPv6 addresses have no brackets.
+    /// Returns the host name or IP address. IPv6 addresses have no brackets and no zone.
     pub fn host(&self) -> &str {
         &self.host
+    }
+
+    /// Returns the host as a resolver expects it, which includes the zone of an IPv6 address.
+    pub(crate) fn host_with_zone(&self) -> Cow<'_, str> {
+        match &self.zone {
+            Some(zone) => format!("{}%{zone}", self.host).into(),
+            None => self.host().into(),
+        }
     }
 
     /// TCP port.
@@ -140,6 +153,17 @@ impl PeerUrl {
     pub fn authority(&self) -> &str {
         self.text.rsplit('/').next().unwrap_or_default()
     }
+}
+
+/// Splits the text between the brackets of a URL into an IPv6 address and its zone. Returns `None` if either is invalid.
+fn split_ipv6(literal: &str) -> Option<(&str, Option<&str>)> {
+    let (address, zone) = match literal.split_once("%25") {
+        Some((address, zone)) => (address, Some(zone)),
+        None => (literal, None),
+    };
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let is_zone = |zone: &str| !zone.is_empty() && zone.bytes().all(is_allowed);
+    (address.parse::<Ipv6Addr>().is_ok() && zone.is_none_or(is_zone)).then_some((address, zone))
 }
 
 impl fmt::Display for PeerUrl {
@@ -190,6 +214,9 @@ mod tests {
             ("http://::1:2380", UrlError::HostPort),
             ("http://[::1:2380", UrlError::HostPort),
             ("http://[x]:2380", UrlError::HostPort),
+            ("http://[fe80::1%eth0]:1", UrlError::HostPort),
+            ("http://[fe80::1%25]:1", UrlError::HostPort),
+            ("http://[fe80::1%25a\r\nb]:1", UrlError::HostPort),
             ("http://u@a:1", UrlError::HostPort),
             ("http://a b:1", UrlError::HostPort),
             ("http://a\r\nX-Evil:1", UrlError::HostPort),
@@ -224,5 +251,12 @@ mod tests {
         let urls = PeerUrl::parse_list(&["http://b:1", "http://a:2"]).unwrap();
         assert_eq!(urls[0].as_str(), "http://a:2");
         assert_eq!(PeerUrl::parse_list::<&str>(&[]), Err(UrlError::None));
+    }
+
+    #[test]
+    fn a_zone_is_dialled_but_is_not_part_of_the_certificate_name() {
+        let url = PeerUrl::parse("https://[fe80::1%25eth0.7]:2380").unwrap();
+        assert_eq!(url.host(), "fe80::1");
+        assert_eq!(url.to_plain().host_with_zone(), "fe80::1%eth0.7");
     }
 }
