@@ -11,7 +11,7 @@ use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::{Config, Error, Result, connection::StreamSlot, namespace::Namespace};
+use crate::{Config, Error, Result, connection::StreamSlot, namespace::Namespace, status_details};
 
 /// Size of the gRPC message prefix: a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
@@ -236,7 +236,10 @@ fn outcome(headers: &HeaderMap) -> Option<Result<()>> {
     let read = read.filter_map(|name| Some((name.clone(), headers.get(name)?.clone())));
     Status::from_header_map(&read.collect()).map(|status| match status.code() {
         Code::Ok => Ok(()),
-        code => Err(Error::status(code, status.message())),
+        code => {
+            status_details::record(headers);
+            Err(Error::status(code, status.message()))
+        }
     })
 }
 

@@ -23,6 +23,9 @@ mod operations;
 mod pages;
 mod range;
 mod retry;
+// Public for the span exporter.
+#[doc(hidden)]
+pub mod status_details;
 mod txn;
 mod watch;
 mod wrong_port;

@@ -8,6 +8,7 @@
 
 mod context;
 mod exporter;
+mod retry;
 mod steps;
 
 use std::{

@@ -6,7 +6,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use node_client::{Client, Config, Error, endpoint};
+use node_client::{Client, Config, Error, endpoint, status_details};
 use node_config::TracingConfig;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse},
@@ -21,7 +21,10 @@ use tokio_util::sync::CancellationToken;
 use transport_core::metrics::{Counter, SharedRecorder};
 use transport_http::{UrlError, net::PeerUrl};
 
-use super::steps::text;
+use super::{
+    retry::{Failure, REJECTIONS_MAX, requested_delay},
+    steps::text,
+};
 use crate::metrics::declared::DROPPED_SPANS;
 
 /// Batch size in bytes. Collectors accept up to 4 MiB.
@@ -92,8 +95,12 @@ pub struct Exporter {
     url: PeerUrl,
     resource: Resource,
     client: Client,
-    /// The current batch. It is sent again if the collector could not be reached.
+    /// The current batch. It stays here until it is accepted or dropped.
     unsent: Vec<Span>,
+    /// How often the collector has rejected the current batch.
+    rejections: u32,
+    /// The delay that the collector asked for in its last response.
+    delay: Option<Duration>,
 }
 
 impl Exporter {
@@ -130,6 +137,8 @@ impl Exporter {
             // No client-side retries are needed, because the export is retried at the next interval.
             client: client.with_patience(Duration::ZERO),
             unsent: Vec::new(),
+            rejections: 0,
+            delay: None,
         })
     }
 
@@ -155,7 +164,7 @@ impl Exporter {
                 }
                 is_reachable = exported.is_ok();
                 if !is_reachable {
-                    time::sleep(INTERVAL).await;
+                    time::sleep(INTERVAL.max(self.delay.unwrap_or_default())).await;
                 }
             }
         };
@@ -169,26 +178,36 @@ impl Exporter {
         }
     }
 
-    /// Sends all waiting spans. Keeps a batch if the collector cannot be reached.
+    /// Sends all waiting spans. Keeps a failed batch if a later attempt may succeed.
     async fn export_all(&mut self) -> Result<(), Error> {
         loop {
             if self.unsent.is_empty() {
                 self.unsent = self.queue.take_batch();
+                self.rejections = 0;
             }
             if self.unsent.is_empty() {
                 return Ok(());
             }
-            let exported = self.export(self.request()).await;
-            match &exported {
-                Ok(()) => self.unsent.clear(),
-                Err(error) if error.is_transient() => {}
-                // The collector rejected the batch and would reject it again, so drop it.
-                Err(_) => {
-                    self.queue.dropped.increment(self.unsent.len() as u64);
-                    self.unsent.clear();
-                }
+            let (exported, details) = status_details::capture(self.export(self.request())).await;
+            self.delay = details.as_deref().and_then(requested_delay);
+            exported.inspect_err(|error| self.keep_or_drop(error))?;
+            self.unsent.clear();
+        }
+    }
+
+    /// Drops the current batch after a failed export, unless it should be sent again.
+    fn keep_or_drop(&mut self, error: &Error) {
+        let is_kept = match Failure::of(error, self.delay.is_some()) {
+            Failure::Outage => true,
+            Failure::Retryable => {
+                self.rejections += 1;
+                self.rejections < REJECTIONS_MAX
             }
-            exported?;
+            Failure::Permanent => false,
+        };
+        if !is_kept {
+            self.queue.dropped.increment(self.unsent.len() as u64);
+            self.unsent.clear();
         }
     }
 
@@ -227,18 +246,77 @@ impl Exporter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use tokio::net::TcpListener;
+    use tokio_util::task::AbortOnDropHandle;
+    use tonic::{Code, Status};
 
-    #[test]
-    fn queue_and_batches_are_limited_and_dropped_spans_are_counted() {
-        let metrics = crate::metrics::Metrics::new().unwrap();
+    use super::*;
+    use crate::{metrics::Metrics, traces::retry::tests::throttling};
+
+    fn exporter(address: &str, metrics: &Metrics) -> Exporter {
         let config = TracingConfig {
-            address: "localhost:4317".into(),
+            address: address.into(),
             service_name: "etcd".into(),
             instance_id: String::new(),
             sampling_rate: 0,
         };
-        let queue = Exporter::new(&config, &metrics.recorder()).unwrap().queue();
+        Exporter::new(&config, &metrics.recorder()).unwrap()
+    }
+
+    /// Responds to every export with this status.
+    async fn reject_all(listener: TcpListener, status: Status) {
+        while let Ok((stream, _)) = listener.accept().await {
+            let mut connection = h2::server::handshake(stream).await.unwrap();
+            while let Some(Ok((_, mut responder))) = connection.accept().await {
+                responder
+                    .send_response(status.clone().into_http(), true)
+                    .unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_batch_is_sent_again_only_after_a_retryable_status() {
+        const TRIED_MAX: u32 = 2 * REJECTIONS_MAX;
+        for (code, delay_seconds, expected) in [
+            (Code::Unavailable, None, TRIED_MAX),
+            (Code::Aborted, None, REJECTIONS_MAX),
+            (Code::Cancelled, None, REJECTIONS_MAX),
+            (Code::DataLoss, None, REJECTIONS_MAX),
+            (Code::DeadlineExceeded, None, REJECTIONS_MAX),
+            (Code::OutOfRange, None, REJECTIONS_MAX),
+            (Code::ResourceExhausted, Some(9_u8), REJECTIONS_MAX),
+            (Code::ResourceExhausted, None, 1),
+            (Code::InvalidArgument, Some(9), 1),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let metrics = Metrics::new().unwrap();
+            let mut exporter = exporter(&listener.local_addr().unwrap().to_string(), &metrics);
+            let details = delay_seconds.map(|seconds| throttling(seconds.into()));
+            let status = Status::with_details(code, "no", details.unwrap_or_default().into());
+            let _collector = AbortOnDropHandle::new(tokio::spawn(reject_all(listener, status)));
+
+            exporter.queue.push(Span::default());
+            let mut attempts = 0;
+            while attempts < TRIED_MAX && exporter.export_all().await.is_err() {
+                attempts += 1;
+            }
+            assert_eq!(attempts, expected, "{code:?}");
+            let delay = delay_seconds.map(|seconds| Duration::from_secs(seconds.into()));
+            assert_eq!(exporter.delay, delay, "{code:?}");
+            let dropped = format!("{} 1\n", DROPPED_SPANS.name);
+            assert_eq!(
+                metrics.render().contains(&dropped),
+                expected < TRIED_MAX,
+                "{code:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn queue_and_batches_are_limited_and_dropped_spans_are_counted() {
+        let metrics = Metrics::new().unwrap();
+        let queue = exporter("localhost:4317", &metrics).queue();
         let span = Span {
             name: "x".repeat(1000),
             ..Default::default()
