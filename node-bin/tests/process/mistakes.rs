@@ -1,9 +1,10 @@
 //! Ordinary mistakes, for which the output must name the real cause.
 
-use std::{fs, io::Write};
+use std::{fs, io::Write, process::Command};
 
 use flate2::{Compression, write::GzEncoder};
 use testkit::authority::{Authority, Files, LEAF, Leaf};
+use transport_http::{SharedRecorder, tls::Tls};
 
 use crate::{
     member::{MemberProcess, Ports, command, patiently, program, url},
@@ -91,4 +92,72 @@ fn undelete_suggests_the_prefix_option() {
         "{error}"
     );
     assert_eq!(output.status.code(), Some(128));
+}
+
+/// Returns the command for a member that requires client certificates.
+fn with_mutual_tls(files: &Files, ports: Ports) -> Command {
+    let mut command = command("m", &files.path("data"), ports);
+    command.arg(format!(
+        "--listen-client-urls=https://127.0.0.1:{}",
+        ports.client
+    ));
+    command.arg("--cert-file").arg(files.path("cert.pem"));
+    command.arg("--key-file").arg(files.path("key.pem"));
+    command.arg("--trusted-ca-file").arg(files.path("ca.pem"));
+    command
+}
+
+#[test]
+fn a_certificate_that_is_skipped_in_a_bundle_is_reported() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let first = Authority::new("other").pem();
+    files.write("ca.pem", format!("\u{feff}{first}{}", authority.pem()));
+    let ports = Ports::free();
+    let mut member = MemberProcess::spawn(with_mutual_tls(&files, ports), ports);
+    let warning = member.until("skipped a part of a PEM file").pop().unwrap();
+    assert!(warning["path"].as_str().unwrap().ends_with("ca.pem"));
+    assert!(
+        warning["reason"]
+            .as_str()
+            .unwrap()
+            .contains("byte order mark")
+    );
+}
+
+#[test]
+fn the_encoding_of_an_unreadable_tls_file_is_named() {
+    let authority = Authority::new("ca");
+    let utf16: Vec<u8> = authority
+        .pem()
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
+    let der = rcgen::KeyPair::generate().unwrap().serialize_der();
+    for (name, bytes, cause) in [
+        (
+            "ca.pem",
+            &utf16,
+            "ca.pem holds no certificate in PEM form: the file contains UTF-16",
+        ),
+        (
+            "key.pem",
+            &der,
+            "key.pem holds no private key in PEM form: the file contains binary data, such as DER",
+        ),
+        (
+            "crl.pem",
+            &utf16,
+            "crl.pem cannot be used: the file contains UTF-16",
+        ),
+    ] {
+        let files = Files::new(&authority, LEAF);
+        files.write("crl.pem", authority.revoke(&[]).0);
+        files.write(name, bytes);
+        let mut settings = files.settings();
+        settings.crl_file = Some(files.path("crl.pem"));
+        let loaded = Tls::load(settings, &SharedRecorder::default());
+        let reason = loaded.unwrap_err().to_string();
+        assert!(reason.contains(cause), "{reason}");
+    }
 }

@@ -14,6 +14,7 @@ use super::{
         without_leading_zeros,
     },
     error::ParseError,
+    pem::Unread,
 };
 
 const PEM_BEGIN: &str = "-----BEGIN X509 CRL";
@@ -50,6 +51,9 @@ impl RevokedSerials {
         let text = String::from_utf8_lossy(file);
         let expected = text.matches(PEM_BEGIN).count();
         if expected == 0 {
+            if Unread::of_encoding(file) == Some(Unread::Utf16) {
+                return Err(ParseError::Utf16);
+            }
             let first = Elements(file).read(SEQUENCE);
             return Err(
                 match first.and_then(|list| RevokedSerials::default().add_list(list)) {

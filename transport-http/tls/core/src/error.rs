@@ -30,6 +30,8 @@ pub(super) enum ParseError {
     Pem,
     #[error("the file contains no complete CRL in DER or PEM format")]
     NoCrl,
+    #[error("the file contains UTF-16 text; save it as UTF-8 without a byte order mark")]
+    Utf16,
     #[error("the file mixes DER and PEM; convert all CRLs to one format with `openssl crl`")]
     MixedCrls,
 }
@@ -197,5 +199,16 @@ pub enum TlsError {
         path: String,
         /// The underlying I/O error.
         source: io::Error,
+    },
+    /// The certificate or key is present, but in a form that cannot be read.
+    #[doc(hidden)]
+    #[error("{path} holds no {wanted} in PEM form: {reason}")]
+    NotPem {
+        /// The file.
+        path: String,
+        /// What the file should contain.
+        wanted: &'static str,
+        /// The form that was found, and how to convert it.
+        reason: String,
     },
 }

@@ -17,7 +17,7 @@ use super::{
     error::TlsError,
     fields::Fields,
     lifetime::Lifetime,
-    pem::{Block, PemFile},
+    pem::{Block, PemFile, Unread},
     private_key::{KeyError, PrivateKey},
     read,
     revocation::RevocationFile,
@@ -94,10 +94,14 @@ impl FileContents {
         Ok(())
     }
 
-    /// Logs the files with damaged blocks, which etcd skips silently.
+    /// Logs the files with damaged or unrecognized blocks, which etcd skips silently.
     pub(super) fn warn_of_damage(&self) {
         for (path, bytes) in &self.0 {
-            let blocks = PemFile::read(bytes).damaged;
+            let pem = PemFile::read(bytes);
+            if let Some(reason) = pem.unread {
+                tracing::warn!(path = %path.display(), %reason, "skipped a part of a PEM file");
+            }
+            let blocks = pem.damaged;
             if blocks > 0 {
                 tracing::warn!(
                     path = %path.display(),
@@ -301,6 +305,8 @@ fn certificates_in(
     } else if pem.damaged > 0 {
         let reason = "its PEM block is damaged; check the base64, and that BEGIN and END are on lines of their own";
         Err(unusable(path, reason))
+    } else if let Some(reason) = pem.unread {
+        Err(not_pem(path, "certificate", reason))
     } else {
         let path = path.to_owned();
         Err(TlsError::NoCertificate { path })
@@ -308,8 +314,8 @@ fn certificates_in(
 }
 
 fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
-    let mut blocks = PemFile::read(bytes).blocks.into_iter();
-    let path = path.to_owned();
+    let pem = PemFile::read(bytes);
+    let mut blocks = pem.blocks.into_iter();
     // Fall back to the PEM reader in rustls, so that key files that release 0.1.1 accepted still load.
     let tolerated = || {
         let der = PrivateKeyDer::from_pem_slice(bytes)
@@ -324,7 +330,18 @@ fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
     blocks
         .find(Block::is_private_key)
         .or_else(tolerated)
-        .ok_or(TlsError::NoKey { path })
+        .ok_or_else(|| match pem.unread {
+            Some(reason) => not_pem(path, "private key", reason),
+            None => TlsError::NoKey { path: path.into() },
+        })
+}
+
+fn not_pem(path: &str, wanted: &'static str, reason: Unread) -> TlsError {
+    TlsError::NotPem {
+        path: path.into(),
+        wanted,
+        reason: reason.to_string(),
+    }
 }
 
 /// Both PEM forms of an encrypted key contain this word.

@@ -10,6 +10,9 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
 const DASHES: &[u8] = b"-----";
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// Part of a BEGIN line in UTF-16 of either byte order.
+const UTF16_BEGIN: &[u8] = b"-\0B\0E\0G\0I\0N";
 
 /// The blocks of a PEM file. Text between the blocks is ignored.
 #[derive(Default)]
@@ -19,6 +22,54 @@ pub(super) struct PemFile<'a> {
     pub(super) damaged: usize,
     /// Whether the last block is damaged, as in a file that is still being written.
     pub(super) is_truncated: bool,
+    /// Why a part of the file that looks like a certificate or a key was taken for text between the blocks.
+    pub(super) unread: Option<Unread>,
+}
+
+/// A form in which neither Go nor this reader finds a block. Each message ends with the fix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unread {
+    #[error("a byte order mark precedes a BEGIN line; save the file as UTF-8 without one")]
+    ByteOrderMark,
+    #[error(
+        "a BEGIN line is indented or follows other text; start every line of the block in the first column"
+    )]
+    Indented,
+    #[error("the file contains UTF-16 text; save it as UTF-8 without a byte order mark")]
+    Utf16,
+    #[error(
+        "the file contains binary data, such as DER or PKCS #12; convert it to PEM with `openssl x509`, `openssl pkey` \
+         or `openssl pkcs12`"
+    )]
+    Der,
+}
+
+impl Unread {
+    /// Examines the encoding of a file. Another encoding can start anywhere, because bundles are made by appending.
+    pub(super) fn of_encoding(file: &[u8]) -> Option<Unread> {
+        // A SEQUENCE of 128 bytes or more, which is never valid UTF-8, or a short key with its version number.
+        let is_der =
+            |bytes: &[u8]| matches!(bytes, [0x30, 0x81..=0x83, ..] | [0x30, _, 0x02, 0x01]);
+        if contains(file, UTF16_BEGIN) {
+            Some(Unread::Utf16)
+        } else {
+            file.windows(4).any(is_der).then_some(Unread::Der)
+        }
+    }
+
+    /// Examines a line outside of any block. A block that is commented out with `#` was disabled on purpose.
+    fn of_line(line: &[u8]) -> Option<Unread> {
+        let without_mark = line.strip_prefix(BYTE_ORDER_MARK);
+        let text = without_mark.unwrap_or(line).trim_ascii_start();
+        if text.starts_with(b"#") || !contains(text, BEGIN) {
+            return None;
+        }
+        Some(without_mark.map_or(Unread::Indented, |_| Unread::ByteOrderMark))
+    }
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
 }
 
 /// An intact block.
@@ -38,7 +89,10 @@ struct OpenBlock<'a> {
 
 impl<'a> PemFile<'a> {
     pub(super) fn read(file: &'a [u8]) -> PemFile<'a> {
-        let mut pem = PemFile::default();
+        let mut pem = PemFile {
+            unread: Unread::of_encoding(file),
+            ..PemFile::default()
+        };
         let mut open = None;
         for line in file
             .split(|byte| *byte == b'\n')
@@ -58,6 +112,8 @@ impl<'a> PemFile<'a> {
                 }
             } else if let Some(block) = &mut open {
                 block.push(line);
+            } else {
+                pem.unread = pem.unread.or_else(|| Unread::of_line(line));
             }
         }
         pem.damaged += usize::from(pem.is_truncated);
@@ -125,6 +181,40 @@ mod tests {
                 assert_eq!(found, [[1, 2, 3]], "{file}");
                 assert_eq!((pem.damaged, pem.is_truncated), (1, is_truncated), "{file}");
             }
+        }
+    }
+
+    #[test]
+    fn a_block_that_go_overlooks_is_skipped_with_a_reason() {
+        const GOOD: &str = "-----BEGIN A-----\nAQID\n-----END A-----\n";
+        let prefixed = |prefix: &str| {
+            GOOD.lines()
+                .flat_map(|line| [prefix, line, "\n"])
+                .collect::<String>()
+                .into_bytes()
+        };
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| GOOD.encode_utf16().flat_map(bytes).collect();
+        for (other, reason) in [
+            (
+                format!("\u{feff}{GOOD}").into_bytes(),
+                Some(Unread::ByteOrderMark),
+            ),
+            (prefixed("  "), Some(Unread::Indented)),
+            (
+                format!("ca.crt: {GOOD}").into_bytes(),
+                Some(Unread::Indented),
+            ),
+            (utf16(u16::to_le_bytes), Some(Unread::Utf16)),
+            (utf16(u16::to_be_bytes), Some(Unread::Utf16)),
+            (b"\x30\x82\x01\x02\x30".to_vec(), Some(Unread::Der)),
+            (b"\x30\x2e\x02\x01\x00".to_vec(), Some(Unread::Der)),
+            (prefixed("# "), None),
+            ("\u{feff}0 s:CN = Zürich\n".into(), None),
+        ] {
+            let file = [GOOD.as_bytes(), &other].concat();
+            let pem = PemFile::read(&file);
+            assert_eq!(pem.unread, reason, "{}", other.escape_ascii());
+            assert_eq!((pem.blocks.len(), pem.is_truncated), (1, false));
         }
     }
 }
