@@ -100,6 +100,7 @@ impl Connection {
         url: &PeerUrl,
         config: &Config,
     ) -> Result<Connection, String> {
+        let certificate_hint = certificate_hint(config);
         let io = connector.connect(url, UNACKNOWLEDGED_MAX).await;
         let io = io.map_err(|error| match error.kind() {
             // Use Go's wording, which scripts and etcd's tests match on.
@@ -107,8 +108,17 @@ impl Connection {
             _ if wrong_port::is_tls_hangup(&error) => {
                 format!("{error}; the server probably does not use TLS, so try http://")
             }
+            _ if wrong_port::is_tls_rejection(&error) => format!("{error}{certificate_hint}"),
             _ => error.to_string(),
         })?;
+        let describe = move |error: &h2::Error| {
+            let hint = if is_alert(error) {
+                certificate_hint
+            } else {
+                ""
+            };
+            format!("{error}{hint}")
+        };
         let handshake = Builder::new()
             .initial_window_size(config.response_window.clamp(1, STREAM_WINDOW_MAX))
             .initial_connection_window_size(i32::MAX as u32)
@@ -118,17 +128,14 @@ impl Connection {
             .max_local_error_reset_streams(None)
             .enable_push(false)
             .handshake(io);
-        let (requests, mut frames) = handshake.await.map_err(|error| error.to_string())?;
+        let (requests, mut frames) = handshake.await.map_err(|error| describe(&error))?;
         let mut pings = frames.ping_pong().ok_or("no pings")?;
-        let mut closed = Box::pin(async {
+        let mut closed = Box::pin(async move {
             let Err(error) = frames.await else {
                 return ("closed by the member".to_owned(), false);
             };
             // A GOAWAY or a TLS alert shows that the port and the scheme are right.
-            let is_alert = error
-                .get_io()
-                .is_some_and(|io| io.kind() == ErrorKind::InvalidData);
-            (error.to_string(), error.is_remote() || is_alert)
+            (describe(&error), error.is_remote() || is_alert(&error))
         });
         // Wait for a ping response, because the kernel accepts connections even for a hung process.
         tokio::select! {
@@ -240,6 +247,22 @@ impl Connection {
             endpoint: self.url.as_str().into(),
             reason: error.to_string(),
         }
+    }
+}
+
+/// Whether TLS has ended the connection. In TLS 1.3, a server can reject a client only after the client's handshake.
+fn is_alert(error: &h2::Error) -> bool {
+    error
+        .get_io()
+        .is_some_and(|io| io.kind() == ErrorKind::InvalidData)
+}
+
+/// Returns the advice to append to a TLS alert. A custom connector may present a certificate of its own.
+fn certificate_hint(config: &Config) -> &'static str {
+    if config.tls.is_empty() && config.connector.is_none() {
+        "; the server probably requires a client certificate (--cert and --key in etcdctl)"
+    } else {
+        ""
     }
 }
 

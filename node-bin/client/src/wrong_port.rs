@@ -15,10 +15,16 @@ const PROBE: &[u8] = b"GET /raft/probing HTTP/1.1\r\nHost: localhost\r\nConnecti
 
 /// Whether the server hung up during the TLS handshake. A server that uses TLS would send an alert instead.
 pub(crate) fn is_tls_hangup(error: &io::Error) -> bool {
-    let handshake = error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<HandshakeError>());
-    handshake.is_some_and(|error| error.cause == HandshakeCause::Closed)
+    handshake_cause(error) == Some(HandshakeCause::Closed)
+}
+
+/// Whether the server rejected this client with an alert during the TLS handshake.
+pub(crate) fn is_tls_rejection(error: &io::Error) -> bool {
+    handshake_cause(error) == Some(HandshakeCause::Refused)
+}
+
+fn handshake_cause(error: &io::Error) -> Option<HandshakeCause> {
+    Some(error.get_ref()?.downcast_ref::<HandshakeError>()?.cause)
 }
 
 /// Adds the likely cause to the `reason` why an HTTP/2 handshake failed. A peer port and a TLS port both close the

@@ -475,7 +475,7 @@ fn a_snapshot_is_saved_over_tls() {
     let authority = flag("cacert", &files.path("ca.pem"));
     let save = ["snapshot", "save", &to, &endpoint, &authority];
     let reason = error_of(&save);
-    assert!(reason.contains("CertificateRequired"), "{reason}");
+    assert!(reason.contains("certificate required"), "{reason}");
     let certificate = flag("cert", &files.path("cert.pem"));
     let key = flag("key", &files.path("key.pem"));
     output_of(&[&save[..], &[&certificate, &key]].concat());

@@ -161,3 +161,20 @@ fn the_encoding_of_an_unreadable_tls_file_is_named() {
         assert!(reason.contains(cause), "{reason}");
     }
 }
+
+#[test]
+fn a_missing_client_certificate_and_a_wrong_host_name_are_recognized() {
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let ports = Ports::free();
+    let _member = MemberProcess::spawn(with_mutual_tls(&files, ports), ports);
+    let ca = files.path("ca.pem");
+    let at = |host: &str| format!("https://{host}:{} --cacert={}", ports.client, ca.display());
+    assert_diagnosed(
+        &at("127.0.0.1"),
+        "remote error: tls: certificate required; the server probably requires a client certificate (--cert",
+    );
+    assert_diagnosed(
+        &at("localhost"),
+        "certificate is valid for 127.0.0.1, not localhost",
+    );
+}

@@ -151,7 +151,7 @@ async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
     )
     .await;
     let error = error.unwrap();
-    assert!(error.contains("CertificateRequired"), "{error}");
+    assert!(error.contains("certificate required"), "{error}");
 }
 
 #[tokio::test]

@@ -185,9 +185,6 @@ impl<'a> Observer<'a> {
             false if reasons.contains("unknown authority") => {
                 ". Pass the cluster's CA certificate in `--cacert`"
             }
-            false if reasons.contains("certificate required") => {
-                ". Pass a client certificate with `--cert` and `--key`"
-            }
             false if reasons.contains("tls:") => "",
             false if reasons.contains("connection refused") => {
                 ". Check that the member is running, and that `--endpoints` is its client URL"

@@ -17,6 +17,8 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 use transport_http_net::BoxIo;
 
+use super::refusal::of_stream;
+
 /// How long to wait for an alert after a failed write. The alert is already in the socket buffer, but tokio only sees
 /// it after the next poll of its I/O driver.
 const ALERT_DEADLINE: Duration = Duration::from_secs(1);
@@ -47,7 +49,7 @@ impl AlertingStream {
         };
         match Pin::new(&mut self.io).poll_fill_buf(cx) {
             Poll::Ready(Err(alert)) if alert.kind() == io::ErrorKind::InvalidData => {
-                Poll::Ready(Err(alert))
+                Poll::Ready(Err(of_stream(alert)))
             }
             Poll::Pending if deadline.as_mut().poll(cx).is_pending() => {
                 self.failed = Some((error, deadline));
@@ -64,7 +66,9 @@ impl AsyncRead for AlertingStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buffer)
+        Pin::new(&mut self.io)
+            .poll_read(cx, buffer)
+            .map_err(of_stream)
     }
 }
 

@@ -160,7 +160,7 @@ fn of_handshake(error: io::Error, hint: &str) -> HandshakeError {
         // Go ignores an invalid server name (SNI). rustls 0.23 cannot be configured to do so, but 0.24 adds
         // `ServerConfig::invalid_sni_policy`.
         Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName) => INVALID_SNI.into(),
-        Error::AlertReceived(alert) => format!("remote error: tls: {}", of_alert(*alert)),
+        Error::AlertReceived(alert) => remote_error(*alert),
         Error::InvalidCertificate(error) => format!("{UNVERIFIED}x509: {}", unverified(error)),
         _ => format!("tls: {tls}"),
     };
@@ -180,6 +180,20 @@ fn unverified(error: &CertificateError) -> String {
         CertificateError::NotValidYetContext { time, not_before } => {
             expired(time, "before", not_before)
         }
+        CertificateError::NotValidForNameContext {
+            expected,
+            presented,
+        } => {
+            let expected = expected.to_str();
+            let fix = format!("reissue it with {expected} as a subject alternative name");
+            if presented.is_empty() {
+                return format!("certificate is not valid for any names; {fix}");
+            }
+            let names = presented.join(", ");
+            format!(
+                "certificate is valid for {names}, not {expected}; connect to a name that it lists, or {fix}"
+            )
+        }
         _ => error.to_string(),
     }
 }
@@ -187,6 +201,18 @@ fn unverified(error: &CertificateError) -> String {
 fn at(time: &UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     Timestamp::from_second(seconds).map_or_else(|error| error.to_string(), |time| time.to_string())
+}
+
+/// Gives an alert that arrives after the handshake the same wording as one during the handshake.
+pub(super) fn of_stream(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::AlertReceived(alert)) => io::Error::new(error.kind(), remote_error(*alert)),
+        _ => error,
+    }
+}
+
+fn remote_error(alert: AlertDescription) -> String {
+    format!("remote error: tls: {}", of_alert(alert))
 }
 
 /// The text of an alert that the other side has sent.
@@ -203,6 +229,9 @@ fn of_alert(alert: AlertDescription) -> String {
         AlertDescription::DecryptError => "error decrypting message",
         AlertDescription::HandshakeFailure => "handshake failure",
         AlertDescription::ProtocolVersion => "protocol version not supported",
+        AlertDescription::InternalError => "internal error",
+        AlertDescription::UnrecognisedName => "unrecognized name",
+        AlertDescription::NoApplicationProtocol => "no application protocol",
         other => return format!("{other:?}"),
     };
     text.into()

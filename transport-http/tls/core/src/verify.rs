@@ -91,8 +91,8 @@ fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Er
     if names.are_for(&name.to_str()) {
         return Ok(());
     }
-    let dns = names.dns.iter().map(|name| format!("DnsName({name:?})"));
-    let ips = names.ips.iter().map(|ip| format!("IpAddress({ip})"));
+    let dns = names.dns.iter().map(|name| name.escape_debug().to_string());
+    let ips = names.ips.iter().map(ToString::to_string);
     Err(CertificateError::NotValidForNameContext {
         expected: name.to_owned(),
         presented: dns.chain(ips).collect(),
