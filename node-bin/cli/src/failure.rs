@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use node_client::Error;
 
-use crate::{ToolError, client::ClientError, wrap::fit_terminal};
+use crate::{ToolError, client::ClientError, values, wrap::fit_terminal};
 
 /// Exit status when standard output is closed. A shell reports the same status for SIGPIPE.
 const NO_READER: u8 = 141;
@@ -108,7 +108,7 @@ pub fn usage_failure(error: clap::Error) -> Failure {
             Failure::new(1, text)
         }
         _ => {
-            let text = error.to_string();
+            let text = values::reword(&error).unwrap_or_else(|| error.to_string());
             Failure::new(1, text.strip_prefix("error: ").unwrap_or(&text).trim_end())
         }
     }

@@ -18,6 +18,7 @@ pub mod reference;
 pub mod snapshot_file;
 mod tunnel;
 pub mod unused;
+pub mod values;
 pub mod warn;
 pub mod watch;
 pub mod words;

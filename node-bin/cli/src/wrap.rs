@@ -4,7 +4,10 @@
 
 use std::io::{self, Write};
 
-use crate::columns::{output_width, width_of};
+use crate::{
+    columns::{output_width, width_of},
+    values,
+};
 
 /// Wraps a text at the terminal's width. Returns it unchanged if standard output is not a terminal.
 pub fn fit_terminal(text: &str) -> String {
@@ -14,7 +17,9 @@ pub fn fit_terminal(text: &str) -> String {
 /// Prints the help text or usage error that clap has returned.
 pub fn print_usage(error: &clap::Error) {
     // If the terminal is gone, nothing can be shown.
-    let _ = if error.use_stderr() {
+    let _ = if let Some(text) = values::reword(error) {
+        writeln!(io::stderr(), "error: {text}")
+    } else if error.use_stderr() {
         error.print()
     } else {
         io::stdout().write_all(fit_terminal(&error.to_string()).as_bytes())

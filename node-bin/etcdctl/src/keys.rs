@@ -15,7 +15,7 @@ use kvstore::pb::{
     },
     mvccpb::KeyValue,
 };
-use node_cli::quotes::quoted;
+use node_cli::{quotes::quoted, values::not_a_number};
 use node_client::keys::{OPEN_END, prefix_end};
 use prost::Message;
 use tokio::time::sleep;
@@ -94,9 +94,12 @@ pub(crate) async fn delete(cx: Context) -> Outcome {
 
 pub(crate) async fn compaction(cx: Context) -> Outcome {
     let given = cx.given.text(0);
-    let revision = given
-        .parse()
-        .map_err(|error| Failure::new(1, format!("{given:?}: {error}")))?;
+    let revision = given.parse().map_err(|error| {
+        Failure::new(
+            1,
+            format!("bad revision ({})", not_a_number(&given, &error)),
+        )
+    })?;
     let physical = cx.given.is(Switch::Physical);
     let request = CompactionRequest { revision, physical };
     cx.cluster.call(request).await?;

@@ -9,6 +9,7 @@ use kvstore::{
         LeaseRevokeRequest, LeaseTimeToLiveRequest,
     },
 };
+use node_cli::values::not_a_number;
 use node_client::{Client, Lease, keep_alive::KeepAliveStream};
 use tokio::time::{sleep, timeout};
 
@@ -19,8 +20,11 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 const RENEWAL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn grant(cx: Context) -> Outcome {
-    let ttl = cx.given.text(0).parse();
-    let ttl = ttl.map_err(|error| Failure::arguments(format!("bad TTL ({error})")))?;
+    let given = cx.given.text(0);
+    let ttl = given.parse().map_err(|error| {
+        let problem = not_a_number(&given, &error);
+        Failure::arguments(format!("bad TTL ({problem}); expected seconds, such as 60"))
+    })?;
     let done = cx.call(LeaseGrantRequest { ttl, id: 0 }, |lease| {
         format!("lease {:016x} granted with TTL({}s)\n", lease.id, lease.ttl)
     });

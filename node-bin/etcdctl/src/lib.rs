@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod arity;
 mod check;
 mod defragment;
 mod du;
@@ -49,8 +50,9 @@ use node_cli::{
     failure::{Failure, Outcome, print, usage_failure},
     lenient,
     password::Input,
-    quotes::for_shell,
-    reference, runtime, unused, words,
+    reference, runtime, unused,
+    values::not_an_id,
+    words,
     wrap::fit_terminal,
 };
 use node_client::{Client, Error};
@@ -102,26 +104,12 @@ impl Arguments {
         let words = matches.get_many::<OsString>("words").unwrap_or_default();
         let words: Vec<Bytes> = words.map(|word| word.clone().into_vec().into()).collect();
         if !entry.arity.contains(&words.len()) {
-            let usage = entry.arguments;
-            if entry.arity == (0..=1) {
-                return Err(Failure::arguments(format!(
-                    "{} takes at most one argument: {usage}",
-                    entry.name
-                )));
-            }
-            let text = match words.first().filter(|_| usage.is_empty()) {
-                Some(word) => {
-                    let word = for_shell(&String::from_utf8_lossy(word));
-                    match entry.name {
-                        "undelete" => {
-                            format!("unexpected argument {word}; did you mean `--prefix {word}`?")
-                        }
-                        name => format!("unexpected argument {word}; {name} takes no arguments"),
-                    }
-                }
-                None => format!("{} needs {usage}", entry.name),
-            };
-            return Err(Failure::arguments(text));
+            return Err(Failure::arguments(arity::mistake(
+                entry.name,
+                entry.arguments,
+                &entry.arity,
+                &words,
+            )));
         }
         Ok(Arguments { matches, words })
     }
@@ -184,16 +172,22 @@ impl Arguments {
 
     /// Parses a positional argument as a member ID.
     pub(crate) fn member_id(&self, at: usize) -> Outcome<u64> {
-        u64::from_str_radix(&self.text(at), 16).map_err(|error| {
-            Failure::arguments(format!("bad member ID arg ({error}), expecting ID in Hex"))
+        let text = self.text(at);
+        u64::from_str_radix(&text, 16).map_err(|error| {
+            let problem = not_an_id(&text, &error);
+            Failure::arguments(format!("bad member ID arg ({problem}), expecting ID in Hex; `etcdctl member list` shows the IDs"))
         })
     }
 }
 
 /// Parses a lease ID.
 pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
-    i64::from_str_radix(text, 16)
-        .map_err(|error| Failure::arguments(format!("bad lease ID ({error}), expecting ID in Hex")))
+    i64::from_str_radix(text, 16).map_err(|error| {
+        let problem = not_an_id(text, &error);
+        Failure::arguments(format!(
+            "bad lease ID ({problem}), expecting ID in Hex; `etcdctl lease list` shows the IDs"
+        ))
+    })
 }
 
 /// The arguments, client and output settings of a running command.
@@ -464,7 +458,20 @@ fn help(given: Arguments) -> Outcome {
 }
 
 fn completion(given: Arguments) -> Outcome {
-    let shell = Shell::from_str(&given.text(0), true).map_err(|text| Failure::new(1, text))?;
+    let name = given.text(0);
+    let shell = Shell::from_str(&name, true).map_err(|_| {
+        let known: Vec<String> = Shell::value_variants()
+            .iter()
+            .map(Shell::to_string)
+            .collect();
+        Failure::new(
+            1,
+            format!(
+                "unknown shell {name:?}; expected one of {}",
+                known.join(", ")
+            ),
+        )
+    })?;
     print(reference::script(shell, command(), "etcdctl"))
 }
 

@@ -100,7 +100,9 @@ fn changed(id: u64, how: &str, header: &Option<ResponseHeader>) -> String {
 
 fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
     match cx.given.option(Text::PeerUrls) {
-        "" => Err(Failure::arguments("member peer urls not provided")),
+        "" => Err(Failure::arguments(
+            "member peer urls not provided; set --peer-urls",
+        )),
         urls => Ok(urls.split(',').map(Into::into).collect()),
     }
 }

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{Args, value_parser};
+use clap::Args;
 use console::Term;
 use kvstore::{
     backend::BackendError,
@@ -37,7 +37,7 @@ pub(crate) struct Du {
     /// Show only the keys with this prefix, grouped one level below it
     prefix: Option<OsString>,
     /// Maximum number of prefixes to show
-    #[arg(long, default_value = "10", value_parser = value_parser!(u16).range(1..=GROUPS_MAX as i64))]
+    #[arg(long, default_value = "10", value_parser = row_limit)]
     limit: u16,
     /// Has no effect, because the argument is always a prefix
     #[arg(long = "prefix")]
@@ -48,6 +48,12 @@ pub(crate) struct Du {
     /// Output format
     #[arg(short, long, default_value = "simple", value_parser = ["simple", "table", "json"])]
     write_out: String,
+}
+
+fn row_limit(text: &str) -> Result<u16, String> {
+    let limit = text.parse().ok();
+    let limit = limit.filter(|limit: &u16| (1..=GROUPS_MAX).contains(&usize::from(*limit)));
+    limit.ok_or_else(|| format!("expected a whole number between 1 and {GROUPS_MAX}"))
 }
 
 impl Du {

@@ -8,7 +8,7 @@ use transport_http::{SharedRecorder, tls::Tls};
 
 use crate::{
     member::{MemberProcess, Ports, command, patiently, program, url},
-    tool::{error_of, etcdctl},
+    tool::{error_of, etcdctl, try_output},
 };
 
 /// Checks the tools' errors for an endpoint. On a busy machine, an attempt can time out before it finds the cause.
@@ -177,4 +177,35 @@ fn a_missing_client_certificate_and_a_wrong_host_name_are_recognized() {
         &at("localhost"),
         "certificate is valid for 127.0.0.1, not localhost",
     );
+}
+
+#[test]
+fn argument_errors_name_the_mistake() {
+    #[rustfmt::skip]
+    let mistakes = [
+        ("etcdctl member add n2 http://a:1", "did you mean `--peer-urls=http://a:1`?"),
+        ("etcdctl member update 1f http://a:1", "did you mean `--peer-urls=http://a:1`?"),
+        ("etcdctl user add ann sesame", "too many arguments; user add takes"),
+        ("etcdctl member remove n1", "\"n1\" is not a hexadecimal number"),
+        ("etcdctl move-leader 10276657743932975437", "looks like a decimal number"),
+        ("etcdctl lease revoke 0x1f", "\"0x1f\" must not start with 0x"),
+        ("etcdctl lease grant 60s", "\"60s\" is not a whole number); expected seconds"),
+        ("etcdctl compaction latest", "bad revision (\"latest\" is not a whole number)"),
+        ("etcdctl get a --limit=ten", "invalid value for --limit: \"ten\" is not a whole number"),
+        ("etcdctl get a --rev=99999999999999999999", "is too large"),
+        ("etcdctl get a --max-recv-bytes=-1", "--max-recv-bytes: \"-1\" must not be negative"),
+        ("etcdctl get a --auth-jwt-token=sesame\x01", "--auth-jwt-token: it contains a line break"),
+        ("etcdctl completion csh", "unknown shell \"csh\"; expected one of bash"),
+        ("etcdutl hashkv db --rev=x", "invalid value for --rev: \"x\" is not a whole number"),
+        ("etcdutl du db --limit=0", "expected a whole number between 1 and"),
+        ("grpc-proxy start --resolver-ttl=1m", "--resolver-ttl: \"1m\" is not a whole number"),
+    ];
+    let nobody = url(Ports::free().client);
+    for (line, cause) in mistakes {
+        let error = try_output(program(line).env("ETCDCTL_ENDPOINTS", &nobody)).unwrap_err();
+        assert!(
+            error.contains(cause) && !error.contains("sesame"),
+            "{line}: {error}"
+        );
+    }
 }
