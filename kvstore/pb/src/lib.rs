@@ -3,6 +3,9 @@
 
 #[allow(missing_docs, clippy::all)]
 mod generated;
+// Internal: shared by the server and the tools.
+#[doc(hidden)]
+pub mod key_text;
 // Internal: shared by the server, the client and the proxy.
 #[doc(hidden)]
 #[macro_use]

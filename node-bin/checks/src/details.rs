@@ -3,12 +3,13 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
+use kvstore_pb::key_text::escaped;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::{Cluster, Member, SILENCE},
     reading::{ENTRIES_MAX, Reading},
-    scrape::{Sample, samples},
+    scrape::{Sample, samples, unescape_label},
     text::printable,
 };
 
@@ -133,6 +134,7 @@ impl Extras {
             Some(map.entry(key.into()).or_default())
         }
         let (value, label) = (sample.value, |name| sample.label(name));
+        let prefix = || label("prefix").map(|text| escaped(unescape_label(text)));
         match sample.name {
             "etcd_network_peer_received_bytes_total" => {
                 *entry(&mut self.received, label("From"))? += value
@@ -143,12 +145,14 @@ impl Extras {
             "node_bin_certificate_not_after_timestamp_seconds" => {
                 entry(&mut self.certificates, label("flag"))?.end = value
             }
-            "node_bin_prefix_bytes" => entry(&mut self.prefixes, label("prefix"))?.bytes = value,
+            "node_bin_prefix_bytes" => {
+                entry(&mut self.prefixes, prefix().as_deref())?.bytes = value
+            }
             "node_bin_prefix_limit_bytes" => {
-                entry(&mut self.prefixes, label("prefix"))?.limit = Some(value)
+                entry(&mut self.prefixes, prefix().as_deref())?.limit = Some(value)
             }
             "node_bin_prefix_refusals_total" => {
-                entry(&mut self.prefixes, label("prefix"))?.refusals = value
+                entry(&mut self.prefixes, prefix().as_deref())?.refusals = value
             }
             "node_bin_heal_step" => {
                 self.can_heal = true;

@@ -52,6 +52,13 @@ impl<'a> Sample<'a> {
     }
 }
 
+/// Decodes the escape sequences in a label value, which stand for a backslash, a quote or a line feed.
+pub(crate) fn unescape_label(value: &str) -> String {
+    let parts = value.split(r"\\");
+    let parts = parts.map(|part| part.replace(r"\n", "\n").replace("\\\"", "\""));
+    parts.collect::<Vec<_>>().join(r"\")
+}
+
 /// Parses a finite number. JSON cannot represent NaN or infinity.
 fn number(text: &str) -> Option<f64> {
     text.parse().ok().filter(|number: &f64| number.is_finite())

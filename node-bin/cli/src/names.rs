@@ -1,7 +1,9 @@
-//! Prints the names in the reports of `du` and `top`, and parses them back.
+//! Prints the names in the output of node-bin's own commands, and parses them back.
 //!
 //! Invariant: a printed name cannot control the terminal or be mistaken for a placeholder, and [`parse_prefix`] restores
 //! its bytes.
+
+pub use kvstore::pb::key_text::{escaped, hex};
 
 /// How keys are printed.
 #[derive(Clone, Copy, Default)]
@@ -22,34 +24,22 @@ impl KeyFormat {
     }
 }
 
-/// Replaces each byte that is unprintable or ambiguous with `\xNN`.
-pub fn escaped(name: impl AsRef<[u8]>) -> String {
-    let mut text = String::new();
-    for chunk in name.as_ref().utf8_chunks() {
-        for (at, char) in chunk.valid().char_indices() {
-            let is_plain = match char {
-                ' ' | '*' | '\'' | '…' => false,
-                '(' | '-' => !text.is_empty(),
-                '"' => true,
-                _ if at == 0 => char.escape_debug().len() == 1,
-                // A string's `escape_debug` accepts a combining mark that follows another character.
-                _ => format!("a{char}").escape_debug().count() == 2,
-            };
-            if is_plain {
-                text.push(char);
-            } else {
-                text += &hex(char.encode_utf8(&mut [0; 4]).as_bytes());
-            }
-        }
-        text += &hex(chunk.invalid());
-    }
-    text
+/// Formats a key that appears within a sentence or a log line.
+pub fn quoted_key(key: &[u8]) -> String {
+    format!("\"{}\"", escaped(key))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::new(), |text, byte| text + &format!("\\x{byte:02x}"))
+/// Replaces control characters with `\xNN`, for output that must otherwise stay as etcdctl prints it.
+pub fn without_controls(text: &str) -> String {
+    let shown = text.chars().map(|char| {
+        let text = char.to_string();
+        if char.is_control() {
+            hex(text.as_bytes())
+        } else {
+            text
+        }
+    });
+    shown.collect()
 }
 
 /// Decodes each `\xNN` in a command-line argument, and drops a final `*`.
@@ -86,6 +76,14 @@ mod tests {
         ] {
             assert_eq!(escaped(name), printed);
         }
+    }
+
+    #[test]
+    fn a_member_name_loses_only_its_control_characters() {
+        assert_eq!(
+            without_controls("a b*é\x1b[2J\n\u{9b}"),
+            r"a b*é\x1b[2J\x0a\xc2\x9b"
+        );
     }
 
     proptest! {

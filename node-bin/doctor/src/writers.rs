@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::HashMap, fmt::Write};
 
 use kvstore::{
-    grouping::group,
+    grouping::{GROUP_BYTES_MAX, group},
     pb::{
         etcdserverpb::{StatusRequest, WatchCreateRequest},
         mvccpb::KeyValue,
@@ -14,6 +14,7 @@ use node_checks::text::{percent, printable, size};
 use node_cli::{
     ToolError,
     client::{Connection, SHORT},
+    names::escaped,
     output::counted,
     password::Input,
     watch::oversized_revision,
@@ -28,8 +29,8 @@ use super::Diagnosis;
 const REVISIONS: i64 = 2000;
 /// Maximum number of keys or prefixes that are counted individually. Any further ones are combined in one table row.
 const NAMES_MAX: usize = 100_000;
-/// Maximum displayed length of a key, in characters. Longer keys are truncated.
-const KEY_CHARS_MAX: usize = 100;
+/// Maximum displayed length of the reason for a canceled watch, in characters.
+const REASON_CHARS_MAX: usize = 200;
 const ROWS: usize = 10;
 
 /// The number and total size of changes, by key or by prefix.
@@ -38,7 +39,7 @@ struct Tally(HashMap<String, (usize, usize)>);
 
 impl Tally {
     fn add(&mut self, name: &[u8], bytes: usize) {
-        let name = Some(printable(name, KEY_CHARS_MAX));
+        let name = Some(shown(name));
         let name = name.filter(|name| self.0.len() < NAMES_MAX || self.0.contains_key(name));
         let counts = self
             .0
@@ -59,6 +60,14 @@ impl Tally {
             json!({ heading: name, "changes": changes, "bytes": bytes })
         });
         rows.collect()
+    }
+}
+
+/// Escapes a key or a prefix, and truncates a long key. A prefix is always complete, so that `du` accepts it.
+fn shown(name: &[u8]) -> String {
+    match name.split_at_checked(GROUP_BYTES_MAX) {
+        Some((start, [_, ..])) => escaped(start) + "…",
+        _ => escaped(name),
     }
 }
 
@@ -141,7 +150,7 @@ async fn read(
                 response.compact_revision - 1,
             );
         } else if response.canceled {
-            let why = printable(&response.cancel_reason, KEY_CHARS_MAX * 2);
+            let why = printable(&response.cancel_reason, REASON_CHARS_MAX);
             return Err(ToolError::Other(format!(
                 "cannot watch the keyspace: {why}; --writers needs permission to read all keys"
             )));

@@ -15,7 +15,7 @@ use kvstore::pb::{
     },
     mvccpb::KeyValue,
 };
-use node_cli::{quotes::quoted, values::not_a_number};
+use node_cli::{names::quoted_key, values::not_a_number};
 use node_client::keys::{OPEN_END, prefix_end};
 use prost::Message;
 use tokio::time::sleep;
@@ -82,7 +82,7 @@ pub(crate) async fn put(cx: Context) -> Outcome {
 pub(crate) async fn delete(cx: Context) -> Outcome {
     let (request, is_hex) = (deletion(&cx.given)?, cx.is_hex);
     if cx.given.words.len() > 1 && !cx.given.is(Switch::Range) {
-        let [first, end] = [0, 1].map(|at| quoted(&cx.given.word(at)));
+        let [first, end] = [0, 1].map(|at| quoted_key(&cx.given.word(at)));
         eprintln!(
             "Warning: all keys from {first} up to {end} will be deleted in {SECOND_THOUGHTS:?}. Interrupt this \
              command to keep them; --range skips this delay."

@@ -1,6 +1,9 @@
 //! `member`, `move-leader`, `alarm`, `snapshot save` and `downgrade`.
 
-use std::mem;
+use std::{
+    io::{IsTerminal, stdout},
+    mem,
+};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use kvstore::{
@@ -12,7 +15,7 @@ use kvstore::{
         downgrade_request::DowngradeAction,
     },
 };
-use node_cli::{client::each_member, output, quotes::quoted, start_log};
+use node_cli::{client::each_member, names::without_controls, output, quotes::quoted, start_log};
 use node_client::Client;
 
 use super::{
@@ -25,15 +28,21 @@ use crate::save::Save;
 pub(crate) async fn list(cx: Context) -> Outcome {
     let linearizable = !is_serializable(&cx.given)?;
     let is_table = cx.format == Format::Table;
+    // Each member chooses its own name and URLs. Scripts still get them unchanged, as from upstream etcdctl.
+    let shown: fn(&str) -> String = if stdout().is_terminal() {
+        without_controls
+    } else {
+        str::to_owned
+    };
     cx.call(MemberListRequest { linearizable }, |found| {
         let rows = found.members.iter().map(|member| {
             let is_started = !member.name.is_empty();
             vec![
                 format!("{:x}", member.id),
                 if is_started { "started" } else { "unstarted" }.into(),
-                member.name.clone(),
-                member.peer_urls.join(","),
-                member.client_urls.join(","),
+                shown(&member.name),
+                shown(&member.peer_urls.join(",")),
+                shown(&member.client_urls.join(",")),
                 member.is_learner.to_string(),
             ]
         });

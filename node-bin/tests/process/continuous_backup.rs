@@ -174,7 +174,7 @@ fn the_state_before_a_deletion_is_found_and_restored() {
         .collect();
     let expected = [
         r#"2  user -  put "/config/a""#,
-        r#"3  user -  put "/config/\x1b[2J\n""#,
+        r#"3  user -  put "/config/\x1b[2J\x0a""#,
         r#"5  user "root"  delete prefix "/config/"  (keys deleted by the entry: 2)"#,
     ];
     assert_eq!(changes, expected);

@@ -123,7 +123,7 @@ fn it_reads_alarms_and_history_without_a_write() {
         let prefixes = json!([{"prefix": "/a/", "changes": 3, "bytes": 27}, {"prefix": "/b/", "changes": 1, "bytes": 9}]);
         json["first_revision"] == 3
             && json["prefixes"] == prefixes
-            && json["keys"][2]["key"] == "/b/\\u{1b}"
+            && json["keys"][2]["key"] == r"/b/\x1b"
     });
     expect(ports, "--hash", 4, |json| {
         json["findings"][0]["says"] == "the member with ID abc has reached its quota"
@@ -256,4 +256,16 @@ fn it_confirms_matching_hashes_and_gives_shared_advice_once() {
             && text.contains("no leader can be reached from here")
             && text.contains("Runbook: node-bin/docs/runbooks/quorum-loss.md")
     });
+}
+
+#[test]
+fn du_accepts_a_prefix_as_doctor_prints_it() {
+    let member = MemberProcess::fresh(&[]);
+    let key = format!("/jobs\x1b\n \\/{}/1", "q".repeat(110));
+    member.put(&key, "value").unwrap();
+    let json = |line: &str| serde_json::from_str::<Value>(&member.etcdctl(line)).unwrap();
+    let writers = json("doctor --writers -w json");
+    let prefix = writers["prefixes"][0]["prefix"].as_str().unwrap();
+    assert!(prefix.starts_with(r"/jobs\x1b\x0a\x20\x5c/"), "{prefix}");
+    assert_eq!(json(&format!("du -w json {prefix}"))["total"]["keys"], 1);
 }

@@ -28,8 +28,8 @@ use kvstore::{
 use node_cli::{
     client::is_status,
     failure::{Failure, Outcome},
+    names::quoted_key,
     progress::note,
-    quotes::quoted,
 };
 use node_client::Client;
 use tokio::time::{Instant, sleep};
@@ -94,7 +94,7 @@ impl Batches<'_> {
                 Attempt::Conflict if batch.len() == 1 => {
                     conflicts += 1;
                     if conflicts == CONFLICTS_MAX {
-                        let key = quoted(&batch[0].key);
+                        let key = quoted_key(&batch[0].key);
                         let text =
                             format!("another client keeps modifying {key}; stop that client");
                         return Err(Failure::new(1, text));

@@ -3,11 +3,7 @@
 use std::{env, os::unix::ffi::OsStrExt, path::PathBuf};
 
 use kvstore::ApplyError;
-use node_cli::{
-    client::is_status,
-    failure::Failure,
-    quotes::{bytes_for_shell, quoted},
-};
+use node_cli::{client::is_status, failure::Failure, names::quoted_key, quotes::bytes_for_shell};
 use node_client::{Code, Error};
 
 /// Whether a request or its response exceeds a limit of the member or of the client.
@@ -47,7 +43,7 @@ pub(super) fn explained_for_prefix(error: Error, prefix: &[u8]) -> Failure {
     if !is_status(&error, ApplyError::PermissionDenied) {
         return error.into();
     }
-    let prefix = quoted(prefix);
+    let prefix = quoted_key(prefix);
     let text = format!(
         "{error}; the user needs permission to read and write all keys with the prefix {prefix}"
     );

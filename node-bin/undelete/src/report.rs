@@ -6,8 +6,8 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use kvstore::offline::ListedKey;
 use node_cli::{
     failure::{Outcome, print},
+    names::{hex, quoted_key},
     output,
-    quotes::quoted,
 };
 
 use super::verdict::Verdict;
@@ -116,8 +116,5 @@ impl Report<'_> {
 
 /// Formats a key so that it contains no terminal control characters.
 pub(super) fn shown(key: &[u8], is_hex: bool) -> String {
-    match is_hex {
-        true => key.iter().map(|byte| format!("\\x{byte:02x}")).collect(),
-        false => quoted(key),
-    }
+    if is_hex { hex(key) } else { quoted_key(key) }
 }

@@ -93,7 +93,7 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|_, x| certificate(x, "trusted-ca-file", 3650.0, 100.0), &[("certificate", Warning, "nb")], "a new CA"),
     (|_, x| certificate(x, "trusted-ca-file", 36_500.0, 400.0), &[], ""),
     (|_, x| x.certificates = [("cert".into(), Lifetime { begin: 0.0, end: START })].into(), &[("certificate", Problem, "")], "`--cert`"),
-    (|_, x| prefix(x, 100), &[("prefix", Problem, "")], "u{1b}/ is full"),
+    (|_, x| prefix(x, 100), &[("prefix", Problem, "")], r#"/a\"}\\x1b/ is full"#),
     (|_, x| prefix(x, 90), &[("prefix", Warning, "")], "nearly full"),
     (|_, x| prefix(x, 50), &[], ""),
     // A member of an earlier release does not tell its limit.

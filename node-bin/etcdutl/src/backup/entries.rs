@@ -12,7 +12,7 @@ use kvstore::{
     salvage::request_of,
 };
 use node_backup::{HistoryId, Record};
-use node_cli::quotes::quoted;
+use node_cli::{names::quoted_key, quotes::quoted};
 use serde_json::json;
 use transport_core::raftpb::{ConfChangeType, EntryType, decode_conf_change};
 
@@ -100,7 +100,7 @@ struct Changes<'a> {
 impl Changes<'_> {
     fn put(&mut self, key: &[u8]) {
         if !self.listing.only_deletes && key.starts_with(self.listing.prefix.unwrap_or_default()) {
-            self.found.push(format!("put {}", quoted(key)));
+            self.found.push(format!("put {}", quoted_key(key)));
         }
     }
 
@@ -118,10 +118,10 @@ impl Changes<'_> {
             .zip(end.split_last())
             .is_some_and(|(key, end)| key.1 == end.1 && key.0.checked_add(1) == Some(*end.0));
         self.found.push(match end {
-            [] => format!("delete {}", quoted(key)),
-            [0] => format!("delete from {}", quoted(key)),
-            _ if is_prefix => format!("delete prefix {}", quoted(key)),
-            _ => format!("delete from {} before {}", quoted(key), quoted(end)),
+            [] => format!("delete {}", quoted_key(key)),
+            [0] => format!("delete from {}", quoted_key(key)),
+            _ if is_prefix => format!("delete prefix {}", quoted_key(key)),
+            _ => format!("delete from {} before {}", quoted_key(key), quoted_key(end)),
         });
     }
 

@@ -6,7 +6,7 @@ use kvstore::{
     membership::{Member, Membership},
     salvage::keys_of,
 };
-use node_cli::{output, quotes::for_shell};
+use node_cli::{names::quoted_key, output, quotes::for_shell};
 use raft_node::wal::salvage::Flaw;
 
 use super::{
@@ -299,7 +299,7 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         lines.extend(
             keys.iter()
                 .take(KEYS_MAX)
-                .map(|key| format!("  key \"{}\"", key.escape_ascii())),
+                .map(|key| format!("  key {}", quoted_key(key))),
         );
         lines.extend(
             (keys.len() > KEYS_MAX).then(|| format!("  and {} more keys", keys.len() - KEYS_MAX)),

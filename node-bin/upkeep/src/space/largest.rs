@@ -1,6 +1,10 @@
 //! Describes the prefixes that are filling the quota, for a log message.
 
-use kvstore::{ApplyError, Reader, pb::nodebinpb::Sizes, usage};
+use kvstore::{
+    ApplyError, Reader,
+    pb::{key_text::escaped, nodebinpb::Sizes},
+    usage,
+};
 
 /// Per-row overhead in a database page: the revision key and the leaf element header.
 const ROW_BYTES: u64 = 17 + 16;
@@ -14,7 +18,8 @@ pub(super) fn largest(
 ) -> Result<(u64, String), ApplyError> {
     let report = usage::of_store_by(reader, b"", NAMED, rank)?;
     let named = report.groups.iter().map(|group| {
-        let (prefix, sizes) = (group.name.escape_ascii(), group.sizes.unwrap_or_default());
+        let prefix = escaped(&group.name);
+        let sizes = group.sizes.unwrap_or_default();
         let (live, history) = (size(sizes.live_bytes), size(sizes.history_bytes));
         format!(
             "{prefix} {live} in {} keys and {history} of history",

@@ -1,0 +1,34 @@
+//! The one rule by which reports and log messages print a key, so that `etcdctl du` accepts a prefix from any of them.
+//!
+//! Invariant: a printed key cannot control the terminal, contains no space, and cannot be mistaken for a placeholder.
+
+/// Replaces each byte that is unprintable or ambiguous with `\xNN`.
+pub fn escaped(name: impl AsRef<[u8]>) -> String {
+    let mut text = String::new();
+    for chunk in name.as_ref().utf8_chunks() {
+        for (at, char) in chunk.valid().char_indices() {
+            let is_plain = match char {
+                ' ' | '*' | '\'' | '…' => false,
+                '(' | '-' => !text.is_empty(),
+                '"' => true,
+                _ if at == 0 => char.escape_debug().len() == 1,
+                // A string's `escape_debug` accepts a combining mark that follows another character.
+                _ => format!("a{char}").escape_debug().count() == 2,
+            };
+            if is_plain {
+                text.push(char);
+            } else {
+                text += &hex(char.encode_utf8(&mut [0; 4]).as_bytes());
+            }
+        }
+        text += &hex(chunk.invalid());
+    }
+    text
+}
+
+/// Replaces every byte with `\xNN`.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes
+        .iter()
+        .fold(String::new(), |text, byte| text + &format!("\\x{byte:02x}"))
+}
