@@ -335,8 +335,18 @@ impl Account {
     /// Whether more than a quarter of the budget is in use, in which case smaller buffers are used.
     #[doc(hidden)]
     pub fn is_under_pressure(&self) -> bool {
-        let used = MEMORY.iter().map(|kind| self.semaphore(*kind).used());
-        used.sum::<usize>() > self.0.budget.options.bytes / 4
+        self.memory_used() > self.0.budget.options.bytes / 4
+    }
+
+    /// Whether an optional buffer of this size keeps total usage within an eighth of the budget, which is well below
+    /// the point at which other requests are affected.
+    #[doc(hidden)]
+    pub fn can_spare(&self, bytes: usize) -> bool {
+        self.memory_used().saturating_add(bytes) <= self.0.budget.options.bytes / 8
+    }
+
+    fn memory_used(&self) -> usize {
+        MEMORY.iter().map(|kind| self.semaphore(*kind).used()).sum()
     }
 
     /// The size of the next chunk of a large response. This is how much memory a stream holds if its client stops

@@ -10,9 +10,12 @@
 //! request and is not delivering a response. A connection is also closed if its first request does not arrive in time.
 
 mod answer;
+mod arrival;
 mod authority;
 mod coalescing;
 mod delivery;
+mod framing;
+mod half_close;
 mod hpack;
 mod http1;
 mod http2;
@@ -20,6 +23,7 @@ mod keepalive;
 pub(crate) mod opening;
 mod outgoing;
 mod security;
+mod sending;
 mod slot;
 mod socket;
 mod websocket;
@@ -29,10 +33,7 @@ use std::{future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
 use futures_util::future::BoxFuture;
-use h2::{
-    RecvStream,
-    server::{self, SendResponse},
-};
+use h2::{RecvStream, server};
 use http::{Request, Response, Version, header::CONTENT_TYPE};
 use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::{Account, InFlight};
@@ -55,11 +56,12 @@ use tower::Service;
 use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::Accepted};
 
 use self::{
-    answer::{Arrival, Respond, answer},
+    answer::{Respond, answer},
+    arrival::Arrival,
     delivery::{Socket, TrackedSocket},
+    framing::GrpcStreams,
     http2::Http2,
     keepalive::Keepalive,
-    outgoing::Piece,
     security::HttpConnection,
     slot::{ConnectionSlot, EVICTED, EarlyEnd, NO_REQUEST},
     socket::StallGuard,
@@ -281,13 +283,14 @@ impl<B: ServerBackend> Port<B> {
         if is_http2 {
             let (port, permit) = (Arc::clone(&self), slot.permit.clone());
             let of_calls = account.clone();
-            let start = move |request: Request<RecvStream>, reply: SendResponse<Piece>| {
+            let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
                 let open = permit.begin_request();
                 let request = request.map(|body| Received::new(body, &of_calls));
                 let (arrival, mut opened) = port.open(request, client.clone(), &of_calls);
                 let port = Arc::clone(&port);
+                let streams = streams.clone();
                 async move {
-                    let answered = answer(arrival, open, &mut opened, reply, &port.tasks);
+                    let answered = answer(arrival, open, &mut opened, reply, &streams, &port.tasks);
                     if let Err(error) = answered.await {
                         tracing::debug!(%error, "a response was not sent");
                     }
@@ -308,8 +311,13 @@ impl<B: ServerBackend> Port<B> {
 
     fn http2(&self) -> (server::Builder, Windows) {
         let mut options = server::Builder::new();
+        // Like etcd, omit the setting if there is no limit. grpc-java reads it as a signed number.
+        if self.options.max_concurrent_streams != u32::MAX {
+            let streams = self.options.max_concurrent_streams.min(i32::MAX as u32);
+            options.max_concurrent_streams(streams);
+        }
         options
-            .max_concurrent_streams(self.options.max_concurrent_streams)
+            .max_frame_size(framing::FRAME_BYTES_MAX as u32)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(ABORTED_CALLS_MAX)
             .max_local_error_reset_streams(Some(ABORTED_CALLS_MAX));

@@ -6,9 +6,11 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use axum::{Router, extract::Request, middleware::map_request};
+use axum::{Router, body::Body, extract::Request, middleware::map_request, routing::any};
 use futures_util::{FutureExt, future::BoxFuture};
+use http::Uri;
 use node_admission::in_flight::InFlight;
+use node_go::http::redirect;
 use node_grpc::{
     caller::{Caller, ClientInfo},
     services::Services,
@@ -284,7 +286,10 @@ impl ClientUrls {
         let more = if config.enable_pprof {
             tracing::info!(path = profiles::PATH, "pprof is enabled");
             let spare = config.member_dir().join("profiler");
-            gateway.merge(profiles::router_with_folder(&spare))
+            let add_slash = async |uri: Uri| redirect::<Body>(profiles::PATH, &uri);
+            gateway
+                .merge(profiles::router_with_folder(&spare))
+                .route(profiles::PATH.trim_end_matches('/'), any(add_slash))
         } else {
             gateway
         };

@@ -12,7 +12,7 @@ use futures_util::{
 };
 use http::{HeaderValue, StatusCode};
 use node_config::Config;
-use node_go::http::{JSON, TEXT, build_response, error};
+use node_go::http::{JSON, TEXT, build_response, error, redirect_to_clean_path};
 use node_host::listen::ClientListener;
 use node_lifecycle::Healer;
 use node_member_core::server::RunningMember;
@@ -67,6 +67,9 @@ pub fn serve_status(
 }
 
 fn answer(request: &Request, status: &str, metrics: &Metrics) -> Response {
+    if let Some(redirect) = redirect_to_clean_path(request.uri()) {
+        return redirect;
+    }
     // Older versions of kubeadm use `/health?serializable=true` as the liveness probe.
     let is_local = (request.uri().query()).is_some_and(|query| query.contains("serializable=true"));
     match request.uri().path() {

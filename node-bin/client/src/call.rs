@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use h2::{RecvStream, SendStream};
+use h2::{RecvStream, SendStream, client::ResponseFuture};
 use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tonic::{Code, Status};
@@ -26,7 +26,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// Sends the first request and waits for the response headers.
+    /// Opens a stream and sends the first request.
     pub(crate) async fn begin(
         slot: StreamSlot,
         config: &Config,
@@ -38,14 +38,6 @@ impl Call {
         let (response, mut stream) = connection.open(path, headers).await?;
         // If sending fails, the response reports the error.
         let _ = stream.send_data(frame, is_last);
-        let response = response.await;
-        let (head, body) = response
-            .map_err(|error| connection.failure(&error))?
-            .into_parts();
-        let has_ended = outcome(&head.headers).transpose()?.is_some();
-        if head.status != StatusCode::OK {
-            return Err(of_http(head.status));
-        }
         Ok(Call {
             requests: Requests {
                 stream,
@@ -53,7 +45,8 @@ impl Call {
                 namespace: None,
             },
             responses: Responses {
-                body: (!has_ended).then_some(body),
+                head: Some(response),
+                body: None,
                 first: None,
                 received: BytesMut::new(),
                 bytes_max: config.response_bytes_max,
@@ -109,7 +102,9 @@ impl Requests {
 
 /// The receiving half of an RPC.
 pub struct Responses {
-    /// `None` once the stream has ended.
+    /// `None` once the response headers have arrived.
+    head: Option<ResponseFuture>,
+    /// `None` before the headers, and once the stream has ended.
     body: Option<RecvStream>,
     /// The first bytes of the body, if [`begun`](Self::begun) has read them ahead.
     first: Option<Bytes>,
@@ -159,6 +154,7 @@ impl Responses {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
+        self.headers().await?;
         let Some(body) = &mut self.body else {
             return Ok(None);
         };
@@ -177,6 +173,23 @@ impl Responses {
         let outcome = trailers.as_ref().and_then(outcome);
         let missing = || Err(Error::Broken("the response has no status".into()));
         outcome.unwrap_or_else(missing).map(|()| None)
+    }
+
+    /// Waits for the response headers. This method is cancel-safe.
+    pub(crate) async fn headers(&mut self) -> Result<()> {
+        let Some(response) = &mut self.head else {
+            return Ok(());
+        };
+        let response = response.await;
+        self.head = None;
+        let response = response.map_err(|error| self.slot.connection.failure(&error))?;
+        let (head, body) = response.into_parts();
+        let has_ended = outcome(&head.headers).transpose()?.is_some();
+        if head.status != StatusCode::OK {
+            return Err(of_http(head.status));
+        }
+        self.body = (!has_ended).then_some(body);
+        Ok(())
     }
 
     /// Waits for the first bytes of the body or the end of the stream. The headers alone do not show that the RPC was

@@ -23,7 +23,7 @@ use crate::{
     connection::Connection,
     members::Members,
     namespace::Namespace,
-    retry::{self, Backoff, OLD_REVISION, OLD_TOKEN, RetryPolicy},
+    retry::{self, Backoff, OLD_REVISION, OLD_TOKEN, RetryPolicy, may_stay_silent},
 };
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -37,8 +37,7 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 /// How long [`Client::wait_out`] keeps retrying. This is long enough for several elections.
 const LEADER_CHANGE_MAX: Duration = Duration::from_secs(30);
-/// How long to wait for a possible rejection after the response headers arrive, on a stream that may legitimately stay
-/// idle. When etcd rejects a stream, it sends the rejection immediately after the headers.
+/// How long to wait for a possible rejection on a stream that may legitimately stay idle.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
@@ -222,7 +221,7 @@ impl Client {
 
     /// Starts a server-streaming RPC, such as a snapshot download. The timeout applies only until a member accepts the
     /// request. A request counts as accepted when the first response arrives or, if the stream may stay idle, when the
-    /// response headers arrive.
+    /// member has not rejected it within half a second.
     ///
     /// # Errors
     /// Same as [`call`](Self::call).
@@ -391,8 +390,12 @@ impl Client {
             let mut call = Call::begin(slot, config, (path, headers), first).await?;
             call.set_namespace(&self.namespace, path);
             if matches!(flow, Flow::Stream | Flow::Duplex) {
+                let may_stay_silent = may_stay_silent(path, request);
+                if !may_stay_silent {
+                    call.responses.headers().await?;
+                }
                 let begun = call.responses.begun();
-                if flow == Flow::Duplex || path.ends_with("Election/Observe") {
+                if flow == Flow::Duplex || may_stay_silent {
                     let wait = REFUSAL_WAIT.min(self.timeout / 2);
                     timeout(wait, begun).await.unwrap_or(Ok(()))?;
                 } else {

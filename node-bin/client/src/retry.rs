@@ -8,10 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvstore_pb::{
     etcdserverpb::{
-        AlarmRequest, MemberListRequest, RangeRequest, TxnRequest, alarm_request::AlarmAction,
-        request_op::Request,
+        AlarmRequest, MemberListRequest, RangeRequest, TxnRequest, WatchRequest,
+        alarm_request::AlarmAction, request_op::Request, watch_request::RequestUnion,
     },
     method_table::{Effect, Properties},
+    methods::Method,
 };
 use prost::Message;
 use tokio::time::sleep;
@@ -112,6 +113,15 @@ pub(crate) fn is_of_member(error: &Error) -> bool {
     error.is_transient() || error.says(FOR_LEARNER)
 }
 
+/// Whether a healthy member may send nothing in response to the first request of a stream, not even the headers.
+pub(crate) fn may_stay_silent(path: &str, request: &Bytes) -> bool {
+    if path != WatchRequest::PATH {
+        return path.ends_with("Election/Observe");
+    }
+    let request = WatchRequest::decode(request.clone()).unwrap_or_default();
+    !matches!(request.request_union, Some(RequestUnion::CreateRequest(_)))
+}
+
 /// Exponential backoff: the delay doubles after each attempt.
 pub(crate) struct Backoff(Duration);
 
@@ -133,10 +143,7 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_pb::{
-        etcdserverpb::{PutRequest, RequestOp},
-        methods::Method,
-    };
+    use kvstore_pb::etcdserverpb::{PutRequest, RequestOp};
     use tonic::Code;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 
 /// A boxed HTTP body error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -49,6 +49,45 @@ pub fn method_not_allowed<B: From<Bytes>>(allowed: &'static str) -> Response<B> 
     response
         .headers_mut()
         .insert(header::ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+/// Redirects a path with empty, `.` or `..` segments to its clean form, as Go's `ServeMux` does.
+#[doc(hidden)]
+pub fn redirect_to_clean_path<B: From<Bytes>>(uri: &Uri) -> Option<Response<B>> {
+    let path = uri.path();
+    if !path.contains("//") && !path.contains("/.") {
+        return None;
+    }
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            name => segments.push(name),
+        }
+    }
+    if path.ends_with('/') {
+        segments.push("");
+    }
+    let clean = format!("/{}", segments.join("/"));
+    (clean != path).then(|| redirect(&clean, uri))
+}
+
+/// Redirects the request for `uri` to a clean path on the same host, keeping its method, query and body.
+#[doc(hidden)]
+pub fn redirect<B: From<Bytes>>(path: &str, uri: &Uri) -> Response<B> {
+    // Browsers read `/\name` as `//name`, which is another host.
+    let mut location = path.replace('\\', "%5C");
+    if let Some(query) = uri.query() {
+        location.extend(["?", query]);
+    }
+    let mut response = Response::new(Bytes::new().into());
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    // Cannot fail, because a URI has no control characters.
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(header::LOCATION, location);
+    }
     response
 }
 
@@ -108,6 +147,32 @@ mod tests {
             }
         }
         assert_eq!(foreign_origin(&Request::new(())), None);
+    }
+
+    #[test]
+    fn an_unclean_path_is_redirected_within_the_host() {
+        for (path, expected) in [
+            (
+                "//health?serializable=true",
+                Some("/health?serializable=true"),
+            ),
+            ("/v3//kv/./put", Some("/v3/kv/put")),
+            ("/a/b/../c//", Some("/a/c/")),
+            ("/../..", Some("/")),
+            ("//", Some("/")),
+            ("///other.example/x", Some("/other.example/x")),
+            ("/.//other.example", Some("/other.example")),
+            ("//\\other.example", Some("/%5Cother.example")),
+            ("http://other.example//health", Some("/health")),
+            ("/", None),
+            ("/.well-known/a/?b=//c", None),
+            ("*", None),
+        ] {
+            let response = redirect_to_clean_path::<Bytes>(&path.parse().unwrap());
+            assert!(response.iter().all(|response| response.status() == 307));
+            let location = response.as_ref().map(|it| &it.headers()["location"]);
+            assert_eq!(location.map(|it| it.to_str().unwrap()), expected, "{path}");
+        }
     }
 
     #[test]

@@ -190,7 +190,8 @@ impl<B: ServerBackend> Services<B> {
                 }
             }
         };
-        let stream = ReplyStream::new(record, Arc::clone(method), run);
+        let mut stream = ReplyStream::new(record, Arc::clone(method), run);
+        stream.is_open_ended = traffic != Traffic::Plain;
         if let Some(account) = account {
             stream.count_on(account);
         }

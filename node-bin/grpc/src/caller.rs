@@ -64,6 +64,8 @@ pub struct Caller {
     /// flight that are exempt.
     #[doc(hidden)]
     pub always_counts_writes: bool,
+    /// Whether a half-closed watch stream ends with its last watcher. On the network it stays open, as in etcd.
+    pub(crate) ends_idle_watch: bool,
 }
 
 impl Caller {
@@ -84,6 +86,7 @@ impl Caller {
             account: None,
             user: OnceLock::new(),
             always_counts_writes: false,
+            ends_idle_watch: false,
         })
     }
 
@@ -106,6 +109,7 @@ impl Caller {
             account: None,
             user: OnceLock::new(),
             always_counts_writes: false,
+            ends_idle_watch: false,
         }
     }
 

@@ -51,6 +51,7 @@ impl Received {
         };
         Received::Open(Intake(Arc::new(Mutex::new(Inbox {
             share: account.charge(Kind::Arrived, ahead.len()),
+            has_received: !ahead.is_empty(),
             stream,
             ahead,
             lent: 0,
@@ -122,6 +123,7 @@ struct Inbox {
     lent: usize,
     /// The permit that covers `ahead` and `lent`.
     share: Share,
+    has_received: bool,
     end: Option<Result<(), h2::Error>>,
     /// The handler's waker, which is set while the handler is waiting for data.
     reader: Option<Waker>,
@@ -156,7 +158,10 @@ impl Inbox {
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.end.is_none() {
             match ready!(self.stream.poll_data(cx)) {
-                Some(Ok(data)) => return Poll::Ready(Some(data)),
+                Some(Ok(data)) => {
+                    self.has_received |= !data.is_empty();
+                    return Poll::Ready(Some(data));
+                }
                 Some(Err(error)) => self.end = Some(Err(error)),
                 None => self.end = Some(Ok(())),
             }
@@ -180,6 +185,12 @@ impl Intake {
         inbox.share.resize(inbox.lent + inbox.ahead.len());
         let is_asked_for = inbox.reader.take().map(Waker::wake).is_some();
         !is_asked_for && inbox.ahead.len() > before.0
+    }
+
+    /// Whether the client has neither sent data nor ended the request.
+    pub fn is_silent(&self) -> bool {
+        let inbox = self.0.lock();
+        !inbox.has_received && inbox.end.is_none()
     }
 
     /// Stops charging for the chunk most recently returned to the handler, because a [`RequestPermit`] now covers it.

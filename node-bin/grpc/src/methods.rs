@@ -203,13 +203,14 @@ impl<B: ServerBackend> Services<B> {
     }
 
     /// Handles one RPC. `path` is the gRPC method path. A unary response is always returned in a single buffer, however
-    /// large it is.
+    /// large it is. A watch stream ends once it has neither requests nor watchers left.
     pub async fn call(
         self: &Arc<Self>,
         path: &str,
         caller: &mut Caller,
         requests: &mut RequestMessages,
     ) -> Result<Reply> {
+        caller.ends_idle_watch = true;
         match self.answer(path, caller, requests).await? {
             Answered::Whole(reply) => Ok(reply),
             Answered::Pieces(pieces) => pieces.whole().await.map(Reply::One),

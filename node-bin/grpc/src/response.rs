@@ -1,6 +1,8 @@
 //! The client port's response body type, and the conversion of an RPC's result to a gRPC response.
 //!
 //! A successful RPC sends its messages, followed by the status in trailers. A failed unary RPC sends only headers.
+//!
+//! Invariant: a status is written as grpc-go writes it, because some clients compare the raw bytes.
 
 use std::{
     convert::Infallible,
@@ -14,7 +16,8 @@ use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::StreamBody;
-use tonic::Status;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tonic::{Code, Status};
 
 use super::{
     call::Reply,
@@ -29,8 +32,10 @@ static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
     let content_type = HeaderValue::from_static("application/grpc");
     HeaderMap::from_iter([(CONTENT_TYPE, content_type)])
 });
-static SUCCESS: LazyLock<HeaderMap> =
-    LazyLock::new(|| HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]));
+static SUCCESS: LazyLock<HeaderMap> = LazyLock::new(|| trailers(Code::Ok, ""));
+
+/// The ASCII characters that gRPC requires to be escaped in a status message. tonic also escapes spaces and punctuation.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Converts the result of an RPC to a gRPC response.
 pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
@@ -40,7 +45,11 @@ pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
             messages.allow_pieces();
             ResponseBody::Stream(messages)
         }
-        Err(error) => return Status::from(error).into_http(),
+        Err(error) => {
+            let mut response = with_headers(ResponseBody::Empty);
+            response.headers_mut().extend(failure(error));
+            return response;
+        }
     };
     with_headers(body)
 }
@@ -86,7 +95,8 @@ pub enum ResponseBody {
     Message(Bytes),
     /// Trailers with an OK status.
     Success,
-    /// The messages of a streaming RPC, followed by trailers with its final status.
+    /// The messages of a streaming RPC, followed by trailers with its final status. If a shutdown interrupts a stream
+    /// that has no natural end, such as a watch, the body fails with the `h2::Error` to reset the stream with.
     Stream(Box<ReplyStream>),
     /// Any other body: an HTTP endpoint's response, or a chunked gRPC message with its trailers.
     Http(axum::body::Body),
@@ -112,6 +122,13 @@ impl Body for ResponseBody {
             }
             ResponseBody::Stream(messages) => match ready!(messages.poll_next(context)) {
                 Next::Messages(frames) => Frame::data(frames),
+                Next::End(Err(ServerError::Stopped)) if messages.is_open_ended => {
+                    *self = ResponseBody::Empty;
+                    // etcd closes the connection instead of sending trailers, and some clients resume a watch only if
+                    // it breaks off. This is the only reset that gRPC maps to `Unavailable`, like a lost connection.
+                    let reset = h2::Error::from(h2::Reason::REFUSED_STREAM);
+                    return Poll::Ready(Some(Err(axum::Error::new(reset))));
+                }
                 Next::End(outcome) => {
                     *self = ResponseBody::Empty;
                     Frame::trailers(outcome.map_or_else(failure, |()| success()))
@@ -149,10 +166,26 @@ pub fn success() -> HeaderMap {
 }
 
 fn failure(error: ServerError) -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(2);
-    // Cannot fail, because the message is percent-encoded.
-    let _ = Status::from(error).add_header(&mut trailers);
-    trailers
+    trailers(error.code(), &error.to_string())
+}
+
+/// Builds the trailers for a status. The message is included even if it is empty.
+#[doc(hidden)]
+pub fn trailers(code: Code, message: &str) -> HeaderMap {
+    let mut escaped = utf8_percent_encode(message, ESCAPED).to_string();
+    // HTTP/2 forbids a space at either end of a value, and nghttp2 enforces that.
+    if escaped.starts_with(' ') {
+        escaped.replace_range(..1, "%20");
+    }
+    if escaped.ends_with(' ') {
+        escaped.replace_range(escaped.len() - 1.., "%20");
+    }
+    // Cannot fail, because only printable ASCII is left.
+    let message = HeaderValue::try_from(escaped).unwrap_or(HeaderValue::from_static(""));
+    HeaderMap::from_iter([
+        (Status::GRPC_STATUS, (code as i32).into()),
+        (Status::GRPC_MESSAGE, message),
+    ])
 }
 
 #[cfg(test)]
@@ -169,6 +202,7 @@ mod tests {
         assert_eq!(response.body().size_hint().exact(), None);
         let collected = response.into_body().collect().await.unwrap();
         assert_eq!(collected.trailers().unwrap()["grpc-status"], "0");
+        assert_eq!(collected.trailers().unwrap()["grpc-message"], "");
         assert_eq!(collected.to_bytes(), "message");
     }
 
@@ -177,11 +211,22 @@ mod tests {
         let response = grpc(Err(ApplyError::Compacted.into()));
         assert!(response.body().is_end_stream());
         assert_eq!(response.headers()["grpc-status"], "11");
-        let escaped = "etcdserver:%20mvcc:%20required%20revision%20has%20been%20compacted";
-        assert_eq!(response.headers()["grpc-message"], escaped);
-        assert_eq!(
-            failure(ServerError::Other("ü".into()))["grpc-message"],
-            "%C3%BC"
-        );
+        let message = "etcdserver: mvcc: required revision has been compacted";
+        assert_eq!(response.headers()["grpc-message"], message);
+    }
+
+    #[test]
+    fn a_status_message_escapes_only_what_the_protocols_require() {
+        for (message, escaped) in [
+            (r#"a "b" <c> {d}? #e"#, r#"a "b" <c> {d}? #e"#),
+            ("ü 100%\n\x7f", "%C3%BC 100%25%0A%7F"),
+            ("  a  ", "%20 a %20"),
+            (" ", "%20"),
+        ] {
+            let trailers = trailers(Code::Unknown, message);
+            assert_eq!(trailers["grpc-message"], escaped);
+            let decoded = Status::from_header_map(&trailers).unwrap();
+            assert_eq!(decoded.message(), message);
+        }
     }
 }

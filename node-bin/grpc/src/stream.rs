@@ -161,6 +161,8 @@ pub struct ReplyStream {
     outcome: Result<()>,
     outbox: Arc<Outbox>,
     record: Record,
+    /// Whether the stream runs until its client cancels it, unlike a download such as a snapshot.
+    pub(super) is_open_ended: bool,
 }
 
 /// The next item from a streaming RPC.
@@ -193,6 +195,7 @@ impl ReplyStream {
             outcome: Ok(()),
             outbox,
             record,
+            is_open_ended: false,
         }
     }
 
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn responses_are_sent_in_one_frame_and_the_status_follows() {
+    async fn responses_are_batched_and_the_status_follows() {
         let mut stream = served(|responses| async move {
             responses.send(&Bytes::from_static(b"one")).await?;
             responses.send(&Bytes::from_static(b"three")).await?;

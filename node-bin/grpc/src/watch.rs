@@ -33,7 +33,7 @@ const MESSAGES_PER_TURN: usize = 256;
 const PROGRESS_SPREAD: f64 = 0.1;
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Serves one watch stream. After the client half-closes it, the stream stays open as long as it has watchers.
+    /// Serves one watch stream. It stays open after the client half-closes it.
     /// At shutdown, the client receives the queued events and the progress notifications that it needs to resume.
     pub async fn watch(
         &self,
@@ -46,7 +46,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let mut listening = true;
         // Polling a token takes its lock, so each stream uses its own child token.
         let mut stopping = pin!(self.services.stop.child_token().cancelled_owned());
-        while listening || !stream.is_idle() {
+        while listening || !self.caller.ends_idle_watch || !stream.is_idle() {
             tokio::select! {
                 biased;
                 () = &mut stopping => {

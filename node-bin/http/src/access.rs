@@ -14,10 +14,10 @@ use axum::{
     response::Response,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use node_go::http::{error, foreign_origin};
+use node_go::http::{error, foreign_origin, redirect_to_clean_path};
 use node_grpc::caller::ClientInfo;
 
-use super::gateway::upgrade;
+use super::gateway::{drain, upgrade};
 
 /// The allowed origins and hosts. A list that is empty or contains `*` allows everything.
 #[derive(Clone, Debug)]
@@ -97,7 +97,8 @@ fn allows(list: &BTreeSet<String>, name: &str) -> bool {
     list.is_empty() || list.contains("*") || list.contains(name)
 }
 
-/// Middleware that enforces the host allowlist and the CORS policy.
+/// Middleware that enforces the host allowlist and the CORS policy. It also redirects unclean paths, because a browser
+/// follows a redirect only if it has the CORS headers.
 pub(super) async fn control(
     State(access): State<Arc<Access>>,
     request: Request,
@@ -114,6 +115,9 @@ pub(super) async fn control(
     }
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
+    } else if let Some(redirect) = redirect_to_clean_path(request.uri()) {
+        drain(request.into_body()).await;
+        redirect
     } else {
         next.run(request).await
     };

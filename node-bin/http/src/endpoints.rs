@@ -17,6 +17,7 @@ use kvstore::{
 };
 use node_go::http::{
     JSON, TEXT, accepts_gzip, build_response, error, gzip, method_not_allowed, not_found,
+    redirect_to_clean_path,
 };
 use node_member_core::{
     backend::ServerBackend, error::MemberError, peers::versions::Versions,
@@ -190,6 +191,9 @@ impl<S: ClientState> Endpoints<S> {
     /// Serves the monitoring endpoints: metrics and health checks.
     async fn answer_probe(self: Arc<Self>, request: Request) -> Response {
         let (head, _) = request.into_parts();
+        if let Some(redirect) = redirect_to_clean_path(&head.uri) {
+            return redirect;
+        }
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
         let (endpoint, one) = match path.split_once('/') {
             Some((endpoint, check)) => (endpoint, Some(check)),

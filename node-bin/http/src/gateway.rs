@@ -27,15 +27,18 @@ use axum::{
     extract::{Request, State},
     routing::any,
 };
-use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Version, header};
+use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Uri, Version, header};
 use http_body_util::{BodyExt, Limited};
 use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::Account;
-use node_go::http::error;
+use node_go::http::{error, redirect};
 use node_grpc::{
     call::Reply,
     caller::{Caller, ClientInfo},
     error::ServerError,
+    frames::RequestMessages,
+    methods,
+    metrics::Flow,
     pieces::Answered,
     services::Services,
 };
@@ -56,7 +59,8 @@ const METADATA: &str = "grpc-metadata-";
 
 /// Builds the gateway's router. The client port must add a [`ClientInfo`] extension to each request.
 pub fn router<B: ServerBackend>(services: Arc<Services<B>>) -> Router {
-    let mut router = Router::new();
+    let add_slash = async |uri: Uri| redirect::<Body>(PREFIXES[0], &uri);
+    let mut router = Router::new().route("/v3", any(add_slash));
     for prefix in PREFIXES {
         router = router
             .route(prefix, any(handle::<B>))
@@ -110,6 +114,7 @@ async fn handle<B: ServerBackend>(
     }
     let (head, body) = request.into_parts();
     let bytes_max = services.options.receive_max;
+    let mut is_stream_open = false;
     let call = async {
         // The certificate's common name does not identify the user on the gateway.
         let client = ClientInfo {
@@ -130,12 +135,19 @@ async fn handle<B: ServerBackend>(
             bytes_max,
             account: caller.account().clone(),
         };
-        let mut requests = if method.is_streaming {
+        let is_bidirectional =
+            method.is_streaming && methods::METHODS.contains(&(method.path, Flow::BidiStream));
+        let mut requests = if is_bidirectional {
             reader.stream(body)
+        } else if method.is_streaming {
+            let first = services.stop.run_until_cancelled(reader.first(body));
+            let first = first.await.ok_or(ServerError::Stopped)??;
+            RequestMessages::Read(first.unwrap_or_default())
         } else if head.extensions.get::<upgrade::OverWebSocket>().is_some() {
             // Give up on shutdown, because the client may keep the socket open without ever sending a request.
             let first = services.stop.run_until_cancelled(reader.first(body));
-            first.await.ok_or(ServerError::Stopped)??
+            let first = first.await.ok_or(ServerError::Stopped)??;
+            RequestMessages::Read(first.ok_or(ServerError::Canceled)?)
         } else {
             let offload = services.backend.offload();
             let read = reader.only(offload, &head.headers, body).await;
@@ -144,26 +156,35 @@ async fn handle<B: ServerBackend>(
                 read => read?,
             }
         };
+        // As in etcd, an error in reading the only request has the same format for every method.
+        is_stream_open = method.is_streaming;
         let answer = services.answer(method.path, &mut caller, &mut requests);
         Ok((answer.await?, caller.account().clone()))
     };
+    let is_chunked = head.version == Version::HTTP_11
+        && head.extensions.get::<upgrade::OverWebSocket>().is_none();
     match call.await {
+        Ok((Answered::Pieces(pieces), account)) if is_chunked => {
+            let response = response::joined(method.response, *pieces, &account);
+            response.await.unwrap_or_else(|error| errors.unary(&error))
+        }
         Ok((Answered::Pieces(pieces), _)) => response::in_pieces(method.response, *pieces),
         Ok((Answered::Whole(Reply::One(framed)), _)) => {
-            let response = response::unary(services.backend.offload(), method.response, framed);
+            let offload = services.backend.offload();
+            let response = response::unary(offload, method.response, framed, is_chunked);
             response.await.unwrap_or_else(|error| errors.unary(&error))
         }
         Ok((Answered::Whole(Reply::Stream(reply)), account)) => {
             let resources = (services.backend.offload(), account);
             response::stream(method.response, reply, errors, resources).await
         }
-        Err(error) if method.is_streaming => errors.of_stream(&error),
+        Err(error) if is_stream_open => errors.of_stream(&error),
         Err(error) => errors.unary(&error),
     }
 }
 
 /// Reads and discards the body of a rejected request. Otherwise curl reports an error over HTTP/2.
-async fn drain(body: Body) {
+pub(crate) async fn drain(body: Body) {
     let read = Limited::new(body, SMALL_BYTES_MAX).collect();
     // Send the response even if the body is too large or never arrives.
     let _ = tokio::time::timeout(BODY_DEADLINE, read).await;

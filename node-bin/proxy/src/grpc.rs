@@ -31,7 +31,7 @@ use node_client::{Client, Code, Config, Error, endpoint, namespace::Namespace};
 use node_config::Audience;
 use node_go::{
     duration,
-    http::{build_response, error, not_found},
+    http::{build_response, error, not_found, redirect_to_clean_path},
     list,
 };
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
@@ -47,7 +47,7 @@ use transport_http::{
 use self::{
     hub::Hub,
     members::Advertised,
-    relay::{Incoming, Messages, WINDOW_BYTES, before, relay, respond, status},
+    relay::{Incoming, Messages, WINDOW_BYTES, before, reject, relay, respond, status},
 };
 use crate::{
     ProxyError,
@@ -284,10 +284,10 @@ impl Proxy {
             let messages = before(deadline, pin!(self.begin(call))).await??;
             Ok(respond(messages, deadline))
         };
-        begun.await.unwrap_or_else(Status::into_http)
+        begun.await.unwrap_or_else(reject)
     }
 
-    async fn begin(&self, call: Incoming) -> Result<Messages, Status> {
+    async fn begin(&self, mut call: Incoming) -> Result<Messages, Status> {
         match &*call.path {
             WatchRequest::PATH => Ok(watch::serve(
                 &self.cluster,
@@ -296,6 +296,7 @@ impl Proxy {
                 call,
             )),
             MemberListRequest::PATH if !self.advertised.url.is_empty() => {
+                call.requests.next().await?;
                 let members = self.advertised.list(&self.cluster).await.map_err(status)?;
                 Ok(stream::iter([Ok(frames::encode(&members))]).boxed())
             }
@@ -304,6 +305,9 @@ impl Proxy {
     }
 
     async fn answer_probe(self: Arc<Self>, request: Request) -> Response {
+        if let Some(redirect) = redirect_to_clean_path(request.uri()) {
+            return redirect;
+        }
         match request.uri().path() {
             "/metrics" => self.scrape().await,
             "/proxy/metrics" => {

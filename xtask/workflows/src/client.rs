@@ -20,6 +20,9 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
+/// The connection's flow-control window. h2 derives its limit on unread small frames from it, and with tonic's default
+/// a watcher that falls some 10 000 events behind is disconnected.
+const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Timeout of a connect.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout of a call.
@@ -116,6 +119,7 @@ impl Client {
         let configured = parsed
             .connect_timeout(CONNECT_DEADLINE)
             .timeout(deadline)
+            .initial_connection_window_size(CONNECTION_WINDOW)
             .tcp_nodelay(true);
         let channel = configured.connect_lazy();
         let client = Client {

@@ -5,7 +5,7 @@
 //! acknowledgement, which can wait for the next response.
 //!
 //! Invariant: after a poll, the buffer is empty or holds only a delayed ping acknowledgement, unless the socket is
-//! full. The buffer never exceeds `GATHERED_BYTES_MAX` plus one frame.
+//! full. The buffer never exceeds `GATHERED_BYTES_MAX` plus one write from h2.
 
 use std::{
     io, mem,
@@ -22,6 +22,8 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
+use super::framing::{FRAME_BYTES_MAX, GrpcStreams, Splitter};
+
 /// How many bytes a connection buffers and sends before yielding to other tasks on the thread. With 64 KiB, event
 /// throughput to 1000 watchers would drop by a sixth.
 const GATHERED_BYTES_MAX: usize = 240 << 10;
@@ -29,13 +31,9 @@ const GATHERED_BYTES_MAX: usize = 240 << 10;
 /// full.
 const PRESSED_BYTES_MAX: usize = 32 << 10;
 
-/// Frames are copied in chunks of this size, because glibc 2.36 uses `rep movsb` for longer copies. On AMD processors,
-/// that instruction can be 20 times slower if the destination's page offset is a few bytes greater than the source's,
-/// which is the case here.
-const COPIED_BYTES: usize = 2 << 10;
-
-/// Size of the data frames into which h2 splits a large response. A frame of this size is probably followed by more.
-const FULL_FRAME_BYTES: usize = 16 << 10;
+/// A frame of this size is probably followed by more. It is less than the maximum, because a batch of messages is cut
+/// at a message boundary.
+const FULL_FRAME_BYTES: usize = FRAME_BYTES_MAX - (1 << 10);
 
 /// Maximum time that a ping acknowledgement is delayed while waiting for a response.
 const PONG_DELAY_MAX: Duration = Duration::from_millis(100);
@@ -60,6 +58,7 @@ pub(super) struct Output<T> {
 
 struct BufferedOutput<T> {
     io: T,
+    splitter: Splitter,
     /// Data that has not been written to the socket yet. The allocation is freed whenever the buffer is empty.
     unsent: BytesMut,
     /// Maximum number of bytes to buffer during this poll.
@@ -76,9 +75,10 @@ struct BufferedOutput<T> {
 }
 
 /// Wraps a socket, returning the wrapper to give to h2 and the handle that flushes it.
-pub(super) fn coalesce<T>(io: T) -> (CoalescingIo<T>, Output<T>) {
+pub(super) fn coalesce<T>(io: T, streams: GrpcStreams) -> (CoalescingIo<T>, Output<T>) {
     let output = Arc::new(Mutex::new(BufferedOutput {
         io,
+        splitter: Splitter::new(streams),
         unsent: BytesMut::new(),
         bytes_max: GATHERED_BYTES_MAX,
         has_written: false,
@@ -222,9 +222,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
         if output.unsent.capacity() < output.unsent.len() + length {
             output.unsent.reserve(length + soon);
         }
-        for piece in slices.iter().flat_map(|slice| slice.chunks(COPIED_BYTES)) {
-            output.unsent.extend_from_slice(piece);
-        }
+        output.splitter.copy(slices, &mut output.unsent);
         Poll::Ready(Ok(length))
     }
 
@@ -232,8 +230,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
         true
     }
 
-    /// Does nothing, because the buffer is flushed after the connection has been polled.
+    /// Sends nothing, because the buffer is flushed after the connection has been polled.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.lock().splitter.flushed();
         Poll::Ready(Ok(()))
     }
 
@@ -257,6 +256,10 @@ mod tests {
     /// The answer to a ping.
     const ANSWER: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
 
+    /// Two DATA frames.
+    const ONE: &[u8] = b"\0\0\x03\0\0\0\0\0\x01one";
+    const TWO: &[u8] = b"\0\0\x03\0\0\0\0\0\x01two";
+
     /// What the client has received and not read yet.
     fn received(client: &mut DuplexStream) -> Vec<u8> {
         let mut bytes = vec![0; 1000];
@@ -268,22 +271,22 @@ mod tests {
     #[tokio::test]
     async fn data_is_sent_after_each_turn() {
         let (near, mut far) = tokio::io::duplex(1000);
-        let (mut io, mut output) = coalesce(near);
+        let (mut io, mut output) = coalesce(near, GrpcStreams::default());
         let mut cx = Context::from_waker(Waker::noop());
         output.begin_turn(false);
-        for piece in [&b"one"[..], b"two"] {
+        for piece in [ONE, TWO] {
             io.write_all(piece).await.unwrap();
             io.flush().await.unwrap();
         }
         assert_eq!(received(&mut far), b"");
         output.end_turn(&mut cx);
-        assert_eq!(received(&mut far), b"onetwo");
+        assert_eq!(received(&mut far), [ONE, TWO].concat());
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_answer_to_a_ping_after_a_response_waits_for_the_next_one() {
         let (near, mut far) = tokio::io::duplex(1000);
-        let (mut io, mut output) = coalesce(near);
+        let (mut io, mut output) = coalesce(near, GrpcStreams::default());
         let mut turn = |written: &[u8]| {
             io.write_all(written).now_or_never().unwrap().unwrap();
             output.end_turn(&mut Context::from_waker(Waker::noop()));
@@ -294,9 +297,9 @@ mod tests {
             assert_eq!(turn(&handshake), handshake);
             assert_eq!(turn(&ANSWER), ANSWER);
         }
-        assert_eq!(turn(b"one"), b"one");
+        assert_eq!(turn(ONE), ONE);
         assert_eq!(turn(&ANSWER), b"");
-        assert_eq!(turn(b"two"), [&ANSWER[..], b"two"].concat());
+        assert_eq!(turn(TWO), [&ANSWER[..], TWO].concat());
         // An expired timer does not shorten the wait of the next answer.
         sleep(2 * PONG_DELAY_MAX).await;
         assert_eq!(turn(b""), b"");
@@ -312,7 +315,7 @@ mod tests {
         const TURNS: usize = 10;
         const LENGTH: usize = TURNS * GATHERED_BYTES_MAX;
         let (near, mut far) = tokio::io::duplex(2 * LENGTH);
-        let (mut io, mut output) = coalesce(near);
+        let (mut io, mut output) = coalesce(near, GrpcStreams::default());
         let mut response = Box::pin(async move {
             for _ in 0..TURNS {
                 io.write_all(&[1; GATHERED_BYTES_MAX]).await.unwrap();
@@ -338,7 +341,7 @@ mod tests {
         const FRAME: [u8; 10_000] = [1; 10_000];
         const SOCKET_BYTES: usize = 1000;
         let (near, mut far) = tokio::io::duplex(SOCKET_BYTES);
-        let mut io = coalesce(near).0;
+        let mut io = coalesce(near, GrpcStreams::default()).0;
         let mut taken = 0;
         while let Some(written) = io.write(&FRAME).now_or_never() {
             taken += written.unwrap();

@@ -3,12 +3,20 @@
 //! Invariant: the HTTP connection and its WebSocket run in the same task, so they count once against the connection
 //! limit, and share a memory budget account and timeouts.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use axum::body::Body;
-use http::{Request, StatusCode};
+use http::{Method, Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::Account;
 use node_grpc::caller::ClientInfo;
 use node_http::gateway;
@@ -18,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     Port,
+    half_close::HalfClose,
     outgoing::Outgoing,
     slot::{ConnectionSlot, EarlyEnd},
     socket::StallGuard,
@@ -47,8 +56,12 @@ impl<B: ServerBackend> Port<B> {
             }
         };
         let switched = Mutex::new(None);
+        let is_probe = Arc::new(AtomicBool::new(false));
         let service = service_fn(|mut request: Request<Incoming>| {
             let call = gateway::upgrade::call(&request);
+            let is_get = request.method() == Method::GET && call.is_none();
+            let is_urgent = || gateway::traffic(request.uri().path()) == Traffic::Urgent;
+            is_probe.store(is_get && is_urgent(), Relaxed);
             let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
             let (response, switched) = (respond(request.map(Body::new)), &switched);
             async move {
@@ -60,6 +73,11 @@ impl<B: ServerBackend> Port<B> {
             }
         });
         let io = StallGuard::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
+        let io = HalfClose::new(io, {
+            let is_probe = Arc::clone(&is_probe);
+            let permit = slot.permit.clone();
+            move || is_probe.load(Relaxed) && permit.is_in_use()
+        });
         let connection = http1::Builder::new()
             // Without vectored writes, hyper may copy a response chunk and drop the original, which would release the
             // chunk's memory permit before the data reaches the socket.

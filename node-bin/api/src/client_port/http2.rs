@@ -32,6 +32,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     coalescing::{CoalescingIo, Output, coalesce},
+    framing::GrpcStreams,
     keepalive::Keepalive,
     outgoing::Piece,
     windows::Windows,
@@ -44,6 +45,7 @@ const CALLS_MAX: usize = 64;
 pub(super) struct Http2<T, S, C> {
     state: State<CoalescingIo<T>>,
     output: Output<T>,
+    streams: GrpcStreams,
     /// The permit for the memory that `output` holds while the socket is full.
     unsent: Share,
     windows: Windows,
@@ -73,7 +75,7 @@ enum Progress {
 impl<T, S, C> Http2<T, S, C>
 where
     T: AsyncRead + AsyncWrite + Unpin,
-    S: Fn(Request<RecvStream>, SendResponse<Piece>) -> C,
+    S: Fn(Request<RecvStream>, SendResponse<Piece>, &GrpcStreams) -> C,
     C: Future<Output = ()> + Send + 'static,
 {
     /// Serves HTTP/2 on `io`. `start` creates the future for each RPC, and some of these futures are spawned on
@@ -86,11 +88,13 @@ where
         account: &Account,
         start: S,
     ) -> Self {
-        let (io, output) = coalesce(io);
+        let streams = GrpcStreams::default();
+        let (io, output) = coalesce(io, streams.clone());
         let wakeup = Arc::new(ConnectionWaker::default());
         Http2 {
             state: State::Opening(options.handshake(io)),
             output,
+            streams,
             unsent: account.charge(Kind::Answer, 0),
             windows,
             keepalive,
@@ -143,7 +147,8 @@ where
                 Poll::Ready(None) => return Progress::Ended(Ok(())),
                 Poll::Ready(Some(Err(error))) => return Progress::Ended(Err(error)),
                 Poll::Ready(Some(Ok((request, reply)))) => {
-                    let call = AssertUnwindSafe((self.start)(request, reply)).catch_unwind();
+                    let call = (self.start)(request, reply, &self.streams);
+                    let call = AssertUnwindSafe(call).catch_unwind();
                     if self.calls.len() < CALLS_MAX {
                         self.calls.push(call);
                         progress = Progress::Started;
@@ -159,7 +164,7 @@ where
 impl<T, S, C> Future for Http2<T, S, C>
 where
     T: AsyncRead + AsyncWrite + Unpin,
-    S: Fn(Request<RecvStream>, SendResponse<Piece>) -> C + Unpin,
+    S: Fn(Request<RecvStream>, SendResponse<Piece>, &GrpcStreams) -> C + Unpin,
     C: Future<Output = ()> + Send + 'static,
 {
     type Output = Result<(), h2::Error>;
@@ -247,7 +252,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::client_port::answer::{Arrival, Respond, answer};
+    use crate::client_port::{
+        answer::{Respond, answer},
+        arrival::Arrival,
+    };
     use node_grpc::{intake::Received, response::ResponseBody};
 
     const TIMEOUT: Duration = Duration::from_secs(20);
@@ -306,17 +314,18 @@ mod tests {
         let permit = transport_http::ConnectionLimit::new("test", 1)
             .admit()
             .await;
-        let start = move |request: Request<RecvStream>, reply| {
+        let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
             let open = permit.begin_request();
             let request = request.map(|body| Received::new(body, &counted_on));
             let arrival = Arrival::new(&request, Traffic::Plain, &counted_on);
             let tasks = of_calls.clone();
+            let streams = streams.clone();
             let mut call = Scripted {
                 path: request.uri().path().into(),
                 _counted: Counted(Arc::clone(&cancelled)),
             };
             async move {
-                answer(arrival, open, &mut call, reply, &tasks)
+                answer(arrival, open, &mut call, reply, &streams, &tasks)
                     .await
                     .unwrap()
             }
@@ -405,7 +414,7 @@ mod tests {
             Some(Keepalive::new(TIMES)),
             TaskTracker::new(),
             &InFlight::default().local_account(),
-            async |_, _| {},
+            |_, _, _: &GrpcStreams| async {},
         );
         // Only the preface and empty settings.
         let mut far = far;

@@ -50,6 +50,19 @@ impl Piece {
         }
     }
 
+    /// Splits off the first `length` bytes. The rest keeps the permit and the weight of the whole chunk, because the
+    /// buffer is freed only when the rest has been written.
+    pub(super) fn split_to(&mut self, length: usize) -> Piece {
+        let account = self.share.account();
+        account.transfer().unwritten.fetch_add(1, Relaxed);
+        Piece {
+            bytes: self.bytes.split_to(length),
+            share: account.charge(Kind::Answer, FRAME_BYTES),
+            progress: (self.progress.as_ref()).map(|(progress, _)| (Arc::clone(progress), 0)),
+            queued_at: self.queued_at,
+        }
+    }
+
     /// Whether the connection has so little unsent data that it cannot make other clients wait for memory, even if its
     /// own client never reads that data.
     pub(super) fn is_quiet(&self) -> bool {
@@ -81,7 +94,7 @@ impl Drop for Piece {
     fn drop(&mut self) {
         let transfer = self.share.account().transfer();
         transfer.unwritten.fetch_sub(1, Relaxed);
-        if let Some((progress, weight)) = &self.progress {
+        if let Some((progress, weight @ 1..)) = &self.progress {
             progress.unwritten.fetch_sub(*weight, SeqCst);
             progress.sender.wake();
         }

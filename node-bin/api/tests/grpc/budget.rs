@@ -115,7 +115,11 @@ impl Raw {
     pub(super) async fn connect(server: &Server) -> Raw {
         let socket = TcpStream::connect(server.address).await.unwrap();
         socket.set_nodelay(true).unwrap();
-        let (requests, connection) = h2::client::handshake(socket).await.unwrap();
+        // By default, h2 closes the connection if a few hundred small responses are unread.
+        let handshake = h2::client::Builder::new()
+            .data_frame_budget(1 << 30)
+            .handshake(socket);
+        let (requests, connection) = handshake.await.unwrap();
         tokio::spawn(connection);
         Raw(requests)
     }

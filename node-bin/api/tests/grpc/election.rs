@@ -62,10 +62,13 @@ async fn observed(observing: &mut Streaming<LeaderResponse>) -> String {
 async fn candidates_lead_in_order_and_observers_see_each() {
     let (server, client) = Server::with_client().await;
     let requests = stream::iter([LeaderRequest { name: "e".into() }]);
-    let mut observing: Streaming<LeaderResponse> = client
-        .open("v3electionpb.Election/Observe", requests)
-        .await
-        .unwrap();
+    // The response headers arrive only with the first leader.
+    let observer = client.clone();
+    let observing = tokio::spawn(async move {
+        observer
+            .open("v3electionpb.Election/Observe", requests)
+            .await
+    });
     client.grant(1, 100).await.unwrap();
     client.grant(2, 100).await.unwrap();
     let first = client.campaign(1, "one").await.unwrap().leader.unwrap();
@@ -73,6 +76,7 @@ async fn candidates_lead_in_order_and_observers_see_each() {
         (&*first.name, &*first.key, first.lease),
         (&b"e"[..], &b"e/1"[..], 1)
     );
+    let mut observing: Streaming<LeaderResponse> = observing.await.unwrap().unwrap();
     assert_eq!(observed(&mut observing).await, "one");
     let next = client.clone();
     let next = tokio::spawn(async move { next.campaign(2, "two").await });

@@ -140,7 +140,7 @@ async fn a_shutdown_closes_a_renewal_stream_between_renewals() {
     server.stop.cancel();
     assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 100);
     let closed = renewals.message().await.unwrap_err();
-    assert_eq!(closed.message(), "etcdserver: server stopped");
+    assert!(super::is_reset_by_stop(&closed), "{closed:?}");
     server.stop().await;
 }
 

@@ -8,6 +8,7 @@ mod cluster;
 mod disk;
 mod election;
 mod eviction;
+mod framing;
 mod kv;
 mod lease;
 mod lock;
@@ -22,7 +23,7 @@ mod streams;
 mod transactions;
 mod watch;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::routing::get;
 use futures_util::Stream;
@@ -260,6 +261,13 @@ impl Client {
     async fn get(&self, key: &str) -> Result<RangeResponse, Status> {
         self.call(request::get(key)).await
     }
+}
+
+/// Whether a stream failed with the reset that a shutdown sends.
+fn is_reset_by_stop(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    let reset = causes.find_map(|error| error.downcast_ref::<h2::Error>());
+    reset.and_then(h2::Error::reason) == Some(h2::Reason::REFUSED_STREAM)
 }
 
 /// Code and text of a failed call.

@@ -53,6 +53,23 @@ async fn http_and_grpc_share_the_port() {
 }
 
 #[tokio::test]
+async fn a_half_closed_socket_gets_the_response_to_a_probe_but_cancels_a_watch() {
+    let server = Server::start().await;
+    let probe = "GET /version HTTP/1.1\r\nhost: a\r\n\r\n";
+    let watch = "POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+    for request in [probe.to_owned(), format!("{probe}{watch}")] {
+        let mut stream = begin(&server, request.as_bytes()).await;
+        stream.shutdown().await.unwrap();
+        let mut response = String::new();
+        let closed = stream.read_to_string(&mut response);
+        let closed = tokio::time::timeout(Duration::from_secs(20), closed).await;
+        closed.unwrap().unwrap();
+        assert!(response.ends_with("\r\n\r\nthree"), "{response}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn concurrent_streams_of_a_client_are_limited() {
     let options = ServerOptions {
         max_concurrent_streams: 2,

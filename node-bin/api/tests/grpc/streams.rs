@@ -168,6 +168,6 @@ async fn a_health_watch_reports_each_change() {
     assert_eq!(statuses.message().await.unwrap().unwrap().status, 2);
     server.stop.cancel();
     let ended = statuses.message().await.unwrap_err();
-    assert_eq!(ended.message(), "etcdserver: server stopped");
+    assert!(super::is_reset_by_stop(&ended), "{ended:?}");
     server.stop().await;
 }

@@ -111,7 +111,7 @@ async fn events_continue_after_the_client_s_last_request() {
 }
 
 #[tokio::test]
-async fn a_stream_without_watches_ends_after_the_last_request() {
+async fn a_stream_without_watches_stays_open_after_the_last_request() {
     let server = Server::start().await;
     let mut watching = Watching::open(&server.client().await).await;
     watching.create(watch("k", "")).await;
@@ -119,7 +119,9 @@ async fn a_stream_without_watches_ends_after_the_last_request() {
     watching.request(RequestUnion::CancelRequest(cancel)).await;
     assert!(watching.next().await.canceled);
     watching.requests = mpsc::channel(1).0;
-    assert_eq!(watching.message().await.unwrap(), None);
+    server.stop().await;
+    let closed = watching.message().await.unwrap_err();
+    assert!(super::is_reset_by_stop(&closed), "{closed:?}");
 }
 
 #[tokio::test]
@@ -323,6 +325,6 @@ async fn a_stop_moves_a_quiet_watcher_past_the_compaction() {
     assert_eq!((progress.watch_id, progress.events.len()), (quiet, 0));
     assert_eq!(progress.header.unwrap().revision, revision);
     let closed = watching.message().await.unwrap_err();
-    assert_eq!(closed.message(), "etcdserver: server stopped");
+    assert!(super::is_reset_by_stop(&closed), "{closed:?}");
     server.stop().await;
 }

@@ -128,6 +128,19 @@ async fn get(member: FakeMember, path: &str) -> (u16, String) {
 }
 
 #[tokio::test]
+async fn unclean_paths_are_redirected_on_client_and_metrics_urls() {
+    let client = || router(FakeMember::default(), &["127.0.0.1"], &["*"]);
+    let response = send(client(), request("POST", "//v3/kv/put", &[])).await;
+    assert_eq!(response.status, 307);
+    assert_eq!(response.header("location"), "/v3/kv/put");
+    assert_eq!(response.header("access-control-allow-origin"), "*");
+
+    let metrics = endpoints(Arc::default()).metrics_router();
+    let response = send(metrics, request("GET", "//metrics", &[])).await;
+    assert_eq!(response.header("location"), "/metrics");
+}
+
+#[tokio::test]
 async fn health_reports_the_first_problem() {
     let healthy = (200, "{\"health\":\"true\",\"reason\":\"\"}".to_string());
     let unhealthy = |reason: &str| {

@@ -3,8 +3,11 @@
 //! The error objects of etcd 3.5 have different fields from those of 3.6, and some clients rely on those fields to tell
 //! errors apart.
 
+use std::convert::Infallible;
+
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::stream;
 use http::{HeaderValue, Response, StatusCode, header};
 use node_config::version::Version;
 use node_go::http::{JSON, build_response};
@@ -47,7 +50,10 @@ impl Errors {
 
     /// Builds the response for a streaming RPC that failed before its first message.
     pub(super) fn of_stream(self, error: &ServerError) -> Response<Body> {
-        build_response(status(error.code()), JSON, Bytes::from(self.line(error)))
+        // Like every line of a stream, it is sent as a chunk.
+        let line = stream::iter([Ok::<_, Infallible>(self.line(error))]);
+        let head: Response<Body> = build_response(status(error.code()), JSON, Bytes::new());
+        head.map(|_| Body::from_stream(line))
     }
 
     /// Builds the last line of a failed streaming response.

@@ -68,14 +68,12 @@ impl Reader {
         })
     }
 
-    /// Reads the message of a unary request from a body that stays open, such as a WebSocket.
-    pub(super) async fn first(self, body: Body) -> Result<RequestMessages> {
+    /// Reads the message of a single request from a body that may stay open, such as a WebSocket. Returns `None` if the
+    /// body is empty.
+    pub(super) async fn first(self, body: Body) -> Result<Option<Bytes>> {
         let (mut body, mut documents) = (body.into_data_stream(), Documents::new(self.json_max()));
         let read = timeout(BODY_DEADLINE, self.next(&mut body, &mut documents)).await;
-        let message = read.map_err(|_| ServerError::DeadlineExceeded)??;
-        message
-            .map(RequestMessages::Read)
-            .ok_or(ServerError::Canceled)
+        read.map_err(|_| ServerError::DeadlineExceeded)?
     }
 
     /// Reads a whole body.

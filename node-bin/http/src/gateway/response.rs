@@ -1,12 +1,16 @@
 //! Gateway responses: a single JSON document for a unary RPC, or one line per message for a streaming RPC.
 //!
-//! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk.
+//! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk. For the same reason, a unary
+//! response is a single chunk, unless the memory budget has no room to spare for it.
 
 use std::{convert::Infallible, future::poll_fn};
 
 use axum::body::Body;
 use bytes::{Buf, Bytes};
-use futures_util::stream::{empty, unfold};
+use futures_util::{
+    Stream, StreamExt, TryStreamExt,
+    stream::{self, empty, unfold},
+};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use node_admission::{
     in_flight::{Account, Kind},
@@ -24,16 +28,22 @@ use tonic::Code;
 
 use super::{SMALL_BYTES_MAX, converter::Converter, errors::Errors, to_json};
 
+/// Maximum size of a unary response that has a `Content-Length`, as in Go. A larger one is sent as a single chunk,
+/// because HTTP libraries pass a chunk to the application in one piece, but other bodies as they arrive.
+const UNCHUNKED_BYTES_MAX: usize = 2048;
+
 /// Estimates a message's size as JSON, allowing a third for base64 and some more for field names.
 fn json_bytes(message_bytes: usize) -> usize {
     message_bytes + message_bytes / 2 + 128
 }
 
-/// Builds the response for a successful unary RPC. `framed` is the message with its gRPC prefix.
+/// Builds the response for a successful unary RPC. `framed` is the message with its gRPC prefix. `is_chunked` says
+/// whether the protocol has chunked encoding.
 pub(crate) async fn unary(
     offload: &Offload,
     message: &'static Message,
     mut framed: Bytes,
+    is_chunked: bool,
 ) -> Result<Response<Body>, ServerError> {
     framed.advance(PREFIX_BYTES);
     let size = framed.len();
@@ -47,19 +57,72 @@ pub(crate) async fn unary(
         offload.compute(convert).await
     };
     let text = converted?.map_err(internal)?;
-    Ok(succeeded(build_response(
-        StatusCode::OK,
-        JSON,
-        Bytes::from(text),
-    )))
+    if is_chunked && text.len() > UNCHUNKED_BYTES_MAX {
+        return Ok(chunked(stream::iter([Ok(text.into())])));
+    }
+    Ok(succeeded(build_response(StatusCode::OK, JSON, text)))
+}
+
+/// Like [`in_pieces`], but first joins the chunks for as long as the memory budget can spare the room.
+pub(crate) async fn joined(
+    message: &'static Message,
+    pieces: Pieces,
+    account: &Account,
+) -> Result<Response<Body>, ServerError> {
+    let mut permit = account.charge(Kind::Whole, 0);
+    let mut reserve = |json: &mut Vec<u8>, capacity: usize| {
+        let has_room = account.can_spare(capacity - json.capacity());
+        if has_room {
+            permit.resize(capacity);
+            json.reserve_exact(capacity - json.len());
+        }
+        has_room
+    };
+    let mut json = Vec::new();
+    if !reserve(&mut json, json_bytes(pieces.length())) {
+        return Ok(in_pieces(message, pieces));
+    }
+    let mut rest = converted(message, pieces).boxed().fuse();
+    let mut excess = None;
+    while let Some(piece) = rest.try_next().await? {
+        // The estimate is too low for small keys and values.
+        let length = json.len() + piece.len();
+        if length > json.capacity() && !reserve(&mut json, length + length / 4) {
+            excess = Some(piece);
+            break;
+        }
+        json.extend_from_slice(&piece);
+    }
+    json.shrink_to_fit();
+    let first = stream::once(async move {
+        // From here on, the client port charges the budget for the chunk.
+        drop(permit);
+        Ok(json.into())
+    });
+    Ok(chunked(
+        first.chain(stream::iter(excess.map(Ok))).chain(rest),
+    ))
 }
 
 /// Builds the response for a unary RPC whose message is read in chunks. An error aborts the body, because the HTTP
 /// status has already been sent.
 pub(crate) fn in_pieces(message: &'static Message, pieces: Pieces) -> Response<Body> {
+    chunked(converted(message, pieces))
+}
+
+fn converted(
+    message: &'static Message,
+    pieces: Pieces,
+) -> impl Stream<Item = Result<Bytes, ServerError>> + Send + 'static {
     let mut converter = Converter::new(message, pieces.length());
     let convert = move |piece: Vec<u8>| converter.convert(&piece).map_err(internal);
-    let mut response = Response::new(Body::from_stream(pieces.converted(Vec::new(), convert)));
+    pieces.converted(Vec::new(), convert)
+}
+
+fn chunked(
+    chunks: impl Stream<Item = Result<Bytes, ServerError>> + Send + 'static,
+) -> Response<Body> {
+    let mut response = Response::new(Body::from_stream(chunks));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     succeeded(response)
 }
@@ -92,11 +155,9 @@ pub(crate) async fn stream(
             Ok(line) => (line?, Some(lines)),
             Err(error) => (errors.line(&error), None),
         };
-        Some((Ok::<_, Infallible>(line), rest))
+        Some((Ok(line.into()), rest))
     });
-    let mut response = Response::new(Body::from_stream(lines));
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    succeeded(response)
+    chunked(lines)
 }
 
 fn internal(malformed: to_json::Malformed) -> ServerError {

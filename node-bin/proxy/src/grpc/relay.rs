@@ -30,6 +30,7 @@ use node_api::grpc::{
     check,
     error::ServerError,
     frames::{self, FrameReader},
+    response,
 };
 use node_client::{Client, Error, Responses, keep_alive::KeepAliveStream, namespace::Namespace};
 use prost::Message;
@@ -239,9 +240,7 @@ pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response
             Ok(Some(Err(status))) | Err(status) => status,
             Ok(None) => Status::ok(""),
         };
-        let mut trailers = HeaderMap::new();
-        // Can fail only when encoding status details, and there are none.
-        let _ = status.add_header(&mut trailers);
+        let trailers = response::trailers(status.code(), status.message());
         Some((Frame::trailers(trailers), None))
     });
     let frames = frames.fuse().map(Ok::<_, Infallible>);
@@ -249,6 +248,12 @@ pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(header::CONTENT_TYPE, grpc);
     response
+}
+
+/// Builds the HTTP response for an RPC that failed before it reached a member, or that the member rejected.
+pub(super) fn reject(status: Status) -> Response {
+    // The client port turns this into a trailers-only response. axum would give an empty body a `content-length`.
+    respond(stream::iter([Err(status)]).boxed(), None)
 }
 
 #[cfg(test)]

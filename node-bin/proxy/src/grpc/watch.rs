@@ -21,7 +21,7 @@ use node_client::{
     Client, Watch,
     namespace::{Keys, Namespace},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{
     hub::{ALL_WATCHERS, GroupKey, Hub, Source, Subscription},
@@ -64,16 +64,12 @@ pub(super) fn serve(
     };
     let requests = stream.run(call.requests).boxed();
     stream::try_unfold((requests, outbox), async |(mut requests, outbox)| {
-        let next = tokio::select! {
+        let responses = tokio::select! {
             biased;
             () = &mut requests => return Ok(None),
-            next = outbox.next() => next,
+            next = outbox.next() => next?,
         };
-        match next {
-            Ok(responses) => Ok(Some((responses, (requests, outbox)))),
-            Err(status) if status.code() == Code::Ok => Ok(None),
-            Err(status) => Err(status),
-        }
+        Ok(Some((responses, (requests, outbox))))
     })
     .boxed()
 }
@@ -81,10 +77,8 @@ pub(super) fn serve(
 impl WatchStream {
     /// Handles the requests, then keeps the watchers alive until the outbox closes the stream.
     async fn run(mut self, requests: FrameReader<Body>) {
-        match self.read(requests).await {
-            Ok(()) if self.watchers.is_empty() => self.outbox.end(Status::ok("")),
-            Ok(()) => {}
-            Err(status) => self.outbox.end(status),
+        if let Err(status) = self.read(requests).await {
+            self.outbox.end(status);
         }
         pending().await
     }

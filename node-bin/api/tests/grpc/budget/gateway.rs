@@ -51,3 +51,57 @@ async fn large_requests_of_the_gateway_wait_for_memory() {
     assert!(responses.iter().all(|text| text.contains(" 200 OK")));
     server.stop_empty().await;
 }
+
+/// Starts a server that can spare 4 MiB for joining responses, and that stores these values.
+async fn server_with(keys: usize, value: &str) -> Server {
+    let mut budget = InFlightOptions::default();
+    budget.bytes = 32 << 20;
+    let server = Server::budgeted("simple", service_options(), server_options(), budget).await;
+    let puts = (0..keys).map(|key| request::put(format!("k{key}"), value));
+    let fill = testkit::internal!(txn = request::txn(puts));
+    server.member.apply(fill).unwrap();
+    server
+}
+
+/// Reads the keys from `k0` to `range_end`, and returns the response's chunks.
+async fn range_chunks(server: &Server, range_end: &str) -> Vec<String> {
+    let request = format!(r#"{{"key":"azA=","range_end":"{range_end}"}}"#);
+    let response = gateway_call(server, "kv/range", &request).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains("transfer-encoding: chunked"), "{head}");
+    let chunks = body.split("\r\n").skip(1).step_by(2);
+    chunks
+        .filter(|chunk| !chunk.is_empty())
+        .map(String::from)
+        .collect()
+}
+
+#[tokio::test]
+async fn a_large_response_is_one_chunk_unless_the_budget_is_short() {
+    let server = server_with(20, &value()).await;
+    assert_eq!(range_chunks(&server, "").await.len(), 1);
+    let joined = range_chunks(&server, "bA==").await;
+    assert_eq!(joined.len(), 1);
+    let used = server
+        .in_flight
+        .local_account()
+        .charge(Kind::Whole, 2 << 20);
+    let divided = range_chunks(&server, "bA==").await;
+    assert!(divided.len() > 1);
+    assert!(divided.concat() == joined[0]);
+    drop(used);
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_response_that_outgrows_the_spare_memory_continues_in_further_chunks() {
+    const KEYS: usize = 50_000;
+    // The JSON of such small records is much larger than estimated.
+    let server = server_with(KEYS, "0123456789").await;
+    let chunks = range_chunks(&server, "bA==").await;
+    assert!(chunks.len() > 1);
+    assert!((2 << 20..=4 << 20).contains(&chunks[0].len()));
+    assert_eq!(chunks.concat().matches("\"key\"").count(), KEYS);
+    assert_eq!(server.in_flight("bytes", "whole"), 0);
+    server.stop_empty().await;
+}
