@@ -44,6 +44,8 @@ pub fn build_for_ci() -> Result<()> {
     for name in CLIENTS.into_iter().chain([MIXES]) {
         build_peer(name)?;
     }
+    // `compare frames` needs this release for `RangeStream`.
+    GoEtcd::obtain(MEASURED)?;
     GoEtcd::obtain(before).map(drop)
 }
 

@@ -87,6 +87,9 @@ pub enum ComparePart {
     /// Compare how both servers verify 20 000 random chains, 213 kinds of certificate and 7 revocation lists.
     #[command(after_help = cost("Go", "6 minutes"))]
     Certificates,
+    /// Compare the HTTP/2 frames and HTTP/1 chunks of the responses to every method.
+    #[command(after_help = cost("Go", "two minutes"))]
+    Frames,
     /// Inject a fault into one of three members.
     #[command(after_help = cost(FAULTS, "10 minutes; two with --short"))]
     Faults(CompareFaults),

@@ -13,6 +13,7 @@ pub mod certificates;
 mod chains;
 mod clients;
 mod faults;
+mod frames;
 mod keys;
 pub mod settings;
 mod users;
@@ -53,7 +54,7 @@ const GO_FLAGS: &[&str] = &[FLAGS[0], FLAGS[1], "--unsafe-no-fsync"];
 /// One in this many sequences has users.
 const WITH_USERS: u32 = 3;
 
-/// Runs a comparison: of clients, of faults, of certificates, of settings, or of random calls until the first difference.
+/// Runs a comparison: of clients, faults, frames, certificates or settings, or of random calls until the first difference.
 pub fn compare(options: cli::Compare) -> Result<()> {
     match options.part {
         None => {
@@ -67,6 +68,7 @@ pub fn compare(options: cli::Compare) -> Result<()> {
         Some(ComparePart::Settings(filter)) => {
             with_servers(|server, go| settings::compare(server, go, &filter.text))
         }
+        Some(ComparePart::Frames) => with_servers(frames::compare),
         Some(ComparePart::Faults(faults)) => faults::compare(faults),
         Some(ComparePart::Clients(clients)) => clients::compare(clients, options.seed),
     }

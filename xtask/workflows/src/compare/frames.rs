@@ -1,0 +1,141 @@
+//! `cargo xtask compare frames`: sends the same requests to etcd and node-bin, and compares how the responses are framed.
+//!
+//! Each [`scenario`] in the [`catalog`] runs on a connection of its own. [`http2`] and [`http1`] record a transcript of
+//! what a simple client could depend on, but not the contents of the messages, which `compare` checks.
+//!
+//! node-bin's transcript must equal etcd's, apart from the [`known`] differences. gRPC is also compared through
+//! `grpc-proxy`. etcd uses another HTTP/2 server with TLS, so with TLS either of etcd's transcripts is accepted.
+
+mod catalog;
+mod http1;
+mod http2;
+mod known;
+mod request;
+mod scenario;
+mod server;
+
+use std::{collections::BTreeSet, path::Path, thread};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use tokio::runtime::Handle;
+
+use self::{
+    scenario::{Protocol, Scenario, Transcript},
+    server::{Route, Server},
+};
+use crate::{
+    go_etcd::{GoEtcd, MEASURED},
+    workspace,
+};
+
+pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
+    let mut verdict = Verdict::default();
+    for protocol in [Protocol::Grpc, Protocol::Http1] {
+        verdict.compare(server, go, protocol, &catalog::scenarios(protocol))?;
+    }
+    if let Some(newer) = workspace::or_skip(GoEtcd::obtain(MEASURED))? {
+        verdict.compare(server, &newer, Protocol::Grpc, &catalog::added_in_3_7())?;
+    }
+    for (at, known) in known::ALL.iter().enumerate() {
+        if verdict.used.contains(&at) {
+            println!("known: {}", known.reason);
+        } else {
+            println!("no longer differs: {}", known.reason);
+            verdict.failures += 1;
+        }
+    }
+    ensure!(
+        verdict.failures == 0,
+        "{} check(s) failed",
+        verdict.failures
+    );
+    Ok(())
+}
+
+#[derive(Default)]
+struct Verdict {
+    failures: usize,
+    /// The positions of the known differences that have been seen.
+    used: BTreeSet<usize>,
+}
+
+impl Verdict {
+    fn compare(
+        &mut self,
+        server: &Path,
+        go: &GoEtcd,
+        protocol: Protocol,
+        scenarios: &[Scenario],
+    ) -> Result<()> {
+        let count = scenarios.len();
+        println!(
+            "== {count} {protocol} scenarios against etcd {}",
+            go.version
+        );
+        let mut runs = vec![
+            (&*go.etcd, Route::Plain),
+            (&*go.etcd, Route::Tls),
+            (server, Route::Plain),
+            (server, Route::Tls),
+        ];
+        if protocol == Protocol::Grpc {
+            runs.push((server, Route::Proxy));
+        }
+        let transcripts = record(&runs, protocol, scenarios)?;
+        for (at, scenario) in scenarios.iter().enumerate() {
+            let plain = transcripts[0][at].as_ref().context("etcd skipped it")?;
+            let secure = transcripts[1][at].as_ref().context("etcd skipped it")?;
+            if scenario.succeeds && !plain.is_success() {
+                println!(
+                    "{protocol}: {}: etcd does not succeed\n{plain}",
+                    scenario.name
+                );
+                self.failures += 1;
+            }
+            for ((_, route), own) in runs.iter().zip(&transcripts).skip(2) {
+                let Some(own) = &own[at] else { continue };
+                let label = format!("{protocol} {route}: {}", scenario.name);
+                let is_accepted = self.accepts(&label, plain, own)
+                    || *route == Route::Tls && self.accepts(&label, secure, own);
+                if !is_accepted {
+                    println!("{label}\n  etcd:\n{plain}  node-bin:\n{own}");
+                    self.failures += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn accepts(&mut self, label: &str, expected: &Transcript, actual: &Transcript) -> bool {
+        let explanation = known::explain(label, expected, actual);
+        self.used.extend(explanation.iter().flatten());
+        explanation.is_some()
+    }
+}
+
+/// Plays the scenarios against a new server for each run. The runs are concurrent, because they mostly wait.
+fn record(
+    runs: &[(&Path, Route)],
+    protocol: Protocol,
+    scenarios: &[Scenario],
+) -> Result<Vec<Vec<Option<Transcript>>>> {
+    let runtime = Handle::current();
+    thread::scope(|scope| {
+        let threads = runs.iter().map(|&(program, route)| {
+            let runtime = &runtime;
+            scope.spawn(move || {
+                let _entered = runtime.enter();
+                let played = Server::run(program, route, |server| {
+                    let play = |scenario| server.play(protocol, scenario);
+                    scenarios.iter().map(play).collect()
+                });
+                played.with_context(|| format!("{} {route}", program.display()))
+            })
+        });
+        let threads: Vec<_> = threads.collect();
+        let joined = threads.into_iter().map(|thread| thread.join());
+        joined
+            .map(|played| played.map_err(|_| anyhow!("a run panicked"))?)
+            .collect()
+    })
+}

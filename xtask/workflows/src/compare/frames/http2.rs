@@ -1,0 +1,273 @@
+//! A gRPC client that records the server's HTTP/2 frames.
+//!
+//! h2 runs the connection and decodes the headers. It hides frame boundaries and control frames, so its input passes
+//! through a [`Tap`].
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use bytes::{Buf, Bytes};
+use h2::{
+    Reason, SendStream,
+    client::{Builder, ResponseFuture},
+};
+use http::{HeaderMap, Request};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split},
+    sync::{Notify, mpsc},
+    task::JoinSet,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+use transport_http::net::BoxIo;
+
+use super::scenario::{DEADLINE, Event, Recorder, Step};
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+const END_STREAM: u8 = 1;
+/// The default limit on a frame's payload.
+const FRAME_BYTES_MAX: usize = 16 << 10;
+/// A flow-control window that no response fills.
+const WIDE_WINDOW: u32 = 1 << 30;
+/// A window that holds the first message of a large stream, but not all of them.
+const NARROW_WINDOW: u32 = 1500 << 10;
+const SETTING_NAMES: [&str; 6] = [
+    "HEADER_TABLE_SIZE",
+    "ENABLE_PUSH",
+    "MAX_CONCURRENT_STREAMS",
+    "INITIAL_WINDOW_SIZE",
+    "MAX_FRAME_SIZE",
+    "MAX_HEADER_LIST_SIZE",
+];
+
+/// One RPC on its own connection.
+pub struct Call {
+    requests: SendStream<Bytes>,
+    widen: Arc<Notify>,
+    shut_down: CancellationToken,
+    _tasks: JoinSet<()>,
+}
+
+impl Call {
+    pub async fn open(
+        socket: BoxIo,
+        request: Request<()>,
+        steps: &[Step],
+        recorder: Recorder,
+    ) -> Result<Call> {
+        let mut tasks = JoinSet::new();
+        let (near, far) = duplex(FRAME_BYTES_MAX);
+        let (mut from_h2, to_h2) = split(far);
+        let (from_server, mut to_server) = split(socket);
+        let shut_down = CancellationToken::new();
+        let stop = shut_down.clone();
+        tasks.spawn(async move {
+            let copy = tokio::io::copy(&mut from_h2, &mut to_server);
+            // If h2 closes its side first, the socket stays open, so that the transcript shows what the server does.
+            if stop.run_until_cancelled(copy).await.is_none() {
+                let _ = to_server.shutdown().await;
+                let _ = tokio::io::copy(&mut from_h2, &mut tokio::io::sink()).await;
+            }
+        });
+        let is_narrow = steps.contains(&Step::ReadLate);
+        let (mut client, mut connection) = Builder::new()
+            .initial_window_size(if is_narrow {
+                NARROW_WINDOW
+            } else {
+                WIDE_WINDOW
+            })
+            .initial_connection_window_size(WIDE_WINDOW)
+            .handshake::<_, Bytes>(near)
+            .await?;
+        let (response, requests) = client.send_request(request, false)?;
+        let widen = Arc::new(Notify::new());
+        let widened = Arc::clone(&widen);
+        tasks.spawn(async move {
+            let _client = client;
+            tokio::select! {
+                _ = &mut connection => return,
+                () = widened.notified() => drop(connection.set_initial_window_size(WIDE_WINDOW)),
+            }
+            let _ = connection.await;
+        });
+        let (decoded, blocks) = mpsc::channel(2);
+        tasks.spawn(async move { drop(decode_headers(response, decoded).await) });
+        let mut tap = Tap {
+            from_server,
+            to_h2,
+            blocks,
+            messages: Messages::default(),
+            is_half_closed: steps.contains(&Step::HalfClose),
+            recorder,
+        };
+        tasks.spawn(async move {
+            while tap.frame().await.is_ok() {}
+            tap.recorder.push(Event::Closed);
+        });
+        Ok(Call {
+            requests,
+            widen,
+            shut_down,
+            _tasks: tasks,
+        })
+    }
+
+    /// Sends request data. If the stream has ended, the transcript shows why.
+    pub fn send(&mut self, data: Vec<u8>, is_last: bool) {
+        let _ = self.requests.send_data(data.into(), is_last);
+    }
+
+    pub fn half_close_socket(&self) {
+        self.shut_down.cancel();
+    }
+
+    pub fn widen_window(&self) {
+        self.widen.notify_one();
+    }
+}
+
+/// Reports the headers and then the trailers, with their raw values.
+async fn decode_headers(response: ResponseFuture, blocks: mpsc::Sender<String>) -> Result<()> {
+    let show = |headers: &HeaderMap| {
+        let fields = headers
+            .iter()
+            .map(|(name, value)| format!("[{name}: {}]", value.as_bytes().escape_ascii()));
+        fields.collect::<String>()
+    };
+    let (head, mut body) = response.await?.into_parts();
+    let status = head.status.as_u16();
+    blocks
+        .send(format!("[:status: {status}]{}", show(&head.headers)))
+        .await?;
+    while body.data().await.transpose()?.is_some() {}
+    let trailers = body.trailers().await?.context("no trailers")?;
+    Ok(blocks.send(show(&trailers)).await?)
+}
+
+/// Records the frames on their way from the server to h2.
+struct Tap {
+    from_server: ReadHalf<BoxIo>,
+    to_h2: WriteHalf<DuplexStream>,
+    blocks: mpsc::Receiver<String>,
+    messages: Messages,
+    /// Whether the client ends its side of the stream. If not, the stream is open until the server resets it.
+    is_half_closed: bool,
+    recorder: Recorder,
+}
+
+impl Tap {
+    async fn frame(&mut self) -> Result<()> {
+        let mut header = [0; 9];
+        self.from_server.read_exact(&mut header).await?;
+        let [a, b, c, kind, flags, ..] = header;
+        let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+        self.from_server.read_exact(&mut payload).await?;
+        // Fails once h2 has closed the connection.
+        let _ = self
+            .to_h2
+            .write_all(&[&header[..], &payload].concat())
+            .await;
+
+        let recorder = &self.recorder;
+        let reason = |at: usize| -> Result<Reason> {
+            Ok(payload.get(at..).unwrap_or_default().try_get_u32()?.into())
+        };
+        match kind {
+            DATA => {
+                let messages = self.messages.frame(&payload).into_iter();
+                messages.for_each(|line| recorder.push(Event::Message(line.into())));
+            }
+            HEADERS => {
+                let block = timeout(DEADLINE, self.blocks.recv()).await.ok().flatten();
+                let block = block.unwrap_or("(rejected by h2)".into());
+                let end = if flags & END_STREAM == 0 {
+                    ""
+                } else {
+                    " END_STREAM"
+                };
+                recorder.line(format!("HEADERS {block}{end}"));
+            }
+            RST_STREAM => {
+                recorder.line(format!("RST_STREAM {:?}", reason(0)?));
+                recorder.push(Event::End);
+            }
+            GOAWAY => recorder.line(format!("GOAWAY {:?}", reason(4)?)),
+            SETTINGS => {
+                let mut settings: Vec<_> = payload.chunks_exact(6).collect();
+                settings.sort();
+                for mut setting in settings {
+                    let id = usize::from(setting.get_u16());
+                    let name = SETTING_NAMES.get(id.wrapping_sub(1)).unwrap_or(&"unknown");
+                    let line = format!("SETTINGS {name} = {}", setting.get_u32());
+                    recorder.push(Event::Setting(line));
+                }
+            }
+            _ => {}
+        }
+        if kind == DATA && flags & END_STREAM != 0 {
+            recorder.line("DATA END_STREAM");
+        }
+        if [DATA, HEADERS].contains(&kind) && flags & END_STREAM != 0 && self.is_half_closed {
+            recorder.push(Event::End);
+        }
+        Ok(())
+    }
+}
+
+/// Finds the gRPC messages in a stream's DATA frames.
+#[derive(Default)]
+struct Messages {
+    incomplete: Vec<u8>,
+    /// Whether the incomplete message started in the middle of a frame.
+    started_late: bool,
+}
+
+impl Messages {
+    /// Describes the framing of each message that ends in this frame.
+    fn frame(&mut self, payload: &[u8]) -> Vec<&'static str> {
+        if payload.is_empty() {
+            return vec!["DATA: an empty frame"];
+        }
+        let mut is_continued = !self.incomplete.is_empty();
+        self.incomplete.extend(payload);
+        let mut lines = Vec::new();
+        while let Some(mut length) = self.incomplete.get(1..5)
+            && let length = 5 + length.get_u32() as usize
+            && length <= self.incomplete.len()
+        {
+            self.incomplete.drain(..length);
+            let ends_early = !self.incomplete.is_empty();
+            lines.push(if self.started_late || ends_early {
+                "DATA: a message that shares a frame"
+            } else if is_continued && length <= FRAME_BYTES_MAX {
+                "DATA: a small message in several frames"
+            } else {
+                "DATA: a message"
+            });
+            self.started_late = ends_early;
+            is_continued = false;
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_and_divided_frames_are_told_from_regular_ones() {
+        let message = [0, 0, 0, 0, 1, 7];
+        let mut messages = Messages::default();
+        assert_eq!(messages.frame(&message), ["DATA: a message"]);
+        let shared = ["DATA: a message that shares a frame"; 2];
+        assert_eq!(messages.frame(&message.repeat(2)), shared);
+        assert!(messages.frame(&message[..2]).is_empty());
+        let divided = ["DATA: a small message in several frames"];
+        assert_eq!(messages.frame(&message[2..]), divided);
+    }
+}
