@@ -1,9 +1,13 @@
-//! Lets an HTTP/1 client shut down its side of the socket after it has sent a health probe, as `nc` and `socat` do.
+//! Decides when the end of an HTTP/1 client's input cancels its request.
 //!
 //! hyper drops a request when it reads the end of the input. That is how a watch or a lock request learns that its client
-//! is gone, so hyper's own `half_close` option, which applies to every request, cannot be used.
+//! is gone, so hyper's own `half_close` option, which applies to every request, cannot be used. Two corrections are needed:
 //!
-//! Invariant: the end of the input is withheld only until the response to a probe has been written.
+//! - A client may shut down its side of the socket after it has sent a health probe, as `nc` and `socat` do.
+//! - hyper stops reading while it has unparsed input, such as a line break after the body. An idle watch writes nothing
+//!   either, so it would keep its connection after the client has gone. Like Go's server, this module reads ahead.
+//!
+//! Invariants: hyper gets every byte in order. The end of the input is withheld only until a probe's response is written.
 
 use std::{
     io,
@@ -11,21 +15,28 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use kvstore::pb::method_table::Traffic;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A socket wrapper that withholds the end of the input while `is_probing` returns true.
-pub(super) struct HalfClose<T, P> {
+/// Maximum number of bytes to read ahead of hyper.
+const AHEAD_BYTES_MAX: usize = 256;
+
+/// A socket wrapper. `current` returns the class of the request in progress: [`Traffic::Urgent`] only for a probe, and
+/// [`Traffic::Plain`] if there is none.
+pub(super) struct HalfClose<T, C> {
     io: T,
-    is_probing: P,
+    current: C,
     is_end_withheld: bool,
+    ahead: Vec<u8>,
 }
 
-impl<T, P> HalfClose<T, P> {
-    pub(super) fn new(io: T, is_probing: P) -> Self {
+impl<T: AsyncRead + Unpin, C> HalfClose<T, C> {
+    pub(super) fn new(io: T, current: C) -> Self {
         HalfClose {
             io,
-            is_probing,
+            current,
             is_end_withheld: false,
+            ahead: Vec::new(),
         }
     }
 
@@ -36,17 +47,43 @@ impl<T, P> HalfClose<T, P> {
         }
         written
     }
+
+    /// Fails if the input has ended.
+    fn read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let mut bytes = [0; AHEAD_BYTES_MAX];
+        let mut buffer = ReadBuf::new(&mut bytes[self.ahead.len()..]);
+        if buffer.remaining() == 0
+            || Pin::new(&mut self.io)
+                .poll_read(cx, &mut buffer)?
+                .is_pending()
+        {
+            return Ok(());
+        }
+        if buffer.filled().is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.ahead.extend_from_slice(buffer.filled());
+        // hyper may be waiting for these bytes, and the end of the input may follow them.
+        cx.waker().wake_by_ref();
+        Ok(())
+    }
 }
 
-impl<T: AsyncRead + Unpin, P: Fn() -> bool + Unpin> AsyncRead for HalfClose<T, P> {
+impl<T: AsyncRead + Unpin, C: Fn() -> Traffic + Unpin> AsyncRead for HalfClose<T, C> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.ahead.is_empty() {
+            let length = self.ahead.len().min(buffer.remaining());
+            buffer.put_slice(self.ahead.drain(..length).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         let filled = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-        self.is_end_withheld = buffer.filled().len() == filled && (self.is_probing)();
+        self.is_end_withheld =
+            buffer.filled().len() == filled && (self.current)() == Traffic::Urgent;
         if self.is_end_withheld {
             return Poll::Pending;
         }
@@ -54,7 +91,7 @@ impl<T: AsyncRead + Unpin, P: Fn() -> bool + Unpin> AsyncRead for HalfClose<T, P
     }
 }
 
-impl<T: AsyncWrite + Unpin, P: Unpin> AsyncWrite for HalfClose<T, P> {
+impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite for HalfClose<T, C> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -77,11 +114,75 @@ impl<T: AsyncWrite + Unpin, P: Unpin> AsyncWrite for HalfClose<T, P> {
         self.io.is_write_vectored()
     }
 
+    /// hyper flushes whenever its task is woken, even if it has written nothing.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
+        ready!(Pin::new(&mut self.io).poll_flush(cx))?;
+        if (self.current)() == Traffic::Events {
+            self.read_ahead(cx)?;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{convert::Infallible, future::pending, time::Duration};
+
+    use http::Response;
+    use hyper::{server::conn::http1, service::service_fn};
+    use hyper_util::rt::TokioIo;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt, duplex},
+        time::{sleep, timeout},
+    };
+
+    use super::*;
+
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+
+    /// Sends each of `writes`, half-closes the socket, and returns what the server sends until it closes the connection.
+    /// A probe takes a minute, and any other request never ends.
+    async fn exchange(traffic: Traffic, writes: &[&[u8]]) -> String {
+        let (server, mut client) = duplex(1000);
+        let service = service_fn(move |_| async move {
+            if traffic != Traffic::Urgent {
+                pending::<()>().await;
+            }
+            sleep(Duration::from_secs(60)).await;
+            let response = Response::builder().header("connection", "close");
+            Ok::<_, Infallible>(response.body("healthy".to_owned()).unwrap())
+        });
+        let io = TokioIo::new(HalfClose::new(server, move || traffic));
+        tokio::spawn(http1::Builder::new().serve_connection(io, service));
+        for bytes in writes {
+            client.write_all(bytes).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+        }
+        client.shutdown().await.unwrap();
+        let mut response = String::new();
+        let closed = timeout(
+            Duration::from_secs(600),
+            client.read_to_string(&mut response),
+        );
+        closed.await.expect("the connection stays open").unwrap();
+        response
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_probe_is_answered_on_a_half_closed_socket() {
+        let response = exchange(Traffic::Urgent, &[REQUEST]).await;
+        assert!(response.ends_with("healthy"), "{response}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_watch_notices_a_closed_socket_despite_stray_input() {
+        let stray = [REQUEST, b"\r\n"].concat();
+        for writes in [&[REQUEST][..], &[&stray], &[&stray, b"\r\n"]] {
+            assert_eq!(exchange(Traffic::Events, writes).await, "");
+        }
     }
 }

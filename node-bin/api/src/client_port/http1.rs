@@ -3,14 +3,7 @@
 //! Invariant: the HTTP connection and its WebSocket run in the same task, so they count once against the connection
 //! limit, and share a memory budget account and timeouts.
 
-use std::{
-    convert::Infallible,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use http::{Method, Request, StatusCode};
@@ -56,12 +49,14 @@ impl<B: ServerBackend> Port<B> {
             }
         };
         let switched = Mutex::new(None);
-        let is_probe = Arc::new(AtomicBool::new(false));
+        let latest = Arc::new(Mutex::new(Traffic::Plain));
         let service = service_fn(|mut request: Request<Incoming>| {
             let call = gateway::upgrade::call(&request);
-            let is_get = request.method() == Method::GET && call.is_none();
-            let is_urgent = || gateway::traffic(request.uri().path()) == Traffic::Urgent;
-            is_probe.store(is_get && is_urgent(), Relaxed);
+            *latest.lock() = match gateway::traffic(request.uri().path()) {
+                _ if call.is_some() => Traffic::Plain,
+                Traffic::Urgent if request.method() != Method::GET => Traffic::Plain,
+                traffic => traffic,
+            };
             let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
             let (response, switched) = (respond(request.map(Body::new)), &switched);
             async move {
@@ -74,9 +69,15 @@ impl<B: ServerBackend> Port<B> {
         });
         let io = StallGuard::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
         let io = HalfClose::new(io, {
-            let is_probe = Arc::clone(&is_probe);
+            let latest = Arc::clone(&latest);
             let permit = slot.permit.clone();
-            move || is_probe.load(Relaxed) && permit.is_in_use()
+            move || {
+                if permit.is_in_use() {
+                    *latest.lock()
+                } else {
+                    Traffic::Plain
+                }
+            }
         });
         let connection = http1::Builder::new()
             // Without vectored writes, hyper may copy a response chunk and drop the original, which would release the
