@@ -10,6 +10,8 @@ pub struct Known {
     label: &'static [&'static str],
     /// Lines that contain one of these texts are left out of both transcripts. All other lines must still be equal.
     lines: &'static [&'static str],
+    /// A text that one of node-bin's lines must contain, so that leaving them out does not excuse any outcome.
+    required: &'static str,
     pub reason: &'static str,
 }
 
@@ -17,36 +19,43 @@ pub const ALL: &[Known] = &[
     Known {
         label: &["gRPC", "settings"],
         lines: &["INITIAL_WINDOW_SIZE", "MAX_HEADER_LIST_SIZE"],
+        required: "",
         reason: "node-bin announces its flow-control window and its header limit, which bound its memory",
     },
     Known {
         label: &["gRPC", "late first request"],
         lines: &["(idle)"],
+        required: "",
         reason: "a stream without a request gets its headers after 100 ms, because a client may be waiting for them",
     },
     Known {
         label: &["gRPC", "timeout after a message"],
         lines: &["HEADERS [grpc-status", "RST_STREAM"],
+        required: "grpc-status: 4",
         reason: "at its deadline, a stream ends with the status DeadlineExceeded, which says more than a reset",
     },
     Known {
         label: &["gRPC", "Lock/Lock, graceful stop"],
         lines: &["etcdserver: server stopped"],
+        required: "",
         reason: "a stop fails a waiting lock request immediately; a reset would claim that it had no effect",
     },
     Known {
         label: &["gRPC", "graceful stop"],
         lines: &["RST_STREAM REFUSED_STREAM"],
+        required: "",
         reason: "a stop resets streams immediately; etcd waits for seconds, and then closes the connection",
     },
     Known {
         label: &["HTTP/1", "large"],
         lines: &["chunk: a document", "chunk: a newline"],
+        required: "",
         reason: "a large line of a stream includes its newline, which Go's buffering puts into a chunk of its own",
     },
     Known {
         label: &["HTTP/1", "GET /metrics"],
         lines: &["chunk: not one JSON document", "Content-Length"],
+        required: "",
         reason: "the metrics have a Content-Length; etcd divides them at arbitrary places, which no client can rely on",
     },
     Known {
@@ -57,11 +66,13 @@ pub const ALL: &[Known] = &[
             "chunk: an error",
             "(complete)",
         ],
+        required: "",
         reason: "both servers cancel a gateway request when its socket is half-closed, but only etcd reports that",
     },
     Known {
         label: &["HTTP/1", "invalid request in a stream"],
         lines: &["status", "Content-Length", "chunk", "(complete)", "(idle)"],
+        required: "an error",
         reason: "invalid JSON fails a watch or keep-alive stream; etcd silently ignores the rest of the request",
     },
 ];
@@ -72,7 +83,9 @@ pub fn explain(label: &str, expected: &Transcript, actual: &Transcript) -> Optio
     let mut actual = actual.clone();
     let mut used = Vec::new();
     for (at, known) in ALL.iter().enumerate() {
-        if expected != actual && known.label.iter().all(|text| label.contains(text)) {
+        let applies = known.label.iter().all(|text| label.contains(text))
+            && (known.required.is_empty() || actual.without(&[known.required]) != actual);
+        if expected != actual && applies {
             expected = expected.without(known.lines);
             actual = actual.without(known.lines);
             used.push(at);
