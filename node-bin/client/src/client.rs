@@ -221,7 +221,7 @@ impl Client {
 
     /// Starts a server-streaming RPC, such as a snapshot download. The timeout applies only until a member accepts the
     /// request. A request counts as accepted when the first response arrives or, if the stream may stay idle, when the
-    /// member has not rejected it within half a second.
+    /// member has not rejected it within half a second. A later rejection is returned by the stream.
     ///
     /// # Errors
     /// Same as [`call`](Self::call).

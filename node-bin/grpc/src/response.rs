@@ -126,6 +126,7 @@ impl Body for ResponseBody {
                     *self = ResponseBody::Empty;
                     // etcd closes the connection instead of sending trailers, and some clients resume a watch only if
                     // it breaks off. This is the only reset that gRPC maps to `Unavailable`, like a lost connection.
+                    // RFC 9113 reserves it for unprocessed requests, but these streams are all safe to repeat.
                     let reset = h2::Error::from(h2::Reason::REFUSED_STREAM);
                     return Poll::Ready(Some(Err(axum::Error::new(reset))));
                 }
