@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use kvstore::{methods::Method, pb::etcdserverpb::PutResponse};
 use prost::Message;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
@@ -81,13 +81,27 @@ impl Ports {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
+        self.stream_up_to(path, requests, usize::MAX)
+    }
+
+    /// Like [`stream`](Self::stream), but cancels the call after `count` responses.
+    pub(crate) fn stream_up_to<Q, A>(
+        self,
+        path: &'static str,
+        requests: Vec<Q>,
+        count: usize,
+    ) -> Result<Vec<A>, tonic::Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
         block_on(async {
             let mut client = self.grpc().await?;
             let codec = tonic_prost::ProstCodec::<Q, A>::default();
             let path = http::uri::PathAndQuery::from_static(path);
             let requests = tonic::Request::new(futures_util::stream::iter(requests));
             let responses = client.streaming(requests, path, codec).await?;
-            responses.into_inner().try_collect().await
+            responses.into_inner().take(count).try_collect().await
         })
     }
 

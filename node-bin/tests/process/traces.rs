@@ -7,9 +7,10 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full, combinators::WithTrailers};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use kvstore::methods::Method;
 use kvstore::pb::etcdserverpb::{
     Compare, LeaseKeepAliveRequest, PutResponse, TxnRequest, WatchCancelRequest, WatchRequest,
-    watch_request::RequestUnion,
+    WatchResponse, watch_request::RequestUnion,
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
@@ -262,7 +263,6 @@ fn inner_spans_are_those_of_go_s_server() {
     let read = request::txn([get("foo")]);
     let deletion = request::delete("foo", "");
     let watch = request::watch("foo", "", 0);
-    // The stream ends when its only watcher is canceled.
     let watch = [
         RequestUnion::CreateRequest(watch),
         RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 }),
@@ -279,8 +279,11 @@ fn inner_spans_are_those_of_go_s_server() {
         member.call(txn).unwrap();
     }
     member.call(deletion).unwrap();
-    let watched = member.stream(watch.into());
-    watched.unwrap();
+    let watched = member
+        .ports
+        .stream_up_to(WatchRequest::PATH, watch.into(), 2);
+    let watched: Vec<WatchResponse> = watched.unwrap();
+    assert!(watched[1].canceled);
     member.call(compaction).unwrap();
     assert!(member.terminate().success());
 
