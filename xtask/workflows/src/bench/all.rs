@@ -53,7 +53,7 @@ const HEADLINES: [[&str; 4]; 7] = [
     ["Peak memory while loading a million keys (MB)", "bench store", "load", "peak memory (MB)"],
     ["Failover time after the leader's process is killed (ms)", "bench restarts", "failover after kill -9", "recovery time (ms)"],
     ["Time for a follower with 200 MB of data to restart and catch up on 2000 puts (ms)", "bench restarts", "catch-up after 2000 missed puts, 200 MB of data", "recovery time (ms)"],
-    ["**Where etcd is ahead:** time to catch up on 120 MB over a 100 MB/s link with a 150 ms round trip (s)", "bench links", "100 MB/s, 150 ms", "log catch-up time (s)"],
+    ["**Where etcd is ahead:** peak memory while 1000 clients write for a fixed time (MB)", "bench", "put, 1000 clients", "peak memory (MB)"],
 ];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
