@@ -5,8 +5,10 @@
 use std::error::Error;
 
 use futures_util::StreamExt;
-use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
-use node_bin::Member;
+use node_embed::{
+    Member,
+    pb::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest},
+};
 
 /// Name and peer URL of each member.
 const CLUSTER: [(&str, &str); 3] = [

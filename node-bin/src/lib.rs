@@ -3,8 +3,8 @@
 //! # Modules
 //!
 //! This crate composes the crates in its subdirectories. [`config`] reads flags, environment variables and the
-//! configuration file, and [`start`] starts a member from the result. [`embed`] runs a member inside another program,
-//! and [`tools`] dispatches to the command-line tools and proxies.
+//! configuration file, and [`start`] starts a member from the result. [`embed`] runs a member inside another program.
+//! Both re-export `node-embed`. [`tools`] dispatches to the command-line tools and proxies.
 //!
 //! Architecture invariant: replicated state changes only through the Raft log. [`Member::stop`] stops and joins
 //! everything that [`start::start`] started.

@@ -23,7 +23,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 fn main() -> ExitCode {
-    config::version::set_commit(env!("NODE_BIN_COMMIT"));
+    config::version::set_commit(node_embed::internal::COMMIT);
     let code = run_program();
     log::flush();
     code

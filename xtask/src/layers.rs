@@ -166,6 +166,11 @@ const NEVER: &[(&str, &str)] = &[
     // The server uses neither the facade nor the replica library.
     ("node-proxy", "node-member raft-node-replica"),
     ("node-console", "node-member"),
+    // Programs that embed a member do not build the tools, and build backup and profiling only on request.
+    (
+        "node-embed",
+        "node-tools node-cli node-proxy node-backup object_store age rpprof mimalloc",
+    ),
     // Objects go through our connector, and are signed with ring.
     ("node-backup", "node-member-core reqwest aws-lc-rs openssl"),
     ("node-checks", "tokio transport-core"),

@@ -79,7 +79,8 @@ pub fn check_crates(options: cli::CheckCrates) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the light builds are small, compile, and refuse unusual certificates with the cause.
+/// Checks that the light builds are small and compile, and that they name the missing feature when they reject an unusual
+/// certificate or a flag.
 fn light_builds() -> Result<()> {
     for (name, features) in LIGHT_BUILDS {
         let build = format!("--package {name} --no-default-features --features {features}");
@@ -95,7 +96,9 @@ fn light_builds() -> Result<()> {
     // The tests of the workspace turn all features on.
     let mut tests =
         workspace::cargo("test --quiet --package transport-http-tls-core --test features");
-    timed("certificates", || workspace::run(&mut tests))
+    timed("certificates", || workspace::run(&mut tests))?;
+    let mut tests = workspace::cargo("test --quiet --package node-embed --test embedded");
+    timed("node-embed", || workspace::run(&mut tests))
 }
 
 /// Checks that a replica names the cause of its end, although that ends the process.

@@ -6,11 +6,9 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use axum::{Router, body::Body, extract::Request, middleware::map_request, routing::any};
+use axum::{Router, extract::Request, middleware::map_request};
 use futures_util::{FutureExt, future::BoxFuture};
-use http::Uri;
 use node_admission::in_flight::InFlight;
-use node_go::http::redirect;
 use node_grpc::{
     caller::{Caller, ClientInfo},
     services::Services,
@@ -27,7 +25,7 @@ use node_member_core::{
     backend::SecureClient, bootstrap::boot::BootError, readiness::ReadinessGate,
     server::RunningMember,
 };
-use node_telemetry::{metrics::Metrics, profiles};
+use node_telemetry::metrics::Metrics;
 use node_upkeep::{founder, partial_restore, tasks};
 use raft_node::Trouble;
 use tokio::{
@@ -273,7 +271,7 @@ impl ClientUrls {
 
     fn router(&self) -> Router {
         let config = &self.member.config;
-        let gateway = if config.enable_grpc_gateway {
+        let more = if config.enable_grpc_gateway {
             let gateway = gateway::router(Arc::clone(&self.services));
             let tls = &config.client_tls.settings;
             match tls.client_cert_auth || tls.trusted_ca_file.is_some() {
@@ -283,16 +281,8 @@ impl ClientUrls {
         } else {
             Router::new()
         };
-        let more = if config.enable_pprof {
-            tracing::info!(path = profiles::PATH, "pprof is enabled");
-            let spare = config.member_dir().join("profiler");
-            let add_slash = async |uri: Uri| redirect::<Body>(profiles::PATH, &uri);
-            gateway
-                .merge(profiles::router_with_folder(&spare))
-                .route(profiles::PATH.trim_end_matches('/'), any(add_slash))
-        } else {
-            gateway
-        };
+        #[cfg(feature = "profiler")]
+        let more = more.merge(profiler_routes(config));
         self.with_console(self.endpoints().client_router(self.access(), more))
     }
 
@@ -312,6 +302,23 @@ impl ClientUrls {
             hosts: self.member.config.host_whitelist.clone(),
         }
     }
+}
+
+/// Returns the routes under `/debug/pprof/`, which are empty unless profiling is enabled.
+#[cfg(feature = "profiler")]
+fn profiler_routes(config: &node_config::Config) -> Router {
+    use axum::{body::Body, routing::any};
+    use http::Uri;
+    use node_go::http::redirect;
+    use node_telemetry::profiles;
+
+    if !config.enable_pprof {
+        return Router::new();
+    }
+    tracing::info!(path = profiles::PATH, "pprof is enabled");
+    let spare = config.member_dir().join("profiler");
+    let add_slash = async |uri: Uri| redirect::<Body>(profiles::PATH, &uri);
+    profiles::router_with_folder(&spare).route(profiles::PATH.trim_end_matches('/'), any(add_slash))
 }
 
 /// Tells the console that the request arrived over TLS, and passes on the client certificate's common name.

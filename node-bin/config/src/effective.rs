@@ -10,8 +10,8 @@ use kvstore::quota;
 use serde_json::{Map, Value, json};
 
 use super::{
-    AutoCompaction, ClusterState, Config, cluster::InitialCluster, duration, table::flags, url,
-    value::Kind,
+    AutoCompaction, ClusterState, Config, cluster::InitialCluster, duration, features,
+    table::flags, url, value::Kind,
 };
 use crate::version;
 
@@ -64,7 +64,7 @@ impl Config {
             "listen-metrics-urls": url::strings(&self.listen_metrics_urls),
             "experimental-local-address": local_address.unwrap_or_default(),
             "quota-backend-bytes": quota,
-            "initial-corrupt-check": self.features.enabled("InitialCorruptCheck"),
+            "initial-corrupt-check": self.features.in_effect(&features::INITIAL_CORRUPT_CHECK),
             "feature-gates": self.features.to_string(),
             "auto-compaction-retention": retention,
             "auto-compaction-interval": retention,

@@ -31,17 +31,35 @@ const fn gate(name: &'static str, stage: &'static str, default: bool, has_effect
     }
 }
 
+// The server passes these to `FeatureGates::in_effect`, so that a misspelt name does not compile.
+const ALL_ALPHA: Gate = gate("AllAlpha", ALPHA, false, true);
+const ALL_BETA: Gate = gate("AllBeta", BETA, false, true);
+#[doc(hidden)]
+pub const COMPACT_HASH_CHECK: Gate = gate("CompactHashCheck", ALPHA, false, true);
+#[doc(hidden)]
+pub const INITIAL_CORRUPT_CHECK: Gate = gate("InitialCorruptCheck", ALPHA, false, true);
+#[doc(hidden)]
+pub const LEASE_CHECKPOINT: Gate = gate("LeaseCheckpoint", ALPHA, false, true);
+#[doc(hidden)]
+pub const LEASE_CHECKPOINT_PERSIST: Gate = gate("LeaseCheckpointPersist", ALPHA, false, true);
+#[doc(hidden)]
+pub const SET_MEMBER_LOCAL_ADDR: Gate = gate("SetMemberLocalAddr", ALPHA, false, true);
+pub(crate) const STOP_GRPC_SERVICE_ON_DEFRAG: Gate =
+    gate("StopGRPCServiceOnDefrag", ALPHA, false, false);
+pub(crate) const TXN_MODE_WRITE_WITH_SHARED_BUFFER: Gate =
+    gate("TxnModeWriteWithSharedBuffer", BETA, true, false);
+
 /// Every gate, sorted by name.
 pub const GATES: [Gate; 9] = [
-    gate("AllAlpha", ALPHA, false, true),
-    gate("AllBeta", BETA, false, true),
-    gate("CompactHashCheck", ALPHA, false, true),
-    gate("InitialCorruptCheck", ALPHA, false, true),
-    gate("LeaseCheckpoint", ALPHA, false, true),
-    gate("LeaseCheckpointPersist", ALPHA, false, true),
-    gate("SetMemberLocalAddr", ALPHA, false, true),
-    gate("StopGRPCServiceOnDefrag", ALPHA, false, false),
-    gate("TxnModeWriteWithSharedBuffer", BETA, true, false),
+    ALL_ALPHA,
+    ALL_BETA,
+    COMPACT_HASH_CHECK,
+    INITIAL_CORRUPT_CHECK,
+    LEASE_CHECKPOINT,
+    LEASE_CHECKPOINT_PERSIST,
+    SET_MEMBER_LOCAL_ADDR,
+    STOP_GRPC_SERVICE_ON_DEFRAG,
+    TXN_MODE_WRITE_WITH_SHARED_BUFFER,
 ];
 
 /// Gates added in etcd 3.7, which have no effect in node-bin. etcd 3.6 does not have them, so `AllAlpha` and `AllBeta`
@@ -77,15 +95,20 @@ impl FeatureGates {
 
     /// Whether a gate is enabled in the configuration. Returns `false` for an unknown name.
     pub fn enabled(&self, name: &str) -> bool {
-        find(name).is_some_and(|gate| self.value(gate).unwrap_or(gate.default))
+        find(name).is_some_and(|gate| self.is_set(gate))
+    }
+
+    /// Whether a gate is enabled in the configuration, even if it has no effect.
+    pub(crate) fn is_set(&self, gate: &Gate) -> bool {
+        self.value(gate).unwrap_or(gate.default)
     }
 
     /// Returns the configured value. `AllAlpha` and `AllBeta` apply to gates that are not set explicitly.
     fn value(&self, gate: &Gate) -> Option<bool> {
         let all = if gate.stage == ALPHA {
-            "AllAlpha"
+            ALL_ALPHA.name
         } else {
-            "AllBeta"
+            ALL_BETA.name
         };
         self.0.get(gate.name).or(self.0.get(all)).copied()
     }
@@ -93,7 +116,7 @@ impl FeatureGates {
     /// Whether a feature is actually enabled. A gate that has no effect always reports its default.
     pub fn in_effect(&self, gate: &Gate) -> bool {
         if gate.has_effect {
-            self.enabled(gate.name)
+            self.is_set(gate)
         } else {
             gate.default
         }
@@ -103,13 +126,13 @@ impl FeatureGates {
     pub fn without_effect(&self) -> impl Iterator<Item = &'static str> {
         let changed = GATES
             .iter()
-            .filter(|gate| self.enabled(gate.name) != self.in_effect(gate));
+            .filter(|gate| self.is_set(gate) != self.in_effect(gate));
         let later = LATER.into_iter().filter(|name| self.0.contains_key(name));
         changed.map(|gate| gate.name).chain(later)
     }
 }
 
-fn find(name: &str) -> Option<&'static Gate> {
+pub(crate) fn find(name: &str) -> Option<&'static Gate> {
     GATES.iter().find(|gate| gate.name == name)
 }
 
@@ -137,10 +160,12 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "this tests the lookup by name")]
     fn all_alpha_sets_the_gates_that_are_not_given() {
         let gates = FeatureGates::parse("AllAlpha=true, LeaseCheckpoint=false").unwrap();
         assert!(gates.enabled("CompactHashCheck"));
         assert!(!gates.enabled("LeaseCheckpoint"));
+        assert!(!gates.enabled("NoSuchGate"));
         assert!(gates.enabled("TxnModeWriteWithSharedBuffer"));
         assert!(
             !FeatureGates::parse("AllBeta=false")

@@ -7,6 +7,7 @@
 use serde_json::Value;
 
 use super::{
+    features::Gate,
     human,
     value::{Kind, ValueError, parse},
 };
@@ -98,8 +99,8 @@ pub(crate) const fn old(name: &'static str, kind: Kind, default: &'static str) -
 }
 
 /// Defines an etcd 3.5 boolean flag that a feature gate has replaced.
-pub(crate) const fn gate(name: &'static str, default: &'static str, gate: &'static str) -> Flag {
-    flag(name, Kind::Bool, default, Effect::Gate(gate), "")
+pub(crate) const fn gate(name: &'static str, default: &'static str, gate: &Gate) -> Flag {
+    flag(name, Kind::Bool, default, Effect::Gate(gate.name), "")
 }
 
 /// Defines a flag that etcd accepts and ignores.

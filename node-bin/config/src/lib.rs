@@ -324,13 +324,19 @@ impl Config {
     /// in the advertised peer URLs that is neither loopback nor unspecified (etcd: embed/config.go, `InferLocalAddr`).
     #[doc(hidden)]
     pub fn peer_local_address(&self) -> Option<IpAddr> {
-        if !self.features.enabled("SetMemberLocalAddr") {
+        if !self.features.in_effect(&features::SET_MEMBER_LOCAL_ADDR) {
             return None;
         }
         self.advertise_peer_urls
             .iter()
             .filter_map(|url| url.host_port()?.0.parse().ok())
             .find(|ip: &IpAddr| !ip.to_canonical().is_loopback() && !ip.is_unspecified())
+    }
+
+    /// Whether `--enable-pprof` is set. Unlike `enable_pprof`, this does not include the debug log level.
+    #[doc(hidden)]
+    pub fn requests_profiler(&self) -> bool {
+        self.given.get("enable-pprof")
     }
 
     /// The `member` directory in the data directory.

@@ -1,8 +1,8 @@
 //! Builds a [`Config`] from the command line, the environment or a configuration file.
 
 use super::{
-    Config, LoadError, Note, advice, command_line, environment, file, help, settings::Settings,
-    table::flags, validate,
+    ClusterState, Config, LoadError, Note, Url, advice, command_line, environment, file, help,
+    invalid, settings::Settings, table::flags, validate,
 };
 
 /// The action that a command line requests.
@@ -115,5 +115,30 @@ pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadE
     if config.listen_client_urls.is_empty() {
         notes.retain(|note| *note != Note::SharedPort);
     }
+    // etcd derives the initial cluster from the advertised URLs only for a member that does not have the default name.
+    if !config.given.is_given("initial-cluster") && config.discovery.is_none() {
+        config.initial_cluster = validate::sole_member(&config);
+    }
+    check_peer_port_zero(&config)?;
     Ok(config)
+}
+
+/// Rejects port 0 in a peer URL that other members would have to know before this one starts.
+fn check_peer_port_zero(config: &Config) -> Result<(), LoadError> {
+    let members = config.initial_cluster.split(',');
+    let members: Vec<_> = members
+        .filter_map(|member| member.split_once('='))
+        .collect();
+    let is_port_zero = |url: &str| url.parse().is_ok_and(|url: Url| url.has_port_zero());
+    let has_port_zero = config.advertise_peer_urls.iter().any(Url::has_port_zero)
+        || members.iter().any(|(_, url)| is_port_zero(url));
+    let is_alone = config.initial_cluster_state == ClusterState::New
+        && members.iter().all(|(name, _)| *name == config.name);
+    if has_port_zero && !is_alone {
+        return invalid(
+            "a peer URL can have port 0 only if the member bootstraps a cluster alone; the members of a larger cluster \
+             need fixed peer ports, because they must know each other's URLs before they start",
+        );
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Raw settings collected from flags, environment variables or a file, and the log messages about them.
 //!
-//! Invariant: every value is stored under the name of a known flag and has that flag's type.
+//! Invariant: every value is stored under the name of a known flag and has that flag's type. Reading it under another
+//! name or as another type fails a debug assertion, and so every test that loads such a configuration.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -9,12 +10,12 @@ use serde_json::Value;
 
 use super::{
     Audience, LoadError,
-    features::FeatureGates,
+    features::{self, FeatureGates},
     flags::{Effect, Flag},
     invalid,
     table::{find, flags},
     url::Url,
-    value::Kind,
+    value::{Kind, SettingType},
 };
 
 /// Flags that are removed in a later etcd release, each with the warning that etcd logs for it. Despite the warning,
@@ -180,7 +181,8 @@ impl Settings {
                     (target, value, format!("--{target}"))
                 }
                 Effect::Gate(gate) if gates.contains(gate) => {
-                    let enabled = self.gates().enabled(gate);
+                    let enabled =
+                        features::find(gate).is_some_and(|gate| self.gates().is_set(gate));
                     return invalid(switch_and_gate(flag.name, &value, gate, enabled));
                 }
                 Effect::Gate(gate) => {
@@ -216,6 +218,7 @@ impl Settings {
 
     /// Whether the user specified a setting.
     pub(crate) fn is_given(&self, name: &str) -> bool {
+        check_read(name, |_| true);
         self.given.contains_key(name)
     }
 
@@ -231,39 +234,55 @@ impl Settings {
 
     /// Returns the specified value, or the default from the flag table.
     pub(crate) fn value(&self, name: &str) -> Value {
-        let flag = find(name);
-        debug_assert!(flag.is_some(), "{name} is not in the table");
+        check_read(name, |_| true);
         let given = self.given.get(name).filter(|value| !value.is_null());
-        given.cloned().or(flag.map(default_of)).unwrap_or_default()
+        given
+            .cloned()
+            .or_else(|| find(name).map(default_of))
+            .unwrap_or_default()
     }
 
-    /// Returns a setting as a `T`, which must match the flag's type. A number that does not fit in `T` becomes 0.
-    pub(crate) fn get<T: DeserializeOwned + Default>(&self, name: &str) -> T {
+    /// Returns a setting as a `T`. A negative number that is read as an unsigned type becomes 0.
+    pub(crate) fn get<T: SettingType>(&self, name: &str) -> T {
+        check_read(name, T::can_hold);
+        self.decode(name)
+    }
+
+    fn decode<T: DeserializeOwned + Default>(&self, name: &str) -> T {
         serde_json::from_value(self.value(name)).unwrap_or_default()
     }
 
     /// Like [`get`](Settings::get), but returns the default if the value is 0 or negative.
-    pub(crate) fn positive<T: DeserializeOwned + Default + PartialEq>(&self, name: &str) -> T {
+    pub(crate) fn positive<T: SettingType + PartialEq>(&self, name: &str) -> T {
         let given = Some(self.get(name)).filter(|value| *value != T::default());
         given.unwrap_or_else(|| Settings::default().get(name))
     }
 
     /// Returns a duration setting.
     pub(crate) fn duration(&self, name: &str) -> Duration {
-        Duration::from_nanos(self.get(name))
+        check_read(name, |kind| kind == Kind::Duration);
+        Duration::from_nanos(self.decode(name))
+    }
+
+    /// Like [`duration`](Settings::duration), but returns the default if the value is 0.
+    pub(crate) fn positive_duration(&self, name: &str) -> Duration {
+        let given = Some(self.duration(name)).filter(|duration| !duration.is_zero());
+        given.unwrap_or_else(|| Settings::default().duration(name))
     }
 
     /// Returns a string setting, or an empty string if it is not set.
     pub(crate) fn text(&self, name: &str) -> &str {
+        check_read(name, Kind::is_text);
         let given = self.given.get(name).and_then(Value::as_str);
         given.unwrap_or_default()
     }
 
     /// Returns a string setting, or its default.
     pub(crate) fn text_or_default(&self, name: &str) -> &str {
+        let text = self.text(name);
         match find(name) {
             Some(flag) if !self.is_given(name) => flag.default,
-            _ => self.text(name),
+            _ => text,
         }
     }
 
@@ -281,7 +300,8 @@ impl Settings {
 
     /// Returns a URL list setting.
     pub(crate) fn urls(&self, name: &str) -> Vec<Url> {
-        let urls: Vec<String> = self.get(name);
+        check_read(name, |kind| kind == Kind::Urls);
+        let urls: Vec<String> = self.decode(name);
         urls.iter().filter_map(|url| url.parse().ok()).collect()
     }
 
@@ -290,6 +310,16 @@ impl Settings {
         // Cannot fail: the value was validated when it was set.
         FeatureGates::parse(self.text("feature-gates")).unwrap_or_default()
     }
+}
+
+/// Asserts that the flag table has a setting with this name, of a type that the caller can read. Otherwise, the caller
+/// would silently get a default.
+fn check_read(name: &str, can_read: impl Fn(Kind) -> bool) {
+    debug_assert!(find(name).is_some(), "{name} is not in the flag table");
+    debug_assert!(
+        find(name).is_some_and(|flag| can_read(flag.kind)),
+        "{name} is read as a type that it does not have in the flag table"
+    );
 }
 
 fn default_of(flag: &Flag) -> Value {
@@ -328,6 +358,25 @@ mod tests {
     }
 
     #[test]
+    #[cfg(debug_assertions)]
+    fn reading_a_misspelt_name_or_the_wrong_type_panics() {
+        let mistakes: [fn(&Settings); 8] = [
+            |settings| _ = settings.is_given("datadir"),
+            |settings| _ = settings.text("datadir"),
+            |settings| _ = settings.text_or_default("pre-vote"),
+            |settings| _ = settings.get::<bool>("name"),
+            |settings| _ = settings.get::<u32>("snapshot-count"),
+            |settings| _ = settings.get::<u64>("corrupt-check-time"),
+            |settings| _ = settings.duration("heartbeat-interval"),
+            |settings| _ = settings.urls("cors"),
+        ];
+        for (index, mistake) in mistakes.into_iter().enumerate() {
+            let read = std::panic::catch_unwind(|| mistake(&Settings::default()));
+            assert!(read.is_err(), "mistake {index}");
+        }
+    }
+
+    #[test]
     fn old_names_set_the_new_flags() {
         let (settings, notes) = resolved(&[
             "--experimental-watch-progress-notify-interval=5s",
@@ -336,7 +385,7 @@ mod tests {
         .unwrap();
         let interval = settings.duration("watch-progress-notify-interval");
         assert_eq!(interval, Duration::from_secs(5));
-        assert!(settings.gates().enabled("InitialCorruptCheck"));
+        assert!(settings.gates().in_effect(&features::INITIAL_CORRUPT_CHECK));
         let old = notes
             .iter()
             .filter(|note| matches!(note, Note::Deprecated { .. }));
@@ -399,8 +448,8 @@ mod tests {
         ];
         let (settings, _) =
             resolved(&gates.map(|gates| format!("--feature-gates={gates}"))).unwrap();
-        assert!(settings.gates().enabled("InitialCorruptCheck"));
-        assert!(!settings.gates().enabled("CompactHashCheck"));
+        assert!(settings.gates().in_effect(&features::INITIAL_CORRUPT_CHECK));
+        assert!(!settings.gates().in_effect(&features::COMPACT_HASH_CHECK));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Invariant: the table contains every flag of etcd 3.6 and 3.7, so their command lines work with node-bin.
 
 use super::{
+    features,
     flags::{
         Effect::{Ignored, Refused, Used},
         Flag, flag, gate, obsolete, old,
@@ -318,12 +319,12 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Number of entries to retain after a snapshot so that slow followers can catch up. Defaults to 5000. If set, a\nfollower that returns further behind gets a snapshot, even if it could catch up from the WAL.").otherwise("5000").logged(),
         flag("announced-server-version", Text, "", Used,
             "The etcd version to report to peers and clients. Defaults to the one that --version prints, or to a 3.7 release\nin a 3.7 cluster."),
-        gate("experimental-initial-corrupt-check", "false", "InitialCorruptCheck"),
-        gate("experimental-compact-hash-check-enabled", "false", "CompactHashCheck"),
-        gate("experimental-enable-lease-checkpoint", "false", "LeaseCheckpoint"),
-        gate("experimental-enable-lease-checkpoint-persist", "false", "LeaseCheckpointPersist"),
-        gate("experimental-txn-mode-write-with-shared-buffer", "true", "TxnModeWriteWithSharedBuffer"),
-        gate("experimental-stop-grpc-service-on-defrag", "", "StopGRPCServiceOnDefrag"),
+        gate("experimental-initial-corrupt-check", "false", &features::INITIAL_CORRUPT_CHECK),
+        gate("experimental-compact-hash-check-enabled", "false", &features::COMPACT_HASH_CHECK),
+        gate("experimental-enable-lease-checkpoint", "false", &features::LEASE_CHECKPOINT),
+        gate("experimental-enable-lease-checkpoint-persist", "false", &features::LEASE_CHECKPOINT_PERSIST),
+        gate("experimental-txn-mode-write-with-shared-buffer", "true", &features::TXN_MODE_WRITE_WITH_SHARED_BUFFER),
+        gate("experimental-stop-grpc-service-on-defrag", "", &features::STOP_GRPC_SERVICE_ON_DEFRAG),
         old("experimental-corrupt-check-time", Duration, "0s"),
         old("experimental-compact-hash-check-time", Duration, "1m"),
         old("experimental-compaction-batch-limit", Int, "1000"),

@@ -106,7 +106,7 @@ fn the_command_line_of_a_member_is_understood() {
         config.auto_compaction,
         AutoCompaction::Periodic(Duration::from_secs(300))
     );
-    assert!(config.features.enabled("InitialCorruptCheck"));
+    assert!(config.features.in_effect(&features::INITIAL_CORRUPT_CHECK));
     assert_eq!(
         (config.metrics, config.log.level),
         (MetricsDetail::Extensive, LogLevel::Debug)

@@ -6,6 +6,7 @@
 use super::{
     AuthToken, AutoCompaction, Config, TlsConfig,
     discovery::Discovery,
+    features,
     flags::Effect,
     settings::{Note, Settings},
     table::flags,
@@ -56,7 +57,7 @@ fn lack(name: &str, config: &Config) -> Option<&'static str> {
             "it needs --auto-compaction-retention",
         ),
         "compact-hash-check-time" => (
-            config.features.enabled("CompactHashCheck"),
+            config.features.in_effect(&features::COMPACT_HASH_CHECK),
             "it needs --feature-gates=CompactHashCheck=true",
         ),
         "log-rotation-config-json" => (

@@ -16,7 +16,7 @@ use super::{
     ADVERTISE_UNSET, AuthToken, AutoCompaction, ClusterState, Config, LoadError, MetricsDetail,
     TracingConfig,
     discovery::{self, Discovery},
-    duration, invalid, log_settings,
+    duration, features, invalid, log_settings,
     settings::{Note, Settings},
     tls::{self, TlsConfig},
     url::{self, Url},
@@ -56,7 +56,7 @@ pub(super) fn build(
 ) -> Result<Config, LoadError> {
     let log = log_settings::read(settings, notes)?;
     let given = |name| Some(settings.duration(name)).filter(|duration| !duration.is_zero());
-    let positive = |name| Duration::from_nanos(settings.positive(name));
+    let positive = |name| settings.positive_duration(name);
     let discovery = discovery::read(settings)?;
     let mut config = Config {
         name: settings.text_or_default("name").into(),
@@ -357,10 +357,12 @@ fn check_rest(
     config: &Config,
     notes: &mut Vec<Note>,
 ) -> Result<(), LoadError> {
-    let checkpoint = config.features.enabled("LeaseCheckpoint");
+    let checkpoint = config.features.in_effect(&features::LEASE_CHECKPOINT);
     match (
         checkpoint,
-        config.features.enabled("LeaseCheckpointPersist"),
+        config
+            .features
+            .in_effect(&features::LEASE_CHECKPOINT_PERSIST),
     ) {
         (true, false) => notes.push(Note::CheckpointWithoutPersist),
         (false, true) => {
@@ -437,17 +439,23 @@ fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Op
     // With a discovery service, the initial cluster contains only this member, which then registers with the service.
     let is_alone = matches!(config.discovery, Some(Discovery::Service(_)));
     if is_alone || config.name != name && config.initial_cluster == cluster {
-        let given = Some(&*config.name).filter(|given| !given.is_empty());
-        let name = given.unwrap_or(name);
-        let urls = config.advertise_peer_urls.iter();
-        let members: Vec<String> = urls.map(|url| format!("{name}={url}")).collect();
-        config.initial_cluster = members.join(",");
+        config.initial_cluster = sole_member(config);
     }
     if config.data_dir.as_os_str().is_empty() {
         let dir = format!("{}.etcd", config.name);
         notes.push(Note::DefaultDataDir(dir.clone()));
         config.data_dir = dir.into();
     }
+}
+
+/// Returns the value of `--initial-cluster` that lists only this member.
+pub(super) fn sole_member(config: &Config) -> String {
+    let defaults = Settings::default();
+    let name = Some(&*config.name).filter(|name| !name.is_empty());
+    let name = name.unwrap_or(defaults.text_or_default("name"));
+    let urls = config.advertise_peer_urls.iter();
+    let members: Vec<String> = urls.map(|url| format!("{name}={url}")).collect();
+    members.join(",")
 }
 
 /// This host's address on the default route. Connecting a UDP socket sends no packet.

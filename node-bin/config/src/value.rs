@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::ValueError::{Range, Syntax, Uint32};
@@ -45,6 +46,42 @@ pub enum Kind {
     Gates,
     /// Obsolete; accepts any value or none.
     Anything,
+}
+
+impl Kind {
+    /// Whether the value is stored as a single string.
+    pub(crate) fn is_text(self) -> bool {
+        matches!(
+            self,
+            Kind::Text | Kind::OneOf(_) | Kind::SomeOf(_) | Kind::Gates
+        )
+    }
+}
+
+/// A type as which settings can be read.
+pub(crate) trait SettingType: DeserializeOwned + Default {
+    /// Whether this type can hold the values of such a setting, apart from negative numbers.
+    fn can_hold(kind: Kind) -> bool;
+}
+
+macro_rules! setting_types {
+    ($($type:ty => $kinds:pat,)*) => {$(
+        impl SettingType for $type {
+            fn can_hold(kind: Kind) -> bool {
+                matches!(kind, $kinds)
+            }
+        }
+    )*};
+}
+
+setting_types! {
+    bool => Kind::Bool,
+    u32 => Kind::Uint32,
+    u64 => Kind::Uint | Kind::Uint32 | Kind::Int,
+    usize => Kind::Uint | Kind::Uint32 | Kind::Int,
+    i64 => Kind::Int,
+    Vec<String> => Kind::List | Kind::Set | Kind::Origins,
+    BTreeSet<String> => Kind::List | Kind::Set | Kind::Origins,
 }
 
 /// An error from parsing a value, with the same message as in Go.

@@ -67,6 +67,13 @@ impl Url {
         }
     }
 
+    /// Whether the port is 0, with which a listener gets any free port.
+    #[doc(hidden)]
+    pub fn has_port_zero(&self) -> bool {
+        self.host_port()
+            .is_some_and(|(_, port)| port.parse() == Ok(0_u16))
+    }
+
     /// Parses a comma-separated list, sorts it and removes duplicates.
     pub fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
         let mut urls = text

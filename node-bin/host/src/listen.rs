@@ -4,6 +4,7 @@
 //!
 //! As in Go, both `0.0.0.0` and `[::]` listen on all IPv4 and IPv6 addresses.
 
+mod assigned_ports;
 mod socket;
 
 use std::{
@@ -136,13 +137,18 @@ fn ipv6_ports<'a>(urls: impl Iterator<Item = &'a Url>) -> BTreeSet<String> {
         .collect()
 }
 
-/// Listens on the address of each URL. An http and an https URL may share an address.
-fn listen_for_clients(urls: &[Url], rules: &BindRules) -> Result<Vec<ClientListener>, ListenError> {
+/// Groups client URLs by the socket that serves them. An http and an https URL may share an address.
+fn by_socket(urls: &[Url]) -> impl Iterator<Item = Vec<&Url>> {
     let mut sockets: BTreeMap<(bool, &str), Vec<&Url>> = BTreeMap::new();
     for url in urls {
         let socket = sockets.entry((url.is_unix(), url.address()));
         socket.or_default().push(url);
     }
+    sockets.into_values()
+}
+
+/// Returns one listener for each group of [`by_socket`], in the same order.
+fn listen_for_clients(urls: &[Url], rules: &BindRules) -> Result<Vec<ClientListener>, ListenError> {
     let listening = |urls: Vec<&Url>| {
         Ok(ClientListener {
             socket: listen(urls[0], rules)?,
@@ -150,7 +156,7 @@ fn listen_for_clients(urls: &[Url], rules: &BindRules) -> Result<Vec<ClientListe
             is_secure: urls.iter().any(|url| url.is_secure()),
         })
     };
-    sockets.into_values().map(listening).collect()
+    by_socket(urls).map(listening).collect()
 }
 
 /// Listens on `host:port`. Call it inside a tokio runtime.

@@ -7,7 +7,7 @@ use kvstore::Reader;
 use node_config::{Config, healing::FirstStart};
 use node_host::listen::PeerListener;
 use node_member_core::{
-    bootstrap::plan::StartPlan, peers::peer_client::PeerClient, server::RunningMember,
+    bootstrap::plan::BootPlan, peers::peer_client::PeerClient, server::RunningMember,
 };
 use node_telemetry::metrics::SharedRecorder;
 use node_upkeep::corruption::differing;
@@ -18,7 +18,7 @@ use super::{
     context::Context,
     data::{Data, Finding},
     error::HealError,
-    mode::Mode,
+    mode::MembershipMode,
     self_healing::SelfHealing,
 };
 
@@ -35,10 +35,10 @@ impl Healer {
         config: &Config,
         network: impl FnOnce() -> Arc<dyn Connector>,
     ) -> Result<Option<Healer>, HealError> {
-        Ok(match Mode::new(config, network)? {
-            Mode::Static => None,
-            Mode::SelfHealing(mode) => Some(Healer(mode)),
-            Mode::MembersFile(mode) => {
+        Ok(match MembershipMode::new(config, network)? {
+            MembershipMode::Static => None,
+            MembershipMode::SelfHealing(mode) => Some(Healer(mode)),
+            MembershipMode::MembersFile(mode) => {
                 let mut config = config.clone();
                 let settings = config.healing.insert(mode.cx.settings.clone());
                 settings.members_file = None;
@@ -49,8 +49,8 @@ impl Healer {
         })
     }
 
-    fn mode(&self) -> Mode {
-        Mode::SelfHealing(self.0.clone())
+    fn mode(&self) -> MembershipMode {
+        MembershipMode::SelfHealing(self.0.clone())
     }
 
     /// Registers the self-healing metrics with `recorder`. Call this on every start of the member, because each start
@@ -85,13 +85,14 @@ impl Healer {
         let plan = mode.plan(data, listeners, |_, _| {
             Err("--self-heal cannot restore a snapshot file".into())
         });
-        let start = mode.prepare(plan.await?).await?;
+        let plan = plan.await?;
+        let gate = mode.prepare().await?;
         let mut config = (*self.0.cx.config).clone();
         let healing = config.healing.insert(self.0.cx.settings.clone());
-        healing.promotes = start.gate.requires_promotion;
-        (healing.first_start, healing.joins_as) = match start.plan {
-            StartPlan::ByFlags => (FirstStart::ByFlags, None),
-            StartPlan::Join(ids, members) => (
+        healing.promotes = gate.requires_promotion;
+        (healing.first_start, healing.joins_as) = match plan {
+            BootPlan::ByFlags => (FirstStart::ByFlags, None),
+            BootPlan::Join(ids, members) => (
                 FirstStart::Joins(ids.cluster_id, members),
                 Some(ids.node_id.0),
             ),

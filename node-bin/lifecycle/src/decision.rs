@@ -50,7 +50,7 @@ pub(super) enum Peers<'a> {
 
 /// What the process does next.
 #[derive(Debug)]
-pub(super) enum Plan {
+pub(super) enum NextStep {
     /// Open the existing files, and start on them if they are usable.
     Restart,
     /// Create an empty cluster with the members of this list, or else with those of the flags.
@@ -66,7 +66,7 @@ pub(super) enum Plan {
     Exit(HealError),
 }
 
-/// A step of [`Plan::Heal`].
+/// A step of [`NextStep::Heal`].
 #[derive(Debug)]
 pub(super) enum HealStep {
     /// Ask the leader for a new ID, as every new member of a list does. The number is the size of its database.
@@ -79,17 +79,17 @@ pub(super) enum HealStep {
     StartOver,
 }
 
-pub(super) fn decide(config: &Config, local: &Local, peers: &Peers<'_>) -> Plan {
-    let plan = match peers {
-        _ if matches!(local.data, Data::Unopened) => Ok(Plan::Restart),
+pub(super) fn decide(config: &Config, local: &Local, peers: &Peers<'_>) -> NextStep {
+    let step = match peers {
+        _ if matches!(local.data, Data::Unopened) => Ok(NextStep::Restart),
         Peers::SelfHealing(seen) => self_healing::decide(config, local, seen),
         Peers::MembersFile(seen) => members_file::decide(config, local, seen),
     };
-    plan.unwrap_or_else(Plan::Exit)
+    step.unwrap_or_else(NextStep::Exit)
 }
 
-fn wait(reason: impl Into<String>) -> Plan {
-    Plan::Wait(State::Waiting, reason.into())
+fn wait(reason: impl Into<String>) -> NextStep {
+    NextStep::Wait(State::Waiting, reason.into())
 }
 
 fn pinned_cluster(config: &Config) -> Option<ClusterId> {

@@ -1,8 +1,8 @@
 //! A member's lifecycle: whether and how a process may start Raft with the data that it has found.
 //!
-//! [`Mode`] is the only entry point. A static member starts as etcd does. In the other two modes, a process whose data
+//! [`MembershipMode`] is the only entry point. A static member starts as etcd does. In the other two modes, a process whose data
 //! is unusable enters the loop in `startup`: the mode's observer queries the peers, the pure function in `decision`
-//! returns a plan, and the loop carries it out. `self_healing` and `members_file` state their invariants, and hold what
+//! returns the next step, and the loop carries it out. `self_healing` and `members_file` state their invariants, and hold what
 //! each mode does while the member runs.
 //!
 //! This crate is internal to `node-bin`, and its API may change in any release.
@@ -34,7 +34,7 @@ pub use self::{
     data::{Cause, Data, Finding},
     error::HealError,
     members_file::{Interruption, MembersFile, check_forced_start},
-    mode::{Mode, Start, check_none_unfinished},
+    mode::{MembershipMode, check_none_unfinished},
     restore::RestoreSnapshot,
     self_healing::SelfHealing,
     stored::StoredMember,

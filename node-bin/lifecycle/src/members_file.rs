@@ -31,7 +31,7 @@ use http::{Method, StatusCode};
 use node_config::healing::MembersFileConfig;
 use node_go::http::{JSON, build_response};
 use node_member_core::{
-    backend::ServerBackend, bootstrap::plan::StartPlan, peer_port::MoreEndpoints,
+    backend::ServerBackend, bootstrap::plan::BootPlan, peer_port::MoreEndpoints,
     peers::endpoints::REPORT, readiness::ReadinessGate, server::RunningMember,
 };
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
@@ -106,7 +106,7 @@ impl MembersFile {
     /// Returns the condition of intact files if Raft must not start on them. Otherwise, prepares their admission.
     pub(super) async fn check_stored(
         &self,
-        plan: &StartPlan,
+        plan: &BootPlan,
         mut stored: StoredMember,
     ) -> Result<Option<Data>, HealError> {
         let (dir, id) = (&self.cx.dir, stored.ids.node_id);
@@ -123,7 +123,7 @@ impl MembersFile {
             conflicts,
             ..Checks::default()
         };
-        let is_confirmed = matches!(plan, StartPlan::RestartMoved(ids) | StartPlan::Join(ids, _) if *ids == stored.ids);
+        let is_confirmed = matches!(plan, BootPlan::RestartMoved(ids) | BootPlan::Join(ids, _) if *ids == stored.ids);
         Ok(classify(&self.cx.config, &stored).filter(|_| !is_confirmed))
     }
 

@@ -5,7 +5,7 @@ use std::{convert::Infallible, future::pending, sync::Arc};
 use node_config::Config;
 use node_host::listen::PeerListener;
 use node_member_core::{
-    bootstrap::plan::StartPlan, peer_port::MoreEndpoints, readiness::ReadinessGate,
+    bootstrap::plan::BootPlan, peer_port::MoreEndpoints, readiness::ReadinessGate,
     server::RunningMember,
 };
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
@@ -33,7 +33,7 @@ use super::{
 /// Raft starts, call [`check_stored`](Self::check_stored). While the member runs, poll
 /// [`supervise`](Self::supervise) and [`wait_until_replaceable`](Self::wait_until_replaceable).
 #[derive(Clone)]
-pub enum Mode {
+pub enum MembershipMode {
     /// An operator manages it, and the member starts as etcd does.
     Static,
     /// The member replaces itself if it loses its data (`--self-heal`).
@@ -42,29 +42,7 @@ pub enum Mode {
     MembersFile(Arc<MembersFile>),
 }
 
-/// Everything that one start of a member needs in addition to its configuration.
-pub struct Start {
-    /// The mode of the process.
-    pub mode: Mode,
-    /// What to do if there is no WAL.
-    pub plan: StartPlan,
-    /// The gate of the member that is about to run.
-    pub gate: Arc<ReadinessGate>,
-}
-
-impl Start {
-    /// Describes a start that only follows the configuration.
-    pub fn unsupervised(config: &Config) -> Start {
-        let promotes = config.healing.as_ref().is_some_and(|it| it.promotes);
-        Start {
-            mode: Mode::Static,
-            plan: StartPlan::of(config),
-            gate: ReadinessGate::open(promotes).into(),
-        }
-    }
-}
-
-impl Mode {
+impl MembershipMode {
     /// Determines the mode. `--force-new-cluster` makes it static, since the operator has chosen to keep this data.
     ///
     /// # Errors
@@ -72,33 +50,33 @@ impl Mode {
     pub fn new(
         config: &Config,
         network: impl FnOnce() -> Arc<dyn Connector>,
-    ) -> Result<Mode, HealError> {
+    ) -> Result<MembershipMode, HealError> {
         let Some(settings) = config.healing.clone().filter(|_| !config.force_new_cluster) else {
-            return Ok(Mode::Static);
+            return Ok(MembershipMode::Static);
         };
         let cx = Context::new(config, settings, network());
         Ok(match cx.settings.members_file.clone() {
-            Some(settings) => Mode::MembersFile(MembersFile::new(cx, settings).into()),
+            Some(settings) => MembershipMode::MembersFile(MembersFile::new(cx, settings).into()),
             None => {
                 client::check_files(&cx.settings)?;
-                Mode::SelfHealing(SelfHealing { cx }.into())
+                MembershipMode::SelfHealing(SelfHealing { cx }.into())
             }
         })
     }
 
     fn context(&self) -> Option<&Context> {
         match self {
-            Mode::Static => None,
-            Mode::SelfHealing(mode) => Some(&mode.cx),
-            Mode::MembersFile(mode) => Some(&mode.cx),
+            MembershipMode::Static => None,
+            MembershipMode::SelfHealing(mode) => Some(&mode.cx),
+            MembershipMode::MembersFile(mode) => Some(&mode.cx),
         }
     }
 
     /// Runs for the lifetime of the process, and keeps the list of members up to date.
     pub async fn run_in_background(&self) -> Infallible {
         match self {
-            Mode::MembersFile(mode) => mode.reread().await,
-            Mode::Static | Mode::SelfHealing(_) => pending().await,
+            MembershipMode::MembersFile(mode) => mode.reread().await,
+            MembershipMode::Static | MembershipMode::SelfHealing(_) => pending().await,
         }
     }
 
@@ -118,8 +96,8 @@ impl Mode {
     /// Accounts for file operations that a crash has interrupted, and returns the condition of the data.
     pub async fn recover(&self, data: Data) -> Result<Data, HealError> {
         match self {
-            Mode::MembersFile(mode) => mode.recover(data).await,
-            Mode::Static | Mode::SelfHealing(_) => Ok(data),
+            MembershipMode::MembersFile(mode) => mode.recover(data).await,
+            MembershipMode::Static | MembershipMode::SelfHealing(_) => Ok(data),
         }
     }
 
@@ -129,33 +107,30 @@ impl Mode {
         data: Data,
         sockets: Vec<PeerListener>,
         restore: RestoreSnapshot,
-    ) -> Result<StartPlan, HealError> {
+    ) -> Result<BootPlan, HealError> {
         match self {
-            Mode::Static => Ok(StartPlan::ByFlags),
-            Mode::SelfHealing(mode) => startup::run(&mode.cx, None, data, sockets, restore).await,
-            Mode::MembersFile(mode) => {
+            MembershipMode::Static => Ok(BootPlan::ByFlags),
+            MembershipMode::SelfHealing(mode) => {
+                startup::run(&mode.cx, None, data, sockets, restore).await
+            }
+            MembershipMode::MembersFile(mode) => {
                 startup::run(&mode.cx, Some(mode), data, sockets, restore).await
             }
         }
     }
 
-    /// Checks that the plan fits any unfinished healing, and creates the member's readiness gate.
-    pub async fn prepare(&self, plan: StartPlan) -> Result<Start, HealError> {
+    /// Checks that any unfinished healing can be resumed, and creates the member's readiness gate.
+    pub async fn prepare(&self) -> Result<ReadinessGate, HealError> {
         let mut record = None;
         if let Some(cx) = self.context() {
             let pinned = cx.settings.cluster_id;
             record = cx.dir.run(move |dir| dir.resumable(pinned)).await?;
         }
-        let gate = match self {
-            Mode::MembersFile(_) => ReadinessGate::closed(),
-            Mode::Static | Mode::SelfHealing(_) => {
+        Ok(match self {
+            MembershipMode::MembersFile(_) => ReadinessGate::closed(),
+            MembershipMode::Static | MembershipMode::SelfHealing(_) => {
                 ReadinessGate::open(record.is_some_and(|it| !it.stays_learner))
             }
-        };
-        Ok(Start {
-            mode: self.clone(),
-            plan,
-            gate: gate.into(),
         })
     }
 
@@ -163,15 +138,15 @@ impl Mode {
     pub async fn check_stored(
         &self,
         config: &Config,
-        plan: &StartPlan,
+        plan: &BootPlan,
         stored: StoredMember,
     ) -> Result<Option<Data>, HealError> {
         match self {
-            Mode::MembersFile(mode) => mode.check_stored(plan, stored).await,
-            Mode::Static if config.force_new_cluster && config.has_members_file() => {
+            MembershipMode::MembersFile(mode) => mode.check_stored(plan, stored).await,
+            MembershipMode::Static if config.force_new_cluster && config.has_members_file() => {
                 accept_forced_data(config, &stored).await.map(|()| None)
             }
-            Mode::Static | Mode::SelfHealing(_) => Ok(None),
+            MembershipMode::Static | MembershipMode::SelfHealing(_) => Ok(None),
         }
     }
 
@@ -192,10 +167,10 @@ impl Mode {
         next: Option<MoreEndpoints>,
     ) -> Option<MoreEndpoints> {
         match self {
-            Mode::MembersFile(mode) => {
+            MembershipMode::MembersFile(mode) => {
                 Some(mode.clone().endpoints(member.clone(), gate.clone(), next))
             }
-            Mode::Static | Mode::SelfHealing(_) => next,
+            MembershipMode::Static | MembershipMode::SelfHealing(_) => next,
         }
     }
 
@@ -210,9 +185,9 @@ impl Mode {
             cx.record_running(member.ids);
         }
         match self {
-            Mode::Static => {}
-            Mode::SelfHealing(mode) => mode.complete(member).await?,
-            Mode::MembersFile(mode) => return mode.follow(member, gate, recorder).await,
+            MembershipMode::Static => {}
+            MembershipMode::SelfHealing(mode) => mode.complete(member).await?,
+            MembershipMode::MembersFile(mode) => return mode.follow(member, gate, recorder).await,
         }
         pending().await
     }
@@ -220,7 +195,7 @@ impl Mode {
     /// Resolves once a read has hit corruption and the other members form a quorum without this one. Until then, the
     /// member keeps voting.
     pub async fn wait_until_replaceable(&self, member: &RunningMember) {
-        if let Mode::Static = self {
+        if let MembershipMode::Static = self {
             return pending().await;
         }
         let mut health = member.node.health();
@@ -239,9 +214,9 @@ impl Mode {
 
     async fn is_replaceable(&self, member: &RunningMember) -> bool {
         match self {
-            Mode::Static => false,
-            Mode::SelfHealing(mode) => mode.is_replaceable(member).await,
-            Mode::MembersFile(mode) => mode.is_replaceable(member).await,
+            MembershipMode::Static => false,
+            MembershipMode::SelfHealing(mode) => mode.is_replaceable(member).await,
+            MembershipMode::MembersFile(mode) => mode.is_replaceable(member).await,
         }
     }
 
@@ -253,10 +228,10 @@ impl Mode {
         was_ready: bool,
     ) -> Result<Option<Data>, HealError> {
         match self {
-            Mode::MembersFile(mode) => mode.confirm_removal(member).await.map(Some),
+            MembershipMode::MembersFile(mode) => mode.confirm_removal(member).await.map(Some),
             // Self-healing on another volume of this machine may have removed this member.
-            Mode::SelfHealing(_) if !was_ready => Err(HealError::Superseded(member.id())),
-            Mode::Static | Mode::SelfHealing(_) => Ok(None),
+            MembershipMode::SelfHealing(_) if !was_ready => Err(HealError::Superseded(member.id())),
+            MembershipMode::Static | MembershipMode::SelfHealing(_) => Ok(None),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The loop of a process that cannot start Raft yet: observe the peers, decide, and carry out the plan.
+//! The loop of a process that cannot start Raft yet: observe the peers, decide, and carry out the next step.
 //!
-//! Invariant: a plan is carried out only if the data files are still the ones that it was decided for.
+//! Invariant: a step is carried out only if the data files are still the ones that it was decided for.
 
 use std::{mem, path::Path, time::Duration};
 
@@ -8,7 +8,7 @@ use kvstore::{membership::Member, pb::etcdserverpb::MemberRemoveRequest};
 use node_config::url;
 use node_host::listen::PeerListener;
 use node_member_core::{
-    bootstrap::{lost_data::rescued, plan::StartPlan},
+    bootstrap::{lost_data::rescued, plan::BootPlan},
     peer_port::PeerSecurity,
 };
 use raft_node::wal::Metadata;
@@ -20,7 +20,7 @@ use super::{
     context::{Context, RETRY},
     data::Data,
     data_dir::{DataDir, HealingRecord, Identities},
-    decision::{HealStep, Local, Peers, Plan, decide},
+    decision::{HealStep, Local, NextStep, Peers, decide},
     error::HealError,
     list::MemberList,
     listener::PassiveListener,
@@ -59,7 +59,7 @@ pub(super) async fn run(
     data: Data,
     sockets: Vec<PeerListener>,
     restore: RestoreSnapshot,
-) -> Result<StartPlan, HealError> {
+) -> Result<BootPlan, HealError> {
     let config = &cx.config;
     let security = PeerSecurity::load(config, &Default::default(), cx.network.clone())?;
     let client = ClusterClient::new(cx, security.connector());
@@ -84,9 +84,9 @@ pub(super) async fn run(
             examined,
         };
         loop {
-            let plan = startup.next_plan().await?;
-            if let Some(start) = startup.carry_out(plan).await? {
-                return Ok(start);
+            let step = startup.next_step().await?;
+            if let Some(plan) = startup.carry_out(step).await? {
+                return Ok(plan);
             }
         }
     };
@@ -117,7 +117,7 @@ async fn read_local(cx: &Context, data: Data) -> Result<Local, HealError> {
 }
 
 impl Startup<'_> {
-    async fn next_plan(&mut self) -> Result<Plan, HealError> {
+    async fn next_step(&mut self) -> Result<NextStep, HealError> {
         let (cx, local) = (self.cx, &mut self.local);
         let (client, listener) = (&self.client, self.listener);
         let peers = match &mut self.observer {
@@ -141,32 +141,32 @@ impl Startup<'_> {
     }
 
     /// Returns how to start the member, or `None` if another round is needed.
-    async fn carry_out(&mut self, plan: Plan) -> Result<Option<StartPlan>, HealError> {
-        match plan {
-            Plan::Restart => Ok(Some(match self.local.data {
-                Data::OtherUrls(ids, _) => StartPlan::RestartMoved(ids),
-                _ => StartPlan::Restart,
+    async fn carry_out(&mut self, step: NextStep) -> Result<Option<BootPlan>, HealError> {
+        match step {
+            NextStep::Restart => Ok(Some(match self.local.data {
+                Data::OtherUrls(ids, _) => BootPlan::RestartMoved(ids),
+                _ => BootPlan::Restart,
             })),
-            Plan::Bootstrap(None) => {
+            NextStep::Bootstrap(None) => {
                 tracing::info!("healing: all initial members are empty; bootstrapping the cluster");
-                Ok(Some(StartPlan::ByFlags))
+                Ok(Some(BootPlan::ByFlags))
             }
-            Plan::Bootstrap(Some(list)) => {
+            NextStep::Bootstrap(Some(list)) => {
                 let token = self.prepare_new_cluster().await?;
                 tracing::info!(members = %list, "members file: all listed members are empty; bootstrapping a cluster");
-                Ok(Some(StartPlan::Bootstrap {
+                Ok(Some(BootPlan::Bootstrap {
                     members: list.to_string(),
                     token,
                 }))
             }
-            Plan::Restore(path, list) => self.restore(&path, &list).await,
-            Plan::Join(ids, members) => self.join(ids, members).await,
-            Plan::Heal(step) => self.heal(step).await.map(|()| None),
-            Plan::Wait(state, reason) => {
+            NextStep::Restore(path, list) => self.restore(&path, &list).await,
+            NextStep::Join(ids, members) => self.join(ids, members).await,
+            NextStep::Heal(step) => self.heal(step).await.map(|()| None),
+            NextStep::Wait(state, reason) => {
                 self.wait("waiting", state, reason).await;
                 Ok(None)
             }
-            Plan::Exit(error) => {
+            NextStep::Exit(error) => {
                 if let Some(owner) = self.local.owner {
                     self.cx.fence_if_dropped(owner.node_id, &error).await;
                 }
@@ -217,12 +217,12 @@ impl Startup<'_> {
         &mut self,
         path: &Path,
         list: &MemberList,
-    ) -> Result<Option<StartPlan>, HealError> {
+    ) -> Result<Option<BootPlan>, HealError> {
         let mut config = (*self.cx.config).clone();
         config.initial_cluster_token = self.prepare_new_cluster().await?;
         config.initial_cluster = list.to_string();
         let Err(error) = self.restorer.restore(self.cx, path, config).await else {
-            return Ok(Some(StartPlan::Restart));
+            return Ok(Some(BootPlan::Restart));
         };
         let reason = format!(
             "waiting for a complete snapshot at {}: {error}",
@@ -237,7 +237,7 @@ impl Startup<'_> {
         &mut self,
         ids: Metadata,
         mut members: Vec<Member>,
-    ) -> Result<Option<StartPlan>, HealError> {
+    ) -> Result<Option<BootPlan>, HealError> {
         let (dir, local) = (&self.cx.dir, &self.local);
         let (id, cluster_id, is_healing) = (ids.node_id, ids.cluster_id, local.is_healing);
         if let Observer::MembersFile(_) = self.observer {
@@ -254,7 +254,7 @@ impl Startup<'_> {
                     .await?;
             }
             tracing::info!(%id, %cluster_id, "members file: joining the cluster");
-            return Ok(Some(StartPlan::Join(ids, members)));
+            return Ok(Some(BootPlan::Join(ids, members)));
         }
         members = self.client.responding(members).await;
         if !self.are_files_unchanged().await? {
@@ -267,7 +267,7 @@ impl Startup<'_> {
         } else {
             tracing::info!(%id, %cluster_id, "healing: joining as a member that has never started");
         }
-        Ok(Some(StartPlan::Join(ids, members)))
+        Ok(Some(BootPlan::Join(ids, members)))
     }
 
     async fn heal(&mut self, step: HealStep) -> Result<(), HealError> {

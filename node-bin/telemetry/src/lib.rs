@@ -7,6 +7,7 @@
 pub mod log;
 pub mod metrics;
 pub mod per_thread;
+#[cfg(feature = "profiler")]
 pub mod profiles;
 #[doc(hidden)]
 pub mod secrets;

@@ -8,7 +8,7 @@ use crate::{
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const COMMIT: &str = env!("NODE_BIN_COMMIT");
+use node_embed::internal::COMMIT;
 
 #[test]
 fn program_log_and_metrics_name_version_and_commit() {

@@ -11,6 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use kvstore::{Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::AlarmType};
+use node_config::features;
 use node_member_core::{
     backend::ServerBackend,
     bootstrap::boot::blocking,
@@ -210,7 +211,11 @@ async fn hashes_of_others(
 
 /// While this member is the leader, compares the hashes of past compactions every `--compact-hash-check-time`.
 pub async fn compare_compactions(member: Arc<RunningMember>) {
-    if !member.config.features.enabled("CompactHashCheck") {
+    if !member
+        .config
+        .features
+        .in_effect(&features::COMPACT_HASH_CHECK)
+    {
         return;
     }
     let mut ticks = ticks(member.config.compact_hash_check_time);

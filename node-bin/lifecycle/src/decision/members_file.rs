@@ -8,7 +8,7 @@ use node_member_core::bootstrap::join::RemoteCluster;
 use raft_node::wal::Metadata;
 use transport_core::{ClusterId, MemberId};
 
-use super::{HealStep, Local, Plan, wait};
+use super::{HealStep, Local, NextStep, wait};
 use crate::{
     data::Data,
     error::HealError,
@@ -95,7 +95,7 @@ pub(super) fn decide(
     config: &Config,
     local: &Local,
     seen: &Observation,
-) -> Result<Plan, HealError> {
+) -> Result<NextStep, HealError> {
     let named = local.cluster(config)?;
     if let Data::OtherUrls(ids, stored) = &local.data
         && !seen.as_owner.confirms_removal(ids.cluster_id)
@@ -143,14 +143,14 @@ fn with_other_urls(
     seen: &Observation,
     ids: Metadata,
     stored: &[String],
-) -> Result<Plan, HealError> {
+) -> Result<NextStep, HealError> {
     let lists = seen
         .member_lists
         .iter()
         .filter(|it| it.id == ids.cluster_id);
     let mut members = lists.flat_map(|it| &it.members);
     if members.any(|it| it.id == ids.node_id && are_advertised(config, &it.peer_urls)) {
-        return Ok(Plan::Restart);
+        return Ok(NextStep::Restart);
     }
     let reason = describe_other_urls(config, ids, stored);
     match &seen.list {
@@ -179,7 +179,7 @@ fn join_or_heal(
     seen: &Observation,
     own: &ListedMember,
     cluster: ClusterId,
-) -> Result<Plan, HealError> {
+) -> Result<NextStep, HealError> {
     let survey = &seen.survey;
     let states: Vec<_> = survey.running_in(cluster).collect();
     let leader = states.iter().find(|state| state.is_confirmed_leader);
@@ -193,7 +193,7 @@ fn join_or_heal(
             };
             let mut members = state.members.clone();
             members.retain(|member| survey.at(&member.peer_urls).cluster() == Some(cluster));
-            return Ok(Plan::Join(ids, members));
+            return Ok(NextStep::Join(ids, members));
         }
     }
     let Some(leader) = leader else {
@@ -221,7 +221,7 @@ fn join_or_heal(
         id: seen.new_id.0,
         is_healing,
     };
-    Ok(Plan::Heal(HealStep::AskLeader(
+    Ok(NextStep::Heal(HealStep::AskLeader(
         request,
         leader.database_bytes,
     )))
@@ -322,7 +322,7 @@ fn bootstrap_veto(config: &Config, local: &Local, seen: &Observation) -> Option<
 }
 
 /// Lets the first listed member create the cluster, once all others have agreed.
-fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> Plan {
+fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> NextStep {
     let (settings, survey) = (&seen.settings, &seen.survey);
     let terms = BootstrapTerms {
         first: list.0[0].name.clone(),
@@ -340,8 +340,8 @@ fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> Plan 
         )
     } else if objections.is_empty() {
         return match &settings.snapshot_file {
-            Some(path) => Plan::Restore(path.clone(), MemberList(vec![own.clone()])),
-            None => Plan::Bootstrap(Some(list.clone())),
+            Some(path) => NextStep::Restore(path.clone(), MemberList(vec![own.clone()])),
+            None => NextStep::Bootstrap(Some(list.clone())),
         };
     } else {
         format!(
@@ -349,7 +349,7 @@ fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> Plan 
             objections.join("; ")
         )
     };
-    Plan::Wait(State::Empty(terms), text)
+    NextStep::Wait(State::Empty(terms), text)
 }
 
 /// Returns why a listed member stands in the way of a new cluster, if it does.

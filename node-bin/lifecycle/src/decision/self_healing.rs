@@ -7,7 +7,7 @@ use node_config::{ClusterState, Config};
 use raft_node::wal::Metadata;
 use transport_core::{ClusterId, MemberId};
 
-use super::{HealStep, Local, Plan, pinned_cluster, wait};
+use super::{HealStep, Local, NextStep, pinned_cluster, wait};
 use crate::{
     data_dir::HealingRecord,
     error::HealError,
@@ -76,7 +76,7 @@ pub(super) fn decide(
     config: &Config,
     local: &Local,
     seen: &Observation,
-) -> Result<Plan, HealError> {
+) -> Result<NextStep, HealError> {
     if let Some(record) = local.record.as_ref().filter(|_| local.is_healing) {
         return resume(record, &seen.view);
     }
@@ -105,7 +105,7 @@ pub(super) fn decide(
              --initial-cluster and token",
             seen.not_empty.join(" and ")
         )),
-        [] => Plan::Bootstrap(None),
+        [] => NextStep::Bootstrap(None),
     })
 }
 
@@ -114,7 +114,7 @@ fn join_or_heal(
     local: &Local,
     seen: &Observation,
     cluster: ClusterId,
-) -> Result<Plan, HealError> {
+) -> Result<NextStep, HealError> {
     // Stale member lists may contain the old ID as well as the new one.
     let Some(member) = seen
         .matching
@@ -146,12 +146,12 @@ fn join_or_heal(
         None if other_learners(id, view) >= config.max_learners => wait(
             "waiting to join as a learner, because the cluster already has as many as --max-learners allows",
         ),
-        None => Plan::Heal(HealStep::SetAside(cluster, id, view.clone())),
+        None => NextStep::Heal(HealStep::SetAside(cluster, id, view.clone())),
     })
 }
 
-fn join(cluster_id: ClusterId, node_id: MemberId, view: &ClusterView) -> Plan {
-    Plan::Join(
+fn join(cluster_id: ClusterId, node_id: MemberId, view: &ClusterView) -> NextStep {
+    NextStep::Join(
         Metadata {
             node_id,
             cluster_id,
@@ -224,7 +224,7 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
 
 /// Determines the next step once the old files have been moved. The step is derived from the cluster's member list, so
 /// self-healing can resume after a crash at any point.
-fn resume(record: &HealingRecord, view: &ClusterView) -> Result<Plan, HealError> {
+fn resume(record: &HealingRecord, view: &ClusterView) -> Result<NextStep, HealError> {
     let (cluster, old) = (ClusterId(record.cluster_id), MemberId(record.old_id));
     if let Some(missing) = missing_majority(old, view) {
         return Ok(wait(format!(
@@ -235,7 +235,7 @@ fn resume(record: &HealingRecord, view: &ClusterView) -> Result<Plan, HealError>
         if view.answers.iter().any(|answer| answer.id == old) {
             return Err(HealError::Alive(old));
         }
-        return Ok(Plan::Heal(HealStep::RemoveOld(old, view.clone())));
+        return Ok(NextStep::Heal(HealStep::RemoveOld(old, view.clone())));
     }
     let holder = view.members.iter().find(|member| match record.new_id {
         Some(id) => member.id.0 == id,
@@ -245,13 +245,13 @@ fn resume(record: &HealingRecord, view: &ClusterView) -> Result<Plan, HealError>
             .any(|url| record.peer_urls.contains(url)),
     });
     match (holder, record.new_id) {
-        (None, None) => Ok(Plan::Heal(HealStep::AddLearner(
+        (None, None) => Ok(NextStep::Heal(HealStep::AddLearner(
             record.clone(),
             view.clone(),
         ))),
         (Some(new), _) if !has_started(new) => Ok(join(cluster, new.id, view)),
         // The new ID is recorded before the new member starts, so any other member that has started is an operator's.
-        (Some(_), Some(_)) => Ok(Plan::Heal(HealStep::StartOver)),
+        (Some(_), Some(_)) => Ok(NextStep::Heal(HealStep::StartOver)),
         _ => Err(HealError::Removed),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvstore::Reader;
 use node_config::{
-    Config, overlooked_data,
+    Config, features, overlooked_data,
     version::{Version, short},
 };
 use node_go::{duration, url};
@@ -34,7 +34,7 @@ pub fn configuring(config: &Config, has_member: bool) {
 pub fn starting(config: &Config, is_initialized: bool) {
     if let Some(address) = config.peer_local_address() {
         tracing::info!(LocalAddr = %address, "setting member local address");
-    } else if config.features.enabled("SetMemberLocalAddr") {
+    } else if config.features.in_effect(&features::SET_MEMBER_LOCAL_ADDR) {
         tracing::warn!(
             advertise_peer_urls = ?url::strings(&config.advertise_peer_urls),
             "unable to set a member local address due to lack of suitable local addresses"

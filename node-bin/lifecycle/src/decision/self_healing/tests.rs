@@ -193,7 +193,7 @@ fn the_members_tell_the_next_step_after_a_crash() {
         let found = format!("{:?}", resume(&record, &view));
         assert!(found.contains(expected), "{found}");
         view.answers.pop();
-        assert!(matches!(resume(&record, &view), Ok(Plan::Wait(..))));
+        assert!(matches!(resume(&record, &view), Ok(NextStep::Wait(..))));
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
     history,
     join::{self, JoinError, MEMBERS_TIME, RemoteCluster},
     lost_data,
-    plan::StartPlan,
+    plan::BootPlan,
     registry::{self, RegistryError},
     v2_data::{self, V2DataError},
 };
@@ -129,19 +129,19 @@ pub async fn boot(
     options: &DurableLogOptions,
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
-    boot_with(config, &StartPlan::of(config), options, peers).await
+    boot_with(config, &BootPlan::of(config), options, peers).await
 }
 
 /// Like [`boot`], but follows `plan` if there is no WAL.
 #[doc(hidden)]
 pub async fn boot_with(
     config: &Config,
-    plan: &StartPlan,
+    plan: &BootPlan,
     options: &DurableLogOptions,
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
     // Do not create an empty directory: it would get in the way of a restore, or of moving the original files back.
-    if let (Ok(false), StartPlan::Restart | StartPlan::RestartMoved(_)) =
+    if let (Ok(false), BootPlan::Restart | BootPlan::RestartMoved(_)) =
         (DurableLog::exists(options), plan)
     {
         return Err(BootError::Unlisted(config.name.clone()));
@@ -195,7 +195,7 @@ pub async fn boot_with(
 /// earlier attempt, if any.
 async fn first_start(
     config: &Config,
-    plan: &StartPlan,
+    plan: &BootPlan,
     peers: &PeerClient,
     interrupted: Option<DurableLog>,
     options: &DurableLogOptions,
@@ -203,14 +203,14 @@ async fn first_start(
     let (mut members, mut remotes) = (Vec::new(), Vec::new());
     let metadata;
     match plan {
-        StartPlan::ByFlags => match config.initial_cluster_state {
+        BootPlan::ByFlags => match config.initial_cluster_state {
             ClusterState::New => {
                 check_not_rescued(config)?;
                 (metadata, members) = bootstrap_new(config, peers).await?;
             }
             ClusterState::Existing => (metadata, remotes) = join_existing(config, peers).await?,
         },
-        StartPlan::Bootstrap {
+        BootPlan::Bootstrap {
             members: initial,
             token,
         } => {
@@ -218,7 +218,7 @@ async fn first_start(
             (flags.initial_cluster, flags.initial_cluster_token) = (initial.clone(), token.clone());
             (metadata, members) = bootstrap_new(&flags, peers).await?;
         }
-        StartPlan::Join(ids, members) => {
+        BootPlan::Join(ids, members) => {
             let (id, members) = (ids.cluster_id, members.clone());
             let cluster = RemoteCluster { id, members };
             match check_versions(config, peers, &cluster, ids.node_id).await {
@@ -229,7 +229,7 @@ async fn first_start(
             }
             (metadata, remotes) = joined(config, &cluster, ids.node_id)?;
         }
-        StartPlan::Restart | StartPlan::RestartMoved(_) => {
+        BootPlan::Restart | BootPlan::RestartMoved(_) => {
             return Err(BootError::Unlisted(config.name.clone()));
         }
     }

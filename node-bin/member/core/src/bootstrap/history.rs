@@ -21,7 +21,7 @@ use transport_core::{
 };
 use transport_http::SnapDir;
 
-use super::plan::StartPlan;
+use super::plan::BootPlan;
 
 /// Builds the error for a WAL that does not match the database.
 pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
@@ -34,15 +34,15 @@ pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
 /// Returns the database's applied index if it is beyond the end of a newly bootstrapped log. Such a log has one entry
 /// per member, as does the log of a restored database.
 pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
-    beyond_planned_log(config, &StartPlan::of(config))
+    beyond_planned_log(config, &BootPlan::of(config))
 }
 
 /// Like [`beyond_new_log`], for the log that `plan` would create.
 #[doc(hidden)]
-pub fn beyond_planned_log(config: &Config, plan: &StartPlan) -> Result<Option<u64>, OpenError> {
+pub fn beyond_planned_log(config: &Config, plan: &BootPlan) -> Result<Option<u64>, OpenError> {
     let (index, _) = Stored::read(&config.database_path())?.applied();
     let members = match plan {
-        StartPlan::ByFlags => config.initial_cluster.split(',').count() as u64,
+        BootPlan::ByFlags => config.initial_cluster.split(',').count() as u64,
         // Treat any applied entry as existing data, because a member that has data must not tell the other initial
         // members that it is empty.
         _ => 0,

@@ -5,9 +5,9 @@ use node_config::{Config, healing::FirstStart};
 use raft_node::wal::Metadata;
 use transport_core::MemberId;
 
-/// How a member starts. An existing WAL with entries is used under every plan.
+/// How a member gets its identity and its WAL. An existing WAL with entries is used under every plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StartPlan {
+pub enum BootPlan {
     /// Bootstrap or join a cluster according to the flags, as etcd does.
     ByFlags,
     /// Only use an existing WAL. Without one, startup fails with `BootError::Unlisted`.
@@ -25,23 +25,23 @@ pub enum StartPlan {
     Join(Metadata, Vec<Member>),
 }
 
-impl StartPlan {
+impl BootPlan {
     /// Returns the plan that a configuration implies by itself.
-    pub fn of(config: &Config) -> StartPlan {
+    pub fn of(config: &Config) -> BootPlan {
         match config
             .healing
             .as_ref()
             .map(|it| (&it.first_start, it.joins_as))
         {
-            None | Some((FirstStart::ByFlags, _)) => StartPlan::ByFlags,
+            None | Some((FirstStart::ByFlags, _)) => BootPlan::ByFlags,
             Some((FirstStart::Joins(cluster_id, members), Some(id))) => {
                 let ids = Metadata {
                     node_id: MemberId(id),
                     cluster_id: *cluster_id,
                 };
-                StartPlan::Join(ids, members.clone())
+                BootPlan::Join(ids, members.clone())
             }
-            Some(_) => StartPlan::Restart,
+            Some(_) => BootPlan::Restart,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Determines the source commit and passes it to the crate as `NODE_BIN_COMMIT`, which is empty if the commit is
 //! unknown.
 //!
-//! Only this crate reads the variable, so a new commit does not rebuild any other crate.
+//! Only this crate reads the variable, so a new commit rebuilds only it and the crates above it.
 
 use std::{env, fs, path::Path, process::Command};
 
@@ -35,7 +35,7 @@ fn of_package() -> Option<String> {
 
 fn of_clone() -> Option<String> {
     // Otherwise git would report the commit of an unrelated repository that contains a copy of the sources.
-    if !Path::new("../.git").exists() {
+    if !Path::new("../../.git").exists() {
         return None;
     }
     let commit = rev_parse(&["HEAD"])?.get(..DIGITS)?.into();

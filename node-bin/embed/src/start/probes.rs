@@ -12,16 +12,7 @@ use node_telemetry::metrics::Metrics;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::Ports;
-
-/// Whether the metrics URLs respond before the member is running.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EarlyProbes {
-    /// Requests wait until the member is running, as in etcd.
-    Wait,
-    /// `/livez` succeeds, and the readiness probes fail.
-    Answer,
-}
+use super::{EarlyProbes, ports::Ports};
 
 /// Returns a future that serves the TCP metrics URLs until it is dropped. The sockets in `ports` stay open afterwards.
 pub(super) fn serve(

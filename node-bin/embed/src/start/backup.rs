@@ -2,15 +2,19 @@
 
 use std::{env, fs, future, sync::Arc, time::SystemTime};
 
-use kvstore::{SharedRecorder, Store, salvage::EntryOutcome};
+use kvstore::{SharedRecorder, salvage::EntryOutcome};
 use node_backup::{BackupError, Destination, Info, Queue, Sender, SenderOptions};
 use node_config::Config;
 use node_member_core::state_machine::EntryObserver;
 use raft_node::ReadError;
-use transport_core::{ClusterId, MemberId, raftpb::Entry};
+use transport_core::raftpb::Entry;
 use transport_http::net::TcpConnector;
 
-use super::{Running, store::rules};
+use super::{
+    Running,
+    storage::{Recovered, Storage},
+    store::rules,
+};
 
 /// Validates the backup flags and environment variables. Returns `None` if `--backup-url` is not set.
 ///
@@ -27,24 +31,23 @@ pub(super) fn destination(config: &Config) -> Result<Option<Destination>, Backup
 
 /// Creates the backup sender. Must be called before the store applies any entry.
 pub(super) fn sender(
-    config: &Config,
-    (id, cluster_id): (MemberId, ClusterId),
-    store: &Store,
+    storage: &Storage,
     destination: Destination,
     recorder: &SharedRecorder,
 ) -> Sender {
+    let Recovered { config, ids, .. } = &storage.recovered;
     // Version 0.1.2 recorded its last base in these files. After a rollback, it must not find an outdated record.
     for name in ["backup.base", "backup.base.unconfirmed", "backup.starts"] {
         let _ = fs::remove_file(config.member_dir().join(name));
     }
     let options = SenderOptions {
-        info: Info::new(cluster_id, id, &config.name, rules(config)),
+        info: Info::new(ids.cluster_id, ids.node_id, &config.name, rules(config)),
         scratch: config.snap_dir(),
         speed: config.upkeep_speed,
         clock: SystemTime::now,
         recorder: recorder.clone(),
     };
-    Sender::new(destination, store, options)
+    Sender::new(destination, &storage.store, options)
 }
 
 struct BackupObserver(Arc<Queue>);

@@ -25,9 +25,9 @@ use node_telemetry::{
 use raft_node::{
     DurableLogOptions, NodeConfig,
     disk::{Disk, RealDisk, Unsynced},
+    wal::Metadata,
 };
 use tokio_util::sync::CancellationToken;
-use transport_core::{ClusterId, MemberId};
 use transport_http::{SnapDir, TransportConfig, net::Connector};
 
 /// Lower bound for the disk stall threshold. A healthy disk may need this long for a write, however short the election
@@ -63,13 +63,13 @@ pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableL
 /// Builds the peer transport settings.
 pub(super) fn transport_config(
     config: &Config,
-    (id, cluster_id): (MemberId, ClusterId),
+    ids: Metadata,
     recorder: &SharedRecorder,
     inbound: &Inbound,
     connector: Arc<dyn Connector>,
     connections: usize,
 ) -> TransportConfig {
-    let mut settings = TransportConfig::new(id, cluster_id);
+    let mut settings = TransportConfig::new(ids.node_id, ids.cluster_id);
     settings.recorder = recorder.clone();
     settings.merges_posted_appends = true;
     settings.snapshot_sink = Arc::new(SnapshotSpace {
@@ -99,12 +99,8 @@ fn raft_share() -> Option<u64> {
 }
 
 /// The Raft node's settings.
-pub(super) fn node_config(
-    config: &Config,
-    (id, cluster_id): (MemberId, ClusterId),
-    recorder: SharedRecorder,
-) -> NodeConfig {
-    let mut node = NodeConfig::new(id, cluster_id);
+pub(super) fn node_config(config: &Config, ids: Metadata, recorder: SharedRecorder) -> NodeConfig {
+    let mut node = NodeConfig::new(ids.node_id, ids.cluster_id);
     node.recorder = recorder;
     node.tick = config.tick();
     node.election_ticks = config.election_ticks() as usize;

@@ -1,22 +1,11 @@
-//! A running member and its background tasks.
+//! A running member, and the conditions under which it terminates on its own.
 
 use std::sync::Arc;
 
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
-use node_console::Console;
-use node_host::listen::Listeners;
-use node_lifecycle::Mode;
-use node_member_core::{
-    bootstrap::lost_data, peer_port::PeerSecurity, prefix_limits::PrefixLimits,
-    prefix_metrics::PrefixMetrics, raft_thread::RaftThread, readiness::ReadinessGate,
-    server::RunningMember, state_machine::Followup,
-};
+use node_member_core::{bootstrap::lost_data, readiness::ReadinessGate, server::RunningMember};
 use node_telemetry::metrics::Metrics;
-use node_upkeep::{
-    files, founder, space,
-    tasks::{self, Ended},
-    watchers,
-};
+use node_upkeep::{founder, tasks::Ended};
 use raft_node::{FatalError, MemberId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -72,7 +61,7 @@ async fn early_leader(
 }
 
 /// Waits until the Raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
-async fn failure_or_removal(
+pub(super) async fn failure_or_removal(
     member: &RunningMember,
     gate: &ReadinessGate,
     origin: Origin,
@@ -118,111 +107,6 @@ async fn failure_or_removal(
 }
 
 impl Running {
-    pub(super) fn spawn(
-        &self,
-        listeners: Listeners,
-        (raft_thread, security): (RaftThread, &PeerSecurity),
-        followups: mpsc::Receiver<Followup>,
-        console: Option<Console>,
-        mode: &Mode,
-        origin: Origin,
-    ) {
-        let (member, clients, tasks) = (&self.member, &self.clients, &self.tasks);
-        let stop = &clients.stop;
-        clients.services.gate.get_or_init(|| self.gate.clone());
-        let more = console.as_ref().map(Console::peer_endpoints);
-        let more = mode.peer_endpoints(member, &self.gate, more);
-        raft_thread.serve(
-            (member, security),
-            more,
-            listeners.peers,
-            tasks,
-            &self.stop_peers,
-        );
-        if let Some(console) = console {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(console.record()));
-        }
-        tasks.spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
-        for (tls, prefix) in [(clients.tls.as_ref(), ""), (security.tls(), "peer-")] {
-            if let Some(tls) = tls.cloned() {
-                let showing = super::certificates::show(tls, prefix, clients.metrics.recorder());
-                tasks.spawn(stop.clone().run_until_cancelled_owned(showing));
-            }
-        }
-        tasks::spawn(member, tasks, stop);
-        self.keep_space();
-        self.track_usage();
-        let watching = watchers::drive(member.clone(), stop.clone());
-        self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
-        self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
-        let (watched, stop_watching) = (member.clone(), stop.clone());
-        let gate = self.gate.clone();
-        let ready = clients.ready.subscribe();
-        self.ends_with(async move {
-            let end = failure_or_removal(&watched, &gate, origin, ready);
-            Some(match stop_watching.run_until_cancelled(end).await? {
-                Ended::Fatal(reason) => Ended::Fatal(files::rescue(&watched, reason).await),
-                removed => removed,
-            })
-        });
-        tasks.spawn(
-            stop.clone()
-                .run_until_cancelled_owned(clients.clone().show_health()),
-        );
-        clients.serve_metrics(listeners.metrics);
-        let serving = clients.clone();
-        let serving = serving.serve_clients(listeners.clients, listeners.client_http);
-        let ended = self.ended.clone();
-        clients.tasks.spawn(async move {
-            if let Err(error) = serving.await {
-                report_end(&ended, Ended::Fatal(error.to_string()));
-            }
-        });
-    }
-
-    fn keep_space(&self) {
-        let (member, clients) = (&self.member, &self.clients);
-        let (recorder, stop) = (clients.metrics.recorder(), || clients.stop.clone());
-        if let Some(limits) = PrefixLimits::new(&member.config, &recorder) {
-            let limits = clients.services.prefix_limits.get_or_init(|| limits);
-            let measuring = limits.clone().measure(member.clone());
-            self.tasks
-                .spawn(stop().run_until_cancelled_owned(measuring));
-        }
-        let keeping = space::keep(member.clone(), recorder);
-        self.tasks.spawn(stop().run_until_cancelled_owned(keeping));
-    }
-
-    fn track_usage(&self) {
-        let (member, clients) = (&self.member, &self.clients);
-        let stop = || clients.stop.clone();
-        if let Some(metrics) = PrefixMetrics::new(&member.config, &clients.metrics.recorder()) {
-            let metrics = clients.services.prefix_metrics.get_or_init(|| metrics);
-            let measuring = metrics.clone().measure(member.clone());
-            self.tasks
-                .spawn(stop().run_until_cancelled_owned(measuring));
-        }
-        let rotating = clients.services.clone().rotate_load();
-        self.tasks.spawn(stop().run_until_cancelled_owned(rotating));
-    }
-
-    /// Spawns a task whose result can terminate the member.
-    fn ends_with(&self, task: impl Future<Output = Option<Ended>> + Send + 'static) {
-        let ended = self.ended.clone();
-        // With a members file, a removed member can rejoin without help.
-        let can_rejoin = self.member.config.has_members_file();
-        self.tasks.spawn(async move {
-            if let Some(end) = task.await {
-                if end == Ended::Removed && !can_rejoin && ended.borrow().is_none() {
-                    let error = "the member has been permanently removed from the cluster";
-                    tracing::warn!(error, "server error");
-                    tracing::warn!("data-dir used by this member must be removed");
-                }
-                report_end(&ended, end);
-            }
-        });
-    }
-
     /// Returns an in-process client, which does not use a socket.
     pub fn client(&self) -> LocalClient {
         let ClientUrls {

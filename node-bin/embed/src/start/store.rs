@@ -15,11 +15,11 @@ use kvstore::{
     salvage::ApplyRules,
     version::detect_downgrade,
 };
-use node_config::Config;
+use node_config::{Config, features};
 use node_host::memory;
 use node_lifecycle::StoredMember;
 use node_member_core::{
-    bootstrap::{boot, forced, history, plan::StartPlan},
+    bootstrap::{boot, forced, history, plan::BootPlan},
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
 };
@@ -51,7 +51,7 @@ pub(super) fn open(
     let mut store = Store::open(settings)?;
     let id = log.metadata().node_id;
     store.defer_reads(move |request| RequestIds::is_of(id, request));
-    if !config.features.enabled("CompactHashCheck") {
+    if !config.features.in_effect(&features::COMPACT_HASH_CHECK) {
         store.hash_compactions_up_to(HASHED_BYTES_MAX);
     }
     history::note_start(config, &stored).map_err(|source| OpenError::Io {
@@ -202,7 +202,7 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
 /// Checks that a non-empty database still has its WAL. Without this check, startup would create a new WAL and then fail.
 pub(super) fn check_log(
     config: &Config,
-    plan: &StartPlan,
+    plan: &BootPlan,
     options: &DurableLogOptions,
 ) -> Result<(), StartError> {
     if DurableLog::exists(options)? {
@@ -252,7 +252,9 @@ pub(super) fn rules(config: &Config) -> ApplyRules {
     ApplyRules {
         max_learners: config.max_learners,
         min_lease_ttl_s: min_lease_ttl_s(config.election_ticks(), config.heartbeat_ms),
-        persist_lease_checkpoints: config.features.enabled("LeaseCheckpointPersist"),
+        persist_lease_checkpoints: config
+            .features
+            .in_effect(&features::LEASE_CHECKPOINT_PERSIST),
     }
 }
 

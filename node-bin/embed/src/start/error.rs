@@ -5,7 +5,6 @@ use std::{io, path::PathBuf};
 use kvstore::version::Downgraded;
 use metrics_exporter_prometheus::BuildError;
 use node_auth::TokenError;
-use node_backup::BackupError;
 use node_config::{LoadError, version::advice_for_newer_cluster};
 use node_host::{listen::ListenError, open_files::TooFewFiles};
 use node_lifecycle::{Data, HealError};
@@ -118,8 +117,9 @@ pub(crate) enum LaunchError {
     #[error(transparent)]
     Start(StartError),
     /// The settings of `--backup-url` cannot be used.
+    #[cfg(feature = "backup")]
     #[error("{BACKUP_FAILS}: {0}")]
-    Backup(#[source] BackupError),
+    Backup(#[source] node_backup::BackupError),
     /// The files are intact, but the listed members must be asked before Raft starts on them.
     #[error(
         "the members in --members-file have not confirmed that this data directory belongs to their cluster"
@@ -130,6 +130,7 @@ pub(crate) enum LaunchError {
     Lifecycle(HealError),
 }
 
+#[cfg(feature = "backup")]
 const BACKUP_FAILS: &str = "cannot start the backup";
 
 impl<E: Into<StartError>> From<E> for LaunchError {
@@ -143,6 +144,7 @@ impl LaunchError {
     pub(crate) fn into_released(self) -> StartError {
         let (doing, source) = match self {
             LaunchError::Start(error) => return error,
+            #[cfg(feature = "backup")]
             LaunchError::Backup(error) => (BACKUP_FAILS.into(), io::Error::other(error)),
             other => (
                 "checking the data directory".into(),

@@ -1,0 +1,86 @@
+//! [`Member`], the handle to an embedded member.
+
+use std::fmt;
+
+use node_api::local_client::LocalClient;
+use node_go::url;
+use node_telemetry::metrics::Metrics;
+use node_upkeep::tasks::Ended;
+
+use crate::start::{EmbedError, Running};
+
+/// A running member. Shut it down with [`stop`](Self::stop); dropping it leaves it running until its runtime shuts down.
+///
+/// ```
+/// use node_embed::Member;
+///
+/// /// Serves until `work` is done.
+/// async fn serve(work: impl Future<Output = ()>) -> Result<(), Box<dyn std::error::Error>> {
+///     let member = Member::builder().name("n1").data_dir("n1.etcd").start().await?;
+///     work.await;
+///     Ok(member.stop().await?)
+/// }
+/// ```
+pub struct Member {
+    pub(crate) running: Running,
+}
+
+impl Member {
+    /// Returns the URLs that this member advertises to clients. Port 0 has been replaced by the port that it got.
+    pub fn client_urls(&self) -> Vec<String> {
+        url::strings(&self.running.member.config.advertise_client_urls)
+    }
+
+    /// Returns the URLs that this member advertises to other members. Port 0 has been replaced by the port that it got.
+    ///
+    /// Like etcd, a member always advertises a peer URL. The default is `http://localhost:2380`, even if the member does
+    /// not listen for peers.
+    pub fn peer_urls(&self) -> Vec<String> {
+        url::strings(&self.running.member.config.advertise_peer_urls)
+    }
+
+    /// Returns an in-process client, which does not use a socket.
+    pub fn client(&self) -> LocalClient {
+        self.running.client()
+    }
+
+    /// The metrics of this member. [`Metrics::render`] returns the text of `/metrics`.
+    pub fn metrics(&self) -> &Metrics {
+        self.running.metrics()
+    }
+
+    /// Waits until the member has joined its cluster and can serve clients. This requires a quorum.
+    ///
+    /// # Errors
+    /// Returns the reason if the member terminates first.
+    pub async fn ready(&self) -> Result<(), Ended> {
+        self.running.ready().await
+    }
+
+    /// Waits until the member terminates on its own, and returns the reason. Call [`stop`](Self::stop) afterwards.
+    pub async fn ended(&self) -> Ended {
+        self.running.ended().await
+    }
+
+    /// Stops the member and all its tasks, allowing in-flight requests to finish first. Afterwards, a new member can be
+    /// started on the same data directory.
+    ///
+    /// # Errors
+    /// [`EmbedError::Failed`] if the member failed before or during the stop.
+    pub async fn stop(self) -> Result<(), EmbedError> {
+        self.running.stop().await
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let member = &self.running.member;
+        f.debug_struct("Member")
+            .field("name", &member.config.name)
+            .field("id", &format_args!("{}", member.id()))
+            .field("data_dir", &member.config.data_dir)
+            .field("client_urls", &self.client_urls())
+            .field("peer_urls", &self.peer_urls())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,113 @@
+//! Starts a member from its configuration, and stops it.
+//!
+//! Startup runs in stages, in the same order as etcd's (etcd: server/embed/etcd.go, etcdserver/server.go `NewServer`).
+//! Each stage returns a struct, which the later ones consume:
+//!
+//! 1. [`Ports::bind`] binds the sockets and loads the certificates.
+//! 2. [`Extensions::load`] validates the settings of authentication, tracing and backup.
+//! 3. [`Storage::recover`] opens or creates the WAL and the database. It is the first stage that writes to `member/`.
+//! 4. [`Raft::start`] starts the transport and the Raft node. It is the last stage that can fail.
+//! 5. [`serve::start`] starts the background tasks, and serves clients once the member has published its attributes.
+//!
+//! Invariant: everything that was started is stopped and joined in reverse order.
+
+#[cfg(feature = "backup")]
+mod backup;
+mod certificates;
+mod error;
+mod extensions;
+pub(crate) mod failure_log;
+mod options;
+mod ports;
+mod probes;
+mod raft;
+mod running;
+mod serve;
+mod settings;
+mod stop;
+mod storage;
+mod store;
+mod version;
+
+use std::{fs, sync::Arc, time::Duration};
+
+use node_config::Config;
+use node_host::listen::PeerNetwork;
+use node_telemetry::metrics::Metrics;
+
+pub(crate) use self::{
+    error::LaunchError,
+    options::{EarlyProbes, LaunchOptions, PortZero},
+};
+pub use self::{
+    error::{EmbedError, StartError},
+    running::Running,
+};
+use self::{extensions::Extensions, ports::Ports, raft::Raft, storage::Storage};
+
+/// The commit of this build; empty if it is unknown.
+pub const COMMIT: &str = env!("NODE_BIN_COMMIT");
+/// Timeout for a graceful shutdown, after which the process exits anyway.
+pub const STOP_MAX: Duration = Duration::from_secs(15);
+
+/// Starts a member. Returns once the Raft node is running, which may be before the member has joined its cluster.
+pub async fn start(config: Config, metrics: Metrics) -> Result<Running, StartError> {
+    start_on(config, metrics, PeerNetwork::default()).await
+}
+
+/// Like [`start`], but uses a custom network for peer traffic.
+pub async fn start_on(
+    config: Config,
+    metrics: Metrics,
+    network: PeerNetwork,
+) -> Result<Running, StartError> {
+    let options = LaunchOptions::unsupervised(&config);
+    let launched = launch(config, metrics, network, options).await;
+    launched.map_err(LaunchError::into_released)
+}
+
+/// Like [`start_on`], but takes options, and returns the more precise internal error type.
+pub(crate) async fn launch(
+    mut config: Config,
+    metrics: Metrics,
+    network: PeerNetwork,
+    options: LaunchOptions,
+) -> Result<Running, LaunchError> {
+    // Set the commit here, because `main` does not run for an embedded member.
+    node_config::version::set_commit(COMMIT);
+    let ports = Ports::bind(&mut config, &metrics.recorder(), network, options.port_zero)?;
+    let probes = probes::serve(options.early_probes, &config, &ports, &metrics);
+    let mut new_dirs = vec![
+        config.snap_dir(),
+        config.member_dir(),
+        config.data_dir.clone(),
+    ];
+    new_dirs.retain(|dir| dir.symlink_metadata().is_err());
+    let launched = tokio::select! {
+        biased;
+        launched = Box::pin(launch_on(ports, Arc::new(config), metrics, options)) => launched,
+        never = probes => match never {},
+    };
+    if launched.is_err() {
+        // An empty directory would get in the way of a restore, or of moving the original files back.
+        for dir in new_dirs {
+            // This fails, as it should, if the directory has any contents.
+            let _ = fs::remove_dir(dir);
+        }
+    }
+    launched
+}
+
+/// Runs the stages that follow the binding of `ports`.
+async fn launch_on(
+    ports: Ports,
+    config: Arc<Config>,
+    metrics: Metrics,
+    options: LaunchOptions,
+) -> Result<Running, LaunchError> {
+    let recorder = metrics.recorder();
+    let mut extensions = Extensions::load(&config, &recorder)?;
+    let storage = Storage::recover(config, &recorder, &ports, &options).await?;
+    let raft = Raft::start(storage, &metrics, &ports, &mut extensions, &options.gate)?;
+    Ok(serve::start(raft, metrics, ports, extensions, options))
+}

@@ -1,0 +1,50 @@
+//! What one start of a member needs in addition to its configuration.
+
+use std::sync::Arc;
+
+use node_config::Config;
+use node_lifecycle::MembershipMode;
+use node_member_core::{bootstrap::plan::BootPlan, readiness::ReadinessGate};
+
+/// The decisions that the caller has made for one start of a member.
+pub(crate) struct LaunchOptions {
+    pub mode: MembershipMode,
+    /// What to do if there is no WAL.
+    pub plan: BootPlan,
+    /// The gate of the member that is about to run.
+    pub gate: Arc<ReadinessGate>,
+    pub early_probes: EarlyProbes,
+    pub port_zero: PortZero,
+}
+
+/// Whether the metrics URLs respond before the member is running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlyProbes {
+    /// Requests wait until the member is running, as in etcd.
+    Wait,
+    /// `/livez` succeeds, and the readiness probes fail.
+    Answer,
+}
+
+/// What a member advertises for a URL with port 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PortZero {
+    /// The URL as it was given, as etcd does.
+    Keep,
+    /// The port that the operating system has assigned.
+    Replace,
+}
+
+impl LaunchOptions {
+    /// Returns the options for a start that only follows the configuration.
+    pub(crate) fn unsupervised(config: &Config) -> LaunchOptions {
+        let promotes = config.healing.as_ref().is_some_and(|it| it.promotes);
+        LaunchOptions {
+            mode: MembershipMode::Static,
+            plan: BootPlan::of(config),
+            gate: ReadinessGate::open(promotes).into(),
+            early_probes: EarlyProbes::Wait,
+            port_zero: PortZero::Keep,
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The first stage of startup: binds the sockets and loads the certificates.
+//!
+//! It comes first so that a port in use is reported before the data directory is changed.
+
+use node_config::{Audience, Config};
+use node_host::{
+    listen::{Listeners, PeerNetwork},
+    open_files::ConnectionShares,
+    tls,
+};
+use node_member_core::{peer_port::PeerSecurity, raft_thread::RaftThread};
+use node_telemetry::{log::starting, metrics::SharedRecorder};
+use transport_http::tls::Tls;
+
+use super::{PortZero, StartError, failure_log};
+
+/// Sockets for members and clients, with their TLS settings and connection limits.
+pub(super) struct Ports {
+    /// The thread with which the peer sockets are registered.
+    pub raft_thread: RaftThread,
+    pub listeners: Listeners,
+    pub shares: ConnectionShares,
+    pub security: PeerSecurity,
+    pub client_tls: Option<Tls>,
+    /// Whether members that ran before this start can know where to connect. They cannot if there is no peer listener,
+    /// or if its port has only just been assigned.
+    pub is_known_to_peers: bool,
+}
+
+impl Ports {
+    /// Binds the URLs in `config`, and records the assigned ports there if `port_zero` says so.
+    pub(super) fn bind(
+        config: &mut Config,
+        recorder: &SharedRecorder,
+        network: PeerNetwork,
+        port_zero: PortZero,
+    ) -> Result<Ports, StartError> {
+        let shares = ConnectionShares::current()?;
+        starting::configuring(config, config.member_dir().exists());
+        let has_fixed_url = config
+            .listen_peer_urls
+            .iter()
+            .any(|url| !url.has_port_zero());
+        let is_known_to_peers = has_fixed_url || network.accepted.is_some();
+        let raft_thread = RaftThread::start(&network).map_err(StartError::Threads)?;
+        let listeners = raft_thread.bind(config, network.accepted)?;
+        if port_zero == PortZero::Replace {
+            listeners.record_ports(config);
+        }
+        let security = PeerSecurity::load(config, recorder, network.connector)
+            .inspect_err(|error| failure_log::tls(config, Audience::Peers, error))?;
+        let client_tls = tls::load(config, Audience::Clients, recorder)
+            .inspect_err(|error| failure_log::tls(config, Audience::Clients, error))?;
+        Ok(Ports {
+            raft_thread,
+            listeners,
+            shares,
+            security,
+            client_tls,
+            is_known_to_peers,
+        })
+    }
+}

@@ -1,0 +1,194 @@
+//! The last stage of startup: serves the ports and spawns the member's background tasks. Nothing in it can fail.
+
+use std::sync::Arc;
+
+use node_api::client_urls::ClientUrls;
+use node_console::Console;
+use node_host::listen::ClientListener;
+use node_member_core::{
+    prefix_limits::PrefixLimits, prefix_metrics::PrefixMetrics, state_machine::Followup,
+};
+use node_telemetry::{log::starting, metrics::Metrics};
+use node_upkeep::{
+    files, space,
+    tasks::{self, Ended},
+    watchers,
+};
+use tokio::sync::{mpsc, watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_http::tls::Tls;
+
+use super::{
+    LaunchOptions, certificates,
+    extensions::Extensions,
+    ports::Ports,
+    raft::Raft,
+    running::{Origin, Running, failure_or_removal, report_end},
+    settings,
+};
+
+pub(super) fn start(
+    raft: Raft,
+    metrics: Metrics,
+    ports: Ports,
+    extensions: Extensions,
+    options: LaunchOptions,
+) -> Running {
+    let member = raft.member;
+    let origin = raft.recovered.origin;
+    let stop = CancellationToken::new();
+    let console = member.config.enable_console.then(|| {
+        let tls = ports.client_tls.as_ref().map(|tls| tls.settings().clone());
+        Console::new(member.clone(), metrics.clone(), tls)
+    });
+    let span_exporter = extensions.span_exporter;
+    let services = settings::services(
+        &member,
+        &metrics.recorder(),
+        stop.clone(),
+        span_exporter.as_ref(),
+    );
+    services.gate.get_or_init(|| options.gate.clone());
+    let clients = ClientUrls {
+        console: console.as_ref().map(Console::router),
+        services,
+        member: member.clone(),
+        metrics,
+        shares: ports.shares,
+        tls: ports.client_tls,
+        tasks: TaskTracker::new(),
+        stop,
+        // Listening for members of an older cluster delays the start, so do it only if they could connect.
+        founded_alone: origin.founded_alone
+            && !origin.has_unapplied_requests
+            && ports.is_known_to_peers,
+        ready: watch::Sender::new(false),
+    };
+    let running = Running {
+        member,
+        gate: options.gate,
+        clients: Arc::new(clients),
+        stop_peers: CancellationToken::new(),
+        tasks: TaskTracker::new(),
+        ended: raft.recovered.ended,
+    };
+
+    let console_endpoints = console.as_ref().map(Console::peer_endpoints);
+    let endpoints =
+        (options.mode).peer_endpoints(&running.member, &running.gate, console_endpoints);
+    ports.raft_thread.serve(
+        (&running.member, &ports.security),
+        endpoints,
+        ports.listeners.peers,
+        &running.tasks,
+        &running.stop_peers,
+    );
+    running.spawn_monitoring(console, ports.security.tls());
+    running.spawn_maintenance();
+    running.spawn_failure_detection(raft.followups, origin);
+    running.clients.serve_metrics(ports.listeners.metrics);
+    running.serve_clients(ports.listeners.clients, ports.listeners.client_http);
+    if let Some(exporter) = span_exporter {
+        tracing::info!("distributed tracing setup enabled");
+        running
+            .tasks
+            .spawn(exporter.run(running.stop_peers.clone()));
+    }
+    #[cfg(feature = "backup")]
+    if let Some(sender) = raft.backup_sender {
+        super::backup::spawn(sender, &running);
+    }
+    starting::serving(&running.member.config, running.member.id());
+    running
+}
+
+impl Running {
+    /// Spawns the tasks that keep the metrics and the console up to date.
+    fn spawn_monitoring(&self, console: Option<Console>, peer_tls: Option<&Tls>) {
+        let clients = &self.clients;
+        if let Some(console) = console {
+            self.spawn_until_stopped(console.record());
+        }
+        self.tasks
+            .spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
+        for (tls, prefix) in [(clients.tls.as_ref(), ""), (peer_tls, "peer-")] {
+            if let Some(tls) = tls.cloned() {
+                self.spawn_until_stopped(certificates::show(
+                    tls,
+                    prefix,
+                    clients.metrics.recorder(),
+                ));
+            }
+        }
+    }
+
+    /// Spawns the tasks that expire leases, compact, reclaim space and measure the usage of prefixes.
+    fn spawn_maintenance(&self) {
+        let member = &self.member;
+        let services = &self.clients.services;
+        let recorder = self.clients.metrics.recorder();
+        tasks::spawn(member, &self.tasks, &self.clients.stop);
+        if let Some(limits) = PrefixLimits::new(&member.config, &recorder) {
+            let limits = services.prefix_limits.get_or_init(|| limits);
+            self.spawn_until_stopped(limits.clone().measure(member.clone()));
+        }
+        self.spawn_until_stopped(space::keep(member.clone(), recorder.clone()));
+        if let Some(metrics) = PrefixMetrics::new(&member.config, &recorder) {
+            let metrics = services.prefix_metrics.get_or_init(|| metrics);
+            self.spawn_until_stopped(metrics.clone().measure(member.clone()));
+        }
+        self.spawn_until_stopped(services.clone().rotate_load());
+    }
+
+    /// Spawns the tasks that can terminate the member, and the one that reports its health to clients.
+    fn spawn_failure_detection(&self, followups: mpsc::Receiver<Followup>, origin: Origin) {
+        let member = self.member.clone();
+        let stop = self.clients.stop.clone();
+        let watching = watchers::drive(member.clone(), stop.clone());
+        self.spawn_critical(async { Some(Ended::Fatal(watching.await?.to_string())) });
+        self.spawn_critical(tasks::follow_up(member.clone(), followups, stop.clone()));
+        let gate = self.gate.clone();
+        let ready = self.clients.ready.subscribe();
+        self.spawn_critical(async move {
+            let end = failure_or_removal(&member, &gate, origin, ready);
+            Some(match stop.run_until_cancelled(end).await? {
+                Ended::Fatal(reason) => Ended::Fatal(files::rescue(&member, reason).await),
+                removed => removed,
+            })
+        });
+        self.spawn_until_stopped(self.clients.clone().show_health());
+    }
+
+    fn serve_clients(&self, listeners: Vec<ClientListener>, http_only: Vec<ClientListener>) {
+        let serving = self.clients.clone().serve_clients(listeners, http_only);
+        let ended = self.ended.clone();
+        self.clients.tasks.spawn(async move {
+            if let Err(error) = serving.await {
+                report_end(&ended, Ended::Fatal(error.to_string()));
+            }
+        });
+    }
+
+    /// Spawns a task that is dropped when the member stops serving clients.
+    fn spawn_until_stopped(&self, task: impl Future<Output: Send> + Send + 'static) {
+        let stop = self.clients.stop.clone();
+        self.tasks.spawn(stop.run_until_cancelled_owned(task));
+    }
+
+    /// Spawns a task whose result can terminate the member.
+    fn spawn_critical(&self, task: impl Future<Output = Option<Ended>> + Send + 'static) {
+        let ended = self.ended.clone();
+        // With a members file, a removed member can rejoin without help.
+        let can_rejoin = self.member.config.has_members_file();
+        self.tasks.spawn(async move {
+            if let Some(end) = task.await {
+                if end == Ended::Removed && !can_rejoin && ended.borrow().is_none() {
+                    let error = "the member has been permanently removed from the cluster";
+                    tracing::warn!(error, "server error");
+                    tracing::warn!("data-dir used by this member must be removed");
+                }
+                report_end(&ended, end);
+            }
+        });
+    }
+}

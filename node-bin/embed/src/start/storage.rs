@@ -1,0 +1,194 @@
+//! The third stage of startup: opens or creates the WAL and the database, and checks that Raft may start on them.
+//!
+//! Invariant: the store is opened for writing only after every check of the existing files has passed.
+
+use std::{sync::Arc, time::Instant};
+
+use kvstore::{Store, Stored};
+use node_config::{Config, discovery::Discovery, features};
+use node_member_core::{
+    bootstrap::{
+        boot::{self, Boot, BootError},
+        lost_data,
+        plan::BootPlan,
+    },
+    peers::peer_client::PeerClient,
+};
+use node_telemetry::{log::starting, metrics::SharedRecorder};
+use node_upkeep::{corruption, tasks::Ended, versions};
+use raft_node::{DurableLog, DurableLogError, wal::Metadata};
+use tokio::sync::watch;
+use transport_core::{MemberId, handshake::Version};
+use transport_http::client::Client;
+
+use super::{
+    LaunchError, LaunchOptions, StartError, ports::Ports, running::Origin, settings, store, version,
+};
+
+/// A member's WAL and store, ready for Raft.
+pub(super) struct Storage {
+    pub log: DurableLog,
+    pub store: Store,
+    /// When joining a cluster, the other members and their peer URLs.
+    pub remotes: Vec<(MemberId, Vec<String>)>,
+    pub recovered: Recovered,
+}
+
+/// What recovery has established about a member.
+pub(super) struct Recovered {
+    /// The configuration, with a server version that fits the cluster's.
+    pub config: Arc<Config>,
+    pub ids: Metadata,
+    pub origin: Origin,
+    pub data_version: Option<Version>,
+    /// Holds the reason why the member terminates. The store reports its failures here as soon as it is open.
+    pub ended: Arc<watch::Sender<Option<Ended>>>,
+}
+
+/// A WAL and a database that belong together.
+struct Checked {
+    log: DurableLog,
+    stored: Stored,
+    origin: Origin,
+}
+
+impl Storage {
+    pub(super) async fn recover(
+        config: Arc<Config>,
+        recorder: &SharedRecorder,
+        ports: &Ports,
+        options: &LaunchOptions,
+    ) -> Result<Storage, LaunchError> {
+        let client = Client::over(ports.security.connector(), config.peer_dial_timeout());
+        let peers = PeerClient::new(client.clone(), None);
+        let Boot {
+            log,
+            restarted,
+            remotes,
+        } = open_log(&config, recorder, &options.plan, &peers).await?;
+        let ids = log.metadata();
+
+        let opening = Instant::now();
+        let checked = check(&config, log, options).await?;
+        let origin = checked.origin;
+        let ended = Arc::new(watch::Sender::new(None));
+        let (log, store) = open_store(&config, recorder, &ended, checked, restarted).await?;
+        let reader = store.reader();
+        let config = version::fitted(config, reader.cluster_version(), &peers, &remotes).await;
+        let elapsed = opening.elapsed();
+        starting::restored(
+            &config,
+            (ids.node_id, ids.cluster_id),
+            &reader,
+            elapsed,
+            restarted,
+        );
+        let data_version =
+            versions::data_version_at_start(config.server_version, &reader.membership());
+
+        if restarted && config.features.in_effect(&features::INITIAL_CORRUPT_CHECK) {
+            let peers = PeerClient::new(client, Some(ids.cluster_id));
+            corruption::check_at_start(&peers, &reader, ids.node_id, config.request_timeout())
+                .await
+                .inspect_err(|error| tracing::error!(%error, "checkInitialHashKV failed"))?;
+        }
+        Ok(Storage {
+            log,
+            store,
+            remotes,
+            recovered: Recovered {
+                config,
+                ids,
+                origin,
+                data_version,
+                ended,
+            },
+        })
+    }
+}
+
+/// Opens the WAL. If there is none, creates one by bootstrapping or joining a cluster.
+async fn open_log(
+    config: &Config,
+    recorder: &SharedRecorder,
+    plan: &BootPlan,
+    peers: &PeerClient,
+) -> Result<Boot, StartError> {
+    let log_options = settings::log_options(config, recorder.clone());
+    let is_initialized = DurableLog::exists(&log_options)?;
+    if let Some(Discovery::Unusable(flag, reason)) = config.discovery
+        && !is_initialized
+        && *plan == BootPlan::ByFlags
+    {
+        return Err(StartError::Discovery(flag, reason));
+    }
+    starting::starting(config, is_initialized);
+    store::check_log(config, plan, &log_options)?;
+    let boot = boot::boot_with(config, plan, &log_options, peers).await;
+    boot.map_err(StartError::of_boot)
+}
+
+/// Checks that the database fits the WAL, and that both still belong to this member's cluster.
+async fn check(
+    config: &Arc<Config>,
+    log: DurableLog,
+    options: &LaunchOptions,
+) -> Result<Checked, LaunchError> {
+    let id = log.metadata().node_id;
+    let check_marker = || {
+        lost_data::check(config, id)
+            .map_err(|lost| BootError::Log(DurableLogError::Lost(lost.to_string())))
+    };
+    if !config.force_new_cluster {
+        check_marker()?;
+    }
+    // No leader has term 1, so such a log has only the entries of a bootstrap.
+    if log.snapshot().is_none() && log.term(log.last_index()) == Some(1) {
+        options.gate.set_bootstrapped();
+    }
+    let owned_config = config.clone();
+    let (checked, log) = boot::blocking(move || (store::check(&owned_config, &log), log)).await?;
+    let (stored, stored_member) = checked?;
+    let origin = Origin {
+        founded_alone: lost_data::has_founded_alone(&log),
+        // The first entry adds the first member.
+        has_unapplied_requests: stored.lacks_requests(log.entries().get(1..).unwrap_or_default()),
+        is_restored: stored.is_restored(),
+    };
+    let unconfirmed = options
+        .mode
+        .check_stored(config, &options.plan, stored_member);
+    if let Some(data) = unconfirmed.await.map_err(LaunchError::Lifecycle)? {
+        return Err(LaunchError::Unconfirmed(data));
+    }
+    // A forced start removes the marker, so it must have passed the other checks first.
+    if config.force_new_cluster {
+        check_marker()?;
+    }
+    Ok(Checked {
+        log,
+        stored,
+        origin,
+    })
+}
+
+/// Opens the store on a blocking thread.
+async fn open_store(
+    config: &Arc<Config>,
+    recorder: &SharedRecorder,
+    ended: &Arc<watch::Sender<Option<Ended>>>,
+    checked: Checked,
+    restarted: bool,
+) -> Result<(DurableLog, Store), StartError> {
+    let config = config.clone();
+    let recorder = recorder.clone();
+    let ended = ended.clone();
+    let Checked {
+        mut log, stored, ..
+    } = checked;
+    boot::blocking(move || {
+        let store = store::open(&config, &mut log, stored, restarted, recorder, ended)?;
+        Ok((log, store))
+    })
+    .await?
+}
