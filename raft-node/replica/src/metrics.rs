@@ -1,9 +1,10 @@
 //! Metrics for all layers of a replica.
 
-use metrics::Gauge;
+use metrics::{Gauge, Histogram};
 #[cfg(feature = "prometheus")]
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use raft_node::{Metric, SharedRecorder};
+use transport_core::metrics::Buckets;
 
 transport_core::declare_metrics! {
     ALL;
@@ -13,6 +14,27 @@ transport_core::declare_metrics! {
     SUBSCRIPTION_BYTES = Gauge Bytes "replica_subscription_bytes" [],
         "Size of the applied commands that subscribers have not yet consumed.",
         "A subscription is closed when its backlog reaches 16 MiB.";
+    PROPOSAL_DURATION = Histogram Seconds "replica_proposal_duration_seconds" [] in Buckets::Exponential(0.000_125, 2.0, 18),
+        "Latency of the successful proposals through this member, including retries.",
+        "If it rises while fsync and apply latencies do not, the network or another member is slow.";
+    APPLY_DURATION = Histogram Seconds "replica_apply_duration_seconds" [] in Buckets::Exponential(0.000_004, 4.0, 11),
+        "Time taken to apply a command, including the wait for reads that hold the state.",
+        "Commands are applied one at a time, so a slow one delays all later commands and reads.";
+}
+
+/// The histograms that are updated for every command.
+pub(crate) struct Latencies {
+    pub proposal: Histogram,
+    pub apply: Histogram,
+}
+
+impl Latencies {
+    pub(crate) fn register(recorder: &SharedRecorder) -> Latencies {
+        Latencies {
+            proposal: PROPOSAL_DURATION.histogram(recorder, &[]),
+            apply: APPLY_DURATION.histogram(recorder, &[]),
+        }
+    }
 }
 
 pub(crate) fn states_differ(recorder: &SharedRecorder) -> Gauge {

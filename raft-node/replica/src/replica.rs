@@ -182,7 +182,7 @@ impl<S: Application> Replica<S> {
         status
     }
 
-    /// Renders the raft, WAL and transport metrics in the Prometheus text format. The result is empty if you supplied
+    /// Renders the replica, raft, WAL and transport metrics in the Prometheus text format. The result is empty if you supplied
     /// your own [`recorder`](crate::Builder::recorder).
     #[cfg(feature = "prometheus")]
     pub fn metrics(&self) -> String {
@@ -251,7 +251,9 @@ impl<S: Application> Replica<S> {
 
     async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
         let _request = self.begin_request()?;
-        let (node, deadline) = (&self.running.node, self.deadline());
+        let node = &self.running.node;
+        let started = Instant::now();
+        let deadline = started + self.running.settings.timeout;
         // All attempts use the same request ID, so that a response to any attempt completes the call.
         let request = self.running.shared.request_id();
         let data = entry::command(request, token, &command);
@@ -268,7 +270,14 @@ impl<S: Application> Replica<S> {
                         .outcome(until, node.propose(request, data.clone()))
                         .await
                     {
-                        Ok(Some(output)) => return Ok(output),
+                        Ok(Some(output)) => {
+                            self.running
+                                .shared
+                                .latencies
+                                .proposal
+                                .record(started.elapsed());
+                            return Ok(output);
+                        }
                         Ok(None) => Error::new(ErrorKind::OutputLost, true),
                         Err(error) => error,
                     }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use raft_node::{ClusterId, MemberId, Message, Node};
+use raft_node::{ClusterId, MemberId, Message, Node, SharedRecorder};
 use raft_node_runtime::founder::Probation;
 use tokio::sync::{oneshot, watch};
 use transport_core::raftpb::MessageType;
@@ -22,6 +22,7 @@ use crate::{
     bookmark::Head,
     error::{Ended, ErrorKind},
     membership::{Beginning, Membership},
+    metrics::Latencies,
     state::{Application, View},
     subscription::Subscribers,
     turn::Turn,
@@ -108,6 +109,7 @@ pub(crate) struct Shared<S: Application> {
     pub watches: Watches,
     pub subscribers: Subscribers,
     pub turn: Turn,
+    pub latencies: Latencies,
     /// Pending backups, keyed by request ID.
     pub backups: Mutex<BTreeMap<u64, BackupWish>>,
     /// The most recent state hashes, sorted by index.
@@ -132,6 +134,7 @@ impl<S: Application> Shared<S> {
         cluster: ClusterId,
         past: StartupState,
         addresses: BTreeMap<MemberId, String>,
+        recorder: &SharedRecorder,
     ) -> Self {
         Shared {
             id,
@@ -147,6 +150,7 @@ impl<S: Application> Shared<S> {
             watches: Watches::new(),
             subscribers: Subscribers::new(),
             turn: Turn::new(),
+            latencies: Latencies::register(recorder),
             backups: Mutex::default(),
             hashes: Mutex::default(),
             standing: watch::Sender::new(HashAgreement::Sound),

@@ -233,7 +233,13 @@ impl<S: Application> Opened<S> {
         }
         let past = boot::past(&settings, &bookmark, &log);
         let is_checked = boot::compare(&settings, &past, &place.reports)?;
-        let shared = Arc::new(Shared::new(id, cluster, past, settings.addresses.clone()));
+        let shared = Arc::new(Shared::new(
+            id,
+            cluster,
+            past,
+            settings.addresses.clone(),
+            &metrics.recorder,
+        ));
         shared.takes_part.store(is_checked, Relaxed);
         *shared.state.write() = Some(state);
 
