@@ -38,10 +38,10 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
             clients::first_requests(&root.join("node-bin/api/tests/fixtures/first-requests.txt"))
         }
         "gateway" => clients::json_requests(),
-        "jwt" => clients::tokens(&root.join("node-bin/auth/tests/fixtures/jwt/tokens.txt")),
+        "jwt" => clients::tokens(&root.join("node-bin/member/auth/tests/fixtures/jwt/tokens.txt")),
         "yaml" => clients::configurations(),
         "pem" => whole(&root.join("transport-http/tls/core/tests/fixtures"), "pem"),
-        "private_key" => certificates::keys(&root.join("node-bin/auth/tests/fixtures/jwt")),
+        "private_key" => certificates::keys(&root.join("node-bin/member/auth/tests/fixtures/jwt")),
         "crl" => certificates::revocation_files(),
         "members_file" => vec![("list".into(), members::LIST.into())],
         "peer_report" => members::reports(),

@@ -88,7 +88,7 @@ async fn a_token_with_a_future_index_is_refused_at_once() {
 async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../auth/tests/fixtures/jwt/ec256.pem"
+        "/../member/auth/tests/fixtures/jwt/ec256.pem"
     );
     let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
     let (u, root) = (

@@ -14,7 +14,7 @@ use serde_json::Value;
 /// Keys, and the tokens that Go's etcd has signed with them. Both packages with this file are two folders deep.
 const FIXTURES: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../../node-bin/auth/tests/fixtures/jwt"
+    "/../../node-bin/member/auth/tests/fixtures/jwt"
 );
 
 /// One method of each kind, and its key.

@@ -3,9 +3,9 @@
 //! Their source files are included directly, because depending on `node-undelete` would add its terminal and
 //! command-line libraries to every `cargo xtask test` build.
 
-#[path = "../../../../node-bin/undelete/src/kubernetes/cbor.rs"]
+#[path = "../../../../node-bin/tools/undelete/src/kubernetes/cbor.rs"]
 mod cbor;
-#[path = "../../../../node-bin/undelete/src/kubernetes/object.rs"]
+#[path = "../../../../node-bin/tools/undelete/src/kubernetes/object.rs"]
 mod object;
 
 use self::object::{is_marked_for_deletion, lease_duration_s};
